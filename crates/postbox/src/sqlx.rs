@@ -47,7 +47,7 @@ sqlx!(sqlx, ::sqlx::AssertSqlSafe, error_of);
 sqlx!(sqlx_08, std::convert::identity, error_of_08);
 
 /// Begins a transaction by this statement. A caller that is dropped meanwhile, as a handler whose client has gone, would have the driver give its
-/// connection back with a transaction open, for others to go on in. So another task waits for it, and rolls back what nobody wants any more.
+/// connection back with a transaction open, for others to go on in. So another task waits for it then, and rolls back what nobody wants any more.
 #[cfg(feature = "sqlx")]
 pub(crate) async fn begin_transaction(
     pool: &::sqlx::PgPool,
@@ -56,8 +56,26 @@ pub(crate) async fn begin_transaction(
     let pool = pool.clone();
     // The application's own may have left one there: what others wrote in it since, and took for committed, is.
     let statement = format!("BEGIN; COMMIT; {statement}");
-    let begun = tokio::spawn(async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await });
-    begun.await.unwrap_or(Err(::sqlx::Error::WorkerCrashed))
+    let mut unfinished =
+        Unfinished(Some(Box::pin(async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await })));
+    let begun = unfinished.0.as_mut().expect("it was put there").await;
+    unfinished.0 = None;
+    begun
+}
+
+/// Dropped, it leaves its future to a task. A task from the start would cost each transaction two more wake-ups.
+#[cfg(feature = "sqlx")]
+struct Unfinished<F: Future<Output: Send> + Send + 'static>(Option<F>);
+
+#[cfg(feature = "sqlx")]
+impl<F: Future<Output: Send> + Send + 'static> Drop for Unfinished<F> {
+    fn drop(&mut self) {
+        if let Some(future) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(future);
+        }
+    }
 }
 
 #[cfg(feature = "sqlx")]
