@@ -161,7 +161,7 @@ impl Inbox {
     /// For effects that add up, and whose order counts: the aggregate's events have the numbers 1, 2, 3, .. (`aggregate_seq`).
     ///
     /// # Errors
-    /// What the database said. `unique_violation` (23505): another event had this number.
+    /// What the database said. `unique_violation` (23505): another event had this number. PB005: it is below 1.
     pub async fn accept_in_order(
         &self,
         tx: impl Transaction,

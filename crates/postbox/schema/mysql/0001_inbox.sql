@@ -48,8 +48,9 @@ BEGIN
   IF coalesce(seq < 1, TRUE) THEN
     SIGNAL SQLSTATE 'PB005' SET MYSQL_ERRNO = 30005, MESSAGE_TEXT = 'an event that is accepted in order has a number from 1 on: its header aggregate_seq';
   END IF;
-  INSERT INTO {schema}.inbox_position VALUES (consumer, aggregate_type, aggregate_id, 0, NULL) ON DUPLICATE KEY UPDATE seq = inbox_position.seq;
-  SELECT p.seq, p.event_id INTO last, last_id FROM {schema}.inbox_position p
+  INSERT INTO {schema}.inbox_position (consumer, aggregate_type, aggregate_id) VALUES (consumer, aggregate_type, aggregate_id)
+  ON DUPLICATE KEY UPDATE seq = inbox_position.seq;
+  SELECT greatest(p.seq, 0), p.event_id INTO last, last_id FROM {schema}.inbox_position p
     WHERE p.consumer = consumer AND p.aggregate_type = aggregate_type AND p.aggregate_id = aggregate_id FOR UPDATE;
   IF last = seq AND last_id <> id THEN
     SIGNAL SQLSTATE '23000' SET MYSQL_ERRNO = 1062, MESSAGE_TEXT = 'an aggregate has two events with one number: the service that publishes counts wrongly';
@@ -70,7 +71,8 @@ CREATE FUNCTION {schema}.accept_newer(consumer varchar(255) CHARACTER SET utf8mb
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE last bigint;
-  INSERT INTO {schema}.inbox_position VALUES (consumer, aggregate_type, aggregate_id, 0, NULL) ON DUPLICATE KEY UPDATE seq = inbox_position.seq;
+  INSERT INTO {schema}.inbox_position (consumer, aggregate_type, aggregate_id) VALUES (consumer, aggregate_type, aggregate_id)
+  ON DUPLICATE KEY UPDATE seq = inbox_position.seq;
   SELECT p.seq INTO last FROM {schema}.inbox_position p
     WHERE p.consumer = consumer AND p.aggregate_type = aggregate_type AND p.aggregate_id = aggregate_id FOR UPDATE;
   IF last >= seq THEN
@@ -105,7 +107,7 @@ CREATE TABLE {schema}.inbox_position (
   consumer       varbinary(255)  NOT NULL,
   aggregate_type varbinary(255)  NOT NULL,
   aggregate_id   varbinary(1020) NOT NULL,
-  seq            bigint          NOT NULL,
+  seq            bigint          NOT NULL DEFAULT -9223372036854775808, -- nothing yet: 0 is a version, the first one of many ORMs
   event_id       binary(16),                                       -- the event that had this number; null: the state was taken as a whole
   PRIMARY KEY (consumer, aggregate_type, aggregate_id)
 ) ENGINE = InnoDB;

@@ -76,7 +76,7 @@ impl Inbox {
     /// For effects that add up, and whose order counts. See [`crate::Inbox::accept_in_order`].
     ///
     /// # Errors
-    /// What SQLite said; that another event had this number.
+    /// What SQLite said; that another event had this number, or that it is below 1.
     pub fn accept_in_order(
         &self,
         tx: &impl InTransaction,
@@ -85,6 +85,10 @@ impl Inbox {
         event_id: EventId,
     ) -> Result<InOrder, DatabaseError> {
         let (table, id) = (&self.position, event_id.to_string());
+        if seq < 1 {
+            let text = format!("event {id} of {aggregate_type}/{aggregate_id} has the number {seq}: they count from 1");
+            return Err(DatabaseError::new(Some("PB005".into()), text.clone(), text));
+        }
         let sql =
             format!("SELECT seq, event_id FROM {table} WHERE (consumer, aggregate_type, aggregate_id) = (?1, ?2, ?3)");
         let key = params![self.consumer, aggregate_type, aggregate_id];
@@ -97,7 +101,7 @@ impl Inbox {
                     format!("{aggregate_type}/{aggregate_id} has two events with the number {seq}: {other} and {id}");
                 return Err(DatabaseError::new(None, text.clone(), text));
             }
-            _ if last.as_ref().map_or(0, |(last, _)| *last) + 1 == seq => {
+            _ if last.as_ref().map_or(0, |(last, _)| *last).max(0) == seq - 1 => {
                 let sql = format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2, ?3, ?4, ?5)");
                 let written = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq, id]);
                 written.map_err(|e| self.failed(e))?;

@@ -93,6 +93,7 @@ fn case_i3_mysql_asks_by_number_and_by_version() {
         ["1", "0", "0", "1", "1"]
     );
     assert_eq!(ask(58, 8), "apply", "a state that was fetched ends the gap");
+    assert_eq!([newer("new", 0), newer("new", 0), newer("new", 1)], ["1", "0", "1"], "versions may count from 0");
 }
 
 #[test]

@@ -68,6 +68,21 @@ fn case_i2_i3_events_have_their_effect_once_and_in_order() {
     assert!(error.contains("two events with the number 6"), "{error}");
 }
 
+/// As on PostgreSQL: an event that can never be the next one is neither waited for nor taken for a duplicate.
+#[test]
+fn numbers_count_from_1_whatever_state_was_taken() {
+    let (mut db, inbox) = (shop(), Inbox::new("ledger"));
+    let tx = begin(&mut db);
+    let ask = |seq| inbox.accept_in_order(&tx, ("order", "42"), seq, event_id());
+    for (state, first) in [(-5, InOrder::Apply), (i64::MAX, InOrder::Duplicate)] {
+        for seq in [0, i64::MIN] {
+            assert_eq!(ask(seq).unwrap_err().sqlstate(), Some("PB005"));
+        }
+        assert!(inbox.accept_newer(&tx, ("order", "42"), state).unwrap());
+        assert_eq!(ask(1).unwrap(), first);
+    }
+}
+
 #[test]
 fn case_i5_old_rows_go_with_new_ones() {
     let (mut db, inbox) = (shop(), Inbox::new("billing"));
