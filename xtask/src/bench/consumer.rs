@@ -7,11 +7,13 @@ use crate::Told;
 use crate::machine::Watch;
 use crate::world::{MEMORY_TOPIC, Setup, World};
 use anyhow::{Context, Result, ensure};
-use postbox::Inbox;
+use postbox::{EventId, Inbox};
 use postbox_consumer::{Consumer, Delivery, Error, Handler, Session, Tx};
 use sqlx::pool::PoolConnection;
 use sqlx::postgres::PgPoolOptions;
-use sqlx::{AssertSqlSafe, Connection, PgPool, Postgres};
+use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool, Postgres};
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -51,175 +53,225 @@ async fn shop() -> Result<(World, PgPool)> {
     Ok((world, pool))
 }
 
-/// How a transaction of one effect is made.
-#[derive(Clone, Copy, Debug)]
+/// How a transaction is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Way {
-    /// By the driver, without an event.
-    Bare,
-    /// By the driver, which asks `Inbox::accept` first.
-    Accept,
-    /// By the driver, in the statement of the effect, as in any language: by the function `accept`, and by an INSERT.
-    Function,
-    Insert,
-    /// By the driver, for a request that has a receipt.
-    Receipt,
+    /// By the driver: BEGIN, so many statements, COMMIT.
+    Driver(Asks, u64),
+    /// One statement, without BEGIN and COMMIT.
+    Alone(Asks),
     /// By the driver's pool, without an event, and by `Inbox::begin`.
-    Pool {
-        inbox: bool,
-    },
+    Pool { inbox: bool },
     /// As the consumer of Kafka does it, without and with the inbox.
-    Session {
-        inbox: bool,
-    },
+    Session { inbox: bool },
 }
 
-/// Who makes them.
-struct Client {
-    pool: PgPool,
-    connection: PoolConnection<Postgres>,
-    session: Session,
-    inbox: Inbox,
+/// What it asks beside its effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Asks {
+    Nothing,
+    /// In the statement of the effect, as in any language: the function `accept`, or an INSERT.
+    Function,
+    Insert,
+    /// In a message of its own: `Inbox::accept`, or `SELECT 1`, which is the least that any inbox could cost so.
+    Accept,
+    SelectOne,
+    Receipt,
+}
+
+const BARE: Way = Way::Driver(Asks::Nothing, 1);
+const RECEIPT: Way = Way::Driver(Asks::Receipt, 1);
+
+/// The figures of C1: a way, and the same effect without the inbox.
+const RATIOS: [(&str, Way, Way); 9] = [
+    ("consumer_ratio", Way::Session { inbox: true }, Way::Session { inbox: false }),
+    ("function_ratio", Way::Driver(Asks::Function, 1), BARE),
+    ("insert_ratio", Way::Driver(Asks::Insert, 1), BARE),
+    ("begin_ratio", Way::Pool { inbox: true }, Way::Pool { inbox: false }),
+    ("accept_ratio", Way::Driver(Asks::Accept, 1), BARE),
+    ("select_1_ratio", Way::Driver(Asks::SelectOne, 1), BARE),
+    ("accept_3_statements_ratio", Way::Driver(Asks::Accept, 3), Way::Driver(Asks::Nothing, 3)),
+    ("autocommit_ratio", Way::Alone(Asks::Function), Way::Alone(Asks::Nothing)),
+    ("receipt_ratio", RECEIPT, BARE),
+];
+
+/// The effects of one client, on rows that no other has.
+struct Effects {
+    next: u64,
     sql: String,
     sql_with_function: String,
     sql_with_insert: String,
 }
 
-impl Client {
-    async fn new(pool: &PgPool) -> Result<Client> {
-        let inbox = Inbox::new("bench");
-        let effect = effect("bare");
+impl Effects {
+    fn new(first: u64) -> Effects {
+        let sql = effect("bare");
         let insert = "INSERT INTO postbox.inbox (consumer, event_id) VALUES ('bench', $3::text::uuid)";
-        let session = Session::open(pool, &inbox, Duration::from_secs(60)).await?;
-        Ok(Client {
-            pool: pool.clone(),
-            connection: pool.acquire().await?,
-            session,
-            inbox,
-            sql_with_function: format!("{effect} AND (SELECT postbox.accept('bench', $3::text::uuid))"),
+        Effects {
+            next: first,
+            sql_with_function: format!("{sql} AND (SELECT postbox.accept('bench', $3::text::uuid))"),
             sql_with_insert: format!(
-                "WITH event AS ({insert} ON CONFLICT DO NOTHING RETURNING true) {effect} AND (TABLE event)"
+                "WITH event AS ({insert} ON CONFLICT DO NOTHING RETURNING true) {sql} AND (TABLE event)"
             ),
-            sql: effect,
-        })
+            sql,
+        }
     }
 
-    async fn transact(&mut self, way: Way, n: u64) -> Result<()> {
-        let event_id = postbox::Event::new("order", "42", "order.paid").id();
-        let effect = sqlx::query(AssertSqlSafe(&*self.sql)).bind(format!("a{}", n % AGGREGATES)).bind(n as i64);
-        if let Way::Session { inbox } = way {
-            match inbox {
-                true => ensure!(self.session.accept(event_id).await.map_err(anyhow::Error::from_boxed)?, "it is new"),
-                false => self.session.begin().await?,
-            }
-            effect.execute(&mut **self.session.tx()).await?;
-            return Ok(self.session.commit().await?);
-        }
-        if let Way::Pool { inbox } = way {
-            let mut tx = match inbox {
-                true => self.inbox.begin(&self.pool, event_id).await?.context("it is new")?,
-                false => self.pool.begin().await?,
-            };
-            effect.execute(&mut *tx).await?;
-            return Ok(tx.commit().await?);
-        }
-        let mut tx = self.connection.begin().await?;
-        if let Way::Function | Way::Insert = way {
-            let sql = if let Way::Insert = way { &self.sql_with_insert } else { &self.sql_with_function };
-            let effect = sqlx::query(AssertSqlSafe(&**sql)).bind(format!("a{}", n % AGGREGATES)).bind(n as i64);
-            ensure!(effect.bind(event_id.to_string()).execute(&mut *tx).await?.rows_affected() == 1, "it is new");
-            return Ok(tx.commit().await?);
-        }
-        let receipt = postbox::Receipt::new("bench", event_id.to_string(), "");
-        match way {
-            Way::Accept => ensure!(self.inbox.accept(&mut tx, event_id).await?, "it is new"),
-            Way::Receipt => ensure!(receipt.begin(&mut tx).await?.is_none(), "it is new"),
-            _ => {}
-        }
-        effect.execute(&mut *tx).await?;
-        if let Way::Receipt = way {
-            receipt.finish(&mut tx, "{}").await?;
-        }
-        Ok(tx.commit().await?)
+    async fn apply(&mut self, connection: &mut PgConnection, asks: Asks, event_id: EventId) -> Result<()> {
+        self.next += CLIENTS as u64;
+        let of = |sql: &str| {
+            sqlx::query(AssertSqlSafe(sql)).bind(format!("a{}", self.next % AGGREGATES)).bind(self.next as i64)
+        };
+        let effect = match asks {
+            Asks::Function => of(&self.sql_with_function).bind(event_id.to_string()),
+            Asks::Insert => of(&self.sql_with_insert).bind(event_id.to_string()),
+            _ => of(&self.sql),
+        };
+        ensure!(effect.execute(connection).await?.rows_affected() == 1, "a new event has its effect");
+        Ok(())
     }
 }
 
-/// Transactions per second of one effect each, in a closed loop; with an inbox, each of a new event.
-async fn transactions(pool: &PgPool, way: Way, time: Duration) -> Result<f64> {
-    let mut tasks = JoinSet::new();
-    for first in 0..CLIENTS as u64 {
-        let pool = pool.clone();
+/// Who makes them. It keeps its connections: a new one plans and reads the catalog first.
+struct Client {
+    pool: PgPool,
+    connection: PoolConnection<Postgres>,
+    session: Session,
+    inbox: Inbox,
+    effects: Effects,
+}
+
+impl Client {
+    async fn all(pool: &PgPool) -> Result<Vec<Client>> {
+        let mut clients = vec![];
+        for first in 0..CLIENTS as u64 {
+            let (inbox, connection) = (Inbox::new("bench"), pool.acquire().await?);
+            let session = Session::open(pool, &inbox, Duration::from_secs(60)).await?;
+            clients.push(Client { pool: pool.clone(), connection, session, inbox, effects: Effects::new(first) });
+        }
+        Ok(clients)
+    }
+
+    async fn transact(&mut self, way: Way) -> Result<()> {
+        let event_id = postbox::Event::new("order", "42", "order.paid").id();
+        match way {
+            Way::Alone(asks) => self.effects.apply(&mut self.connection, asks, event_id).await,
+            Way::Session { inbox } => {
+                match inbox {
+                    true => {
+                        ensure!(self.session.accept(event_id).await.map_err(anyhow::Error::from_boxed)?, "it is new")
+                    }
+                    false => self.session.begin().await?,
+                }
+                self.effects.apply(self.session.tx(), Asks::Nothing, event_id).await?;
+                Ok(self.session.commit().await?)
+            }
+            Way::Pool { inbox } => {
+                let mut tx = match inbox {
+                    true => self.inbox.begin(&self.pool, event_id).await?.context("it is new")?,
+                    false => self.pool.begin().await?,
+                };
+                self.effects.apply(&mut tx, Asks::Nothing, event_id).await?;
+                Ok(tx.commit().await?)
+            }
+            Way::Driver(asks, statements) => {
+                let mut tx = self.connection.begin().await?;
+                let receipt = || postbox::Receipt::new("bench", event_id.to_string(), "");
+                match asks {
+                    Asks::Accept => ensure!(self.inbox.accept(&mut tx, event_id).await?, "it is new"),
+                    Asks::SelectOne => drop(sqlx::query("SELECT 1").fetch_one(&mut *tx).await?),
+                    Asks::Receipt => ensure!(receipt().begin(&mut tx).await?.is_none(), "it is new"),
+                    Asks::Nothing | Asks::Function | Asks::Insert => {}
+                }
+                for _ in 0..statements {
+                    self.effects.apply(&mut tx, asks, event_id).await?;
+                }
+                if asks == Asks::Receipt {
+                    receipt().finish(&mut tx, "{}").await?;
+                }
+                Ok(tx.commit().await?)
+            }
+        }
+    }
+}
+
+/// Transactions per second, in a closed loop; with an inbox, each of a new event.
+async fn transactions(clients: &mut Vec<Client>, way: Way, time: Duration) -> Result<f64> {
+    let (mut tasks, start) = (JoinSet::new(), Instant::now());
+    for mut client in clients.drain(..) {
         tasks.spawn(async move {
-            let (mut client, mut done, start) = (Client::new(&pool).await?, 0, Instant::now());
-            while start.elapsed() < time {
-                client.transact(way, first + done * CLIENTS as u64).await?;
+            let mut done = 0;
+            while done == 0 || start.elapsed() < time {
+                client.transact(way).await?;
                 done += 1;
             }
-            let rate = done as f64 / start.elapsed().as_secs_f64();
-            client.session.close().await;
-            anyhow::Ok(rate)
+            anyhow::Ok((client, done))
         });
     }
-    let mut rate = 0.0;
-    while let Some(client) = tasks.join_next().await {
-        rate += client??;
+    let mut total = 0;
+    while let Some(task) = tasks.join_next().await {
+        let (client, done) = task??;
+        clients.push(client);
+        total += done;
     }
-    Ok(rate)
+    Ok(f64::from(total) / start.elapsed().as_secs_f64())
 }
 
 /// What the server is sent for each transaction, BEGIN and COMMIT as well.
-async fn statements(pool: &PgPool, way: Way) -> Result<f64> {
+async fn statements(pool: &PgPool, client: &mut Client, way: Way) -> Result<f64> {
     const TIMES: u64 = 100;
     // What a trigger asks at COMMIT begins as an expression, and nobody sends it.
     let asked = "SELECT sum(calls)::bigint FROM pg_stat_statements WHERE query NOT LIKE 'EXISTS%'";
-    let mut client = Client::new(pool).await?;
     let before: i64 = sqlx::query_scalar(asked).fetch_one(pool).await?;
-    for n in 0..TIMES {
-        client.transact(way, n).await?;
+    for _ in 0..TIMES {
+        client.transact(way).await?;
     }
     let after: i64 = sqlx::query_scalar(asked).fetch_one(pool).await?;
     Ok((after - before - 1) as f64 / TIMES as f64) // less the first look
 }
 
+/// The ratio of two rates over all rounds, and its margin of error at 95 %: two standard errors of the ratio estimator.
+fn ratio(with: &[f64], without: &[f64]) -> (f64, f64) {
+    let total: f64 = without.iter().sum();
+    let ratio = with.iter().sum::<f64>() / total;
+    let squares: f64 = with.iter().zip(without).map(|(with, without)| (with - ratio * without).powi(2)).sum();
+    (ratio, 2.0 * squares.sqrt() / total)
+}
+
 pub(super) async fn c1(scale: Scale) -> Result<()> {
-    const WAYS: [Way; 9] = [
-        Way::Bare,
-        Way::Accept,
-        Way::Function,
-        Way::Insert,
-        Way::Receipt,
-        Way::Pool { inbox: false },
-        Way::Pool { inbox: true },
-        Way::Session { inbox: false },
-        Way::Session { inbox: true },
-    ];
     // Short and often: the machine's speed changes by the second.
-    let (rounds, time) = (scale.rounds(40), scale.time(Duration::from_millis(500)));
+    let (rounds, time) = (scale.rounds(200), scale.time(Duration::from_millis(100)));
     let ((_world, pool), watch) = (shop().await?, Watch::start()?);
-    let mut rates = WAYS.map(|_| vec![]);
-    for round in 0..=rounds {
-        for (way, rates) in WAYS.into_iter().zip(&mut rates) {
-            let rate = transactions(&pool, way, time).await?;
-            if round > 0 {
-                rates.push(rate) // the first warms up
-            }
-        }
-        let last: Vec<String> = rates.iter().filter_map(|rates| Some(format!("{:.0}", rates.last()?))).collect();
-        eprintln!("round {round}: {} transactions/s", last.join(", "));
+    let mut clients = Client::all(&pool).await?;
+    let mut rates: HashMap<Way, Vec<f64>> =
+        RATIOS.iter().flat_map(|&(_, with, without)| [(with, vec![]), (without, vec![])]).collect();
+    for &way in rates.keys() {
+        transactions(&mut clients, way, scale.pause(FILL)).await?; // warms up
     }
-    let [bare, accept, function, insert, receipt, pool_bare, pool_begin, session, session_accept] = rates.map(median);
-    let added = statements(&pool, Way::Receipt).await? - statements(&pool, Way::Bare).await?;
-    let figures = vec![
-        ("bare_per_s", bare.round().into()),
-        ("accept_ratio", round(accept / bare).into()),
-        ("function_ratio", round(function / bare).into()),
-        ("insert_ratio", round(insert / bare).into()),
-        ("begin_ratio", round(pool_begin / pool_bare).into()),
-        ("receipt_ratio", round(receipt / bare).into()),
+    for round in 1..=rounds {
+        // In another order each time: what the machine does at regular times would else always meet the same way.
+        let (mut turns, order) = (Vec::from_iter(&mut rates), RandomState::new());
+        turns.sort_by_key(|(way, _)| order.hash_one(way));
+        for (&way, rates) in turns {
+            rates.push(transactions(&mut clients, way, time).await?);
+        }
+        if round % 10 == 0 {
+            eprintln!("round {round} of {rounds}: {:.0} transactions/s without events", rates[&BARE][round - 1]);
+        }
+    }
+    let per_s = |way| median(rates[&way].clone()).round().into();
+    let mut figures = vec![("bare_per_s", per_s(BARE))];
+    let ratios = RATIOS.map(|(name, with, without)| (name, ratio(&rates[&with], &rates[&without])));
+    let thousandths = |value: f64| ((value * 1e3).round() / 1e3).into();
+    figures.extend(ratios.map(|(name, (ratio, _))| (name, thousandths(ratio))));
+    let added = statements(&pool, &mut clients[0], RECEIPT).await? - statements(&pool, &mut clients[0], BARE).await?;
+    figures.extend([
+        ("margin_max", thousandths(ratios.iter().map(|(_, (_, margin))| *margin).fold(0.0, f64::max))),
         ("receipt_statements", round(added).into()),
-        ("consumer_without_per_s", session.round().into()),
-        ("consumer_ratio", round(session_accept / session).into()),
+        ("consumer_without_per_s", per_s(Way::Session { inbox: false })),
+        ("autocommit_per_s", per_s(Way::Alone(Asks::Function))),
         ("foreign_cores", watch.foreign_cores()?.into()),
-    ];
+    ]);
     tell("c1", figures, 0, 0, 0)
 }
 
@@ -268,11 +320,11 @@ pub(super) async fn c2(scale: Scale) -> Result<()> {
     let (world, pool) = shop().await?;
     let events = scale.events(1_000_000);
     warm(&world, events)?;
-    let (watch, mut rates) = (Watch::start()?, [vec![], vec![]]);
+    let (watch, mut clients, mut rates) = (Watch::start()?, Client::all(&pool).await?, [vec![], vec![]]);
     let applied =
         async || sqlx::query_scalar::<_, i64>("SELECT sum(events)::bigint FROM app.account").fetch_one(&pool).await;
     for round in 0..=rounds {
-        let bare = transactions(&pool, Way::Bare, time).await?;
+        let bare = transactions(&mut clients, BARE, time).await?;
         let consumed = consume(&world, &pool, 1, time, u64::MAX).await?;
         eprintln!("round {round}: {bare:.0} transactions/s without events, {consumed:.0} events/s");
         if round > 0 {
@@ -306,4 +358,15 @@ fn tell(scenario: &str, mut figures: Figures, lost: u64, reordered: u64, duplica
     let wrong = format!("{scenario} was wrong: {lost} lost, {reordered} reordered, {duplicated} duplicated");
     ensure!(lost + reordered + duplicated == 0, Told(wrong));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ratio;
+
+    #[test]
+    fn a_slow_round_is_no_error_of_a_ratio_and_a_slow_turn_is() {
+        assert_eq!(ratio(&[75.0, 30.0], &[100.0, 40.0]), (0.75, 0.0));
+        assert_eq!(ratio(&[85.0, 65.0, 85.0, 65.0], &[100.0; 4]), (0.75, 0.1));
+    }
 }

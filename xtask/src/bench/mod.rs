@@ -80,10 +80,10 @@ pub(crate) struct Scale {
     /// s2: what goes on beside the events that are measured
     #[arg(long, value_enum)]
     beside: Option<Beside>,
-    /// s1, s2, s6, s9, s12, c2: how long a measurement lasts [default: 30, 60, 5, 15, 60, 5]; c1: half a second
+    /// s1, s2, s6, s9, s12, c2: how long a measurement lasts [default: 30, 60, 5, 15, 60, 5]; c1: a tenth of a second
     #[arg(long)]
     seconds: Option<u64>,
-    /// s6, c2: rounds [default: 5]; c1: 40; s9: 3; s11: silences [default: 7]
+    /// s6, c2: rounds [default: 5]; c1: 200; s9: 3; s11: silences [default: 7]
     #[arg(long)]
     rounds: Option<usize>,
 }
