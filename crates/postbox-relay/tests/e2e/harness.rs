@@ -340,11 +340,15 @@ pub(crate) fn until(what: &str, fact: impl FnMut() -> bool) {
 /// Whether a fact holds in time.
 pub(crate) fn comes(mut fact: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + DEADLINE;
-    while !fact() {
+    loop {
+        let looked = Instant::now();
+        if fact() {
+            return true;
+        }
         if Instant::now() > deadline {
             return false;
         }
-        std::thread::park_timeout(Duration::from_millis(20));
+        // Most looks start a process or a session: without a longer pause, tests that wait take the cores from those that work.
+        std::thread::park_timeout((8 * looked.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
-    true
 }
