@@ -4,7 +4,7 @@
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use crate::{Receipt, ReceiptError};
 use ::axum::body::{Body, to_bytes};
-use ::axum::extract::{FromRequestParts, Request, State};
+use ::axum::extract::{FromRequestParts, OriginalUri, Request, State};
 use ::axum::http::request::Parts;
 use ::axum::http::{
     HeaderName, HeaderValue, StatusCode,
@@ -104,8 +104,10 @@ impl Receipts {
         }
         let body = to_bytes(body, REQUEST_BYTES_MAX).await;
         let body = body.map_err(|error| Refusal(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
+        // A nested router sees a path without its beginning, which may be all that tells two requests apart.
+        let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |whole| &whole.0);
         let mut hash = Sha256::new();
-        hash.update(format!("{} {}\n", parts.method, parts.uri.path_and_query().map_or("", |path| path.as_str())));
+        hash.update(format!("{} {}\n", parts.method, uri.path_and_query().map_or("", |path| path.as_str())));
         hash.update(&body);
         let receipt = Receipt::new(&*self.operation, key, BASE64_STANDARD.encode(hash.finalize()));
         let mut receipt = receipt.tenant((self.tenant)(&parts)).patience(self.patience);

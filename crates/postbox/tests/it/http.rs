@@ -130,3 +130,12 @@ async fn receipts_may_be_in_another_schema() {
     let kept = client.query_one("SELECT count(*) FROM ledger.request", &[]).await.unwrap();
     assert_eq!(kept.get::<_, i64>(0), 1);
 }
+
+#[tokio::test]
+async fn case_i4_the_whole_path_tells_requests_apart_in_a_nested_router() {
+    let (_db, routes) = shop().await;
+    let app = Router::new().nest("/shops/{shop}", routes);
+    for (path, status) in [("/shops/1/orders", 201), ("/shops/2/orders", 422), ("/shops/1/orders", 201)] {
+        assert_eq!(told(&app, request(path, &[("idempotency-key", "k")], "tea")).await.0, status, "{path}");
+    }
+}
