@@ -2,6 +2,7 @@
 -- A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does. Call them by SELECT:
 -- DO keeps their errors to itself. {schema} stands for the quoted name of a database of their own, beside the service's.
 -- Functions that write say READS SQL DATA: with a binary log, others are refused; its format may be ROW or MIXED.
+-- Parameters are one wider than their columns: a caller's lax sql_mode cuts arguments off, and what is left must still be refused.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;                     -- functions keep it: what is too long is an error, not cut off
 CREATE DATABASE IF NOT EXISTS {schema};
 
@@ -14,9 +15,9 @@ CREATE FUNCTION {schema}.inbox_retention() RETURNS int DETERMINISTIC NO SQL
 RETURN 30;;
 
 -- The id of an event as it is kept.
-CREATE FUNCTION {schema}.id_of(event_id varchar(36) CHARACTER SET utf8mb4) RETURNS binary(16) DETERMINISTIC NO SQL
+CREATE FUNCTION {schema}.id_of(event_id varchar(37) CHARACTER SET utf8mb4) RETURNS binary(16) DETERMINISTIC NO SQL
 BEGIN
-  IF coalesce(length(replace(event_id, '-', '')) <> 32 OR event_id RLIKE '[^0-9A-Fa-f-]', TRUE) THEN
+  IF coalesce(length(event_id) > 36 OR length(replace(event_id, '-', '')) <> 32 OR event_id RLIKE '[^0-9A-Fa-f-]', TRUE) THEN
     SIGNAL SQLSTATE 'PB005' SET MYSQL_ERRNO = 30005, MESSAGE_TEXT = 'the id of an event is a UUID: its header event_id';
   END IF;
   RETURN unhex(replace(event_id, '-', ''));
@@ -24,7 +25,7 @@ END;;
 
 -- True the first time that this consumer is given the event: have its effect, in this transaction. False: it had its effect, there is
 -- nothing to do. Two deliveries at the same instant: the second waits for the first, and is a duplicate if that commits.
-CREATE FUNCTION {schema}.accept(consumer varchar(255) CHARACTER SET utf8mb4, event_id varchar(36) CHARACTER SET utf8mb4) RETURNS boolean
+CREATE FUNCTION {schema}.accept(consumer varchar(256) CHARACTER SET utf8mb4, event_id varchar(37) CHARACTER SET utf8mb4) RETURNS boolean
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   INSERT INTO {schema}.inbox (event_id, consumer, accepted_at) VALUES ({schema}.id_of(event_id), consumer, utc_timestamp())
@@ -38,8 +39,8 @@ END;;
 --   gap        one before it is missing: refuse it and have it delivered again, wait for the missing one, or fetch the aggregate's
 --              state from its owner and say so with accept_newer()
 -- Another event under the number of the last one is no duplicate: it fails as a duplicate key does.
-CREATE FUNCTION {schema}.accept_in_order(consumer varchar(255) CHARACTER SET utf8mb4, aggregate_type varchar(255) CHARACTER SET utf8mb4,
-  aggregate_id varchar(255) CHARACTER SET utf8mb4, seq bigint, event_id varchar(36) CHARACTER SET utf8mb4) RETURNS varchar(9) CHARACTER SET utf8mb4
+CREATE FUNCTION {schema}.accept_in_order(consumer varchar(256) CHARACTER SET utf8mb4, aggregate_type varchar(256) CHARACTER SET utf8mb4,
+  aggregate_id varchar(1021) CHARACTER SET utf8mb4, seq bigint, event_id varchar(37) CHARACTER SET utf8mb4) RETURNS varchar(9) CHARACTER SET utf8mb4
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE id binary(16) DEFAULT {schema}.id_of(event_id);
@@ -66,8 +67,8 @@ END;;
 
 -- For effects that replace the whole state: true if this version is newer than all that this consumer has applied of the aggregate.
 -- An old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and 58 is next.
-CREATE FUNCTION {schema}.accept_newer(consumer varchar(255) CHARACTER SET utf8mb4, aggregate_type varchar(255) CHARACTER SET utf8mb4,
-  aggregate_id varchar(255) CHARACTER SET utf8mb4, seq bigint) RETURNS boolean
+CREATE FUNCTION {schema}.accept_newer(consumer varchar(256) CHARACTER SET utf8mb4, aggregate_type varchar(256) CHARACTER SET utf8mb4,
+  aggregate_id varchar(1021) CHARACTER SET utf8mb4, seq bigint) RETURNS boolean
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE last bigint;

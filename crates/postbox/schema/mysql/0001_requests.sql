@@ -2,6 +2,7 @@
 -- answer, and the effect happens once. begin_request() is called first in the transaction of the effect, finish_request() last: effect
 -- and receipt commit together, or neither does, and then the key is free again. Call them by SELECT: DO keeps their errors to itself.
 -- {schema} stands for the quoted name of a database of their own, beside the service's.
+-- Parameters are one wider than their columns: a caller's lax sql_mode cuts arguments off, and what is left must still be refused.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;                     -- functions keep it: what is too long is an error, not cut off
 CREATE DATABASE IF NOT EXISTS {schema};
 
@@ -15,8 +16,8 @@ RETURN 7;;
 -- transaction with this key is open, this waits for it, at most for innodb_lock_wait_timeout, and fails then with error 1205: answer
 -- 409, the request is being worked on. SQLSTATE PB006: the key was used for another request; answer 422. Keys of other operations and
 -- tenants are other keys. After any error, roll back.
-CREATE FUNCTION {schema}.begin_request(operation varchar(255) CHARACTER SET utf8mb4, request_key varchar(250) CHARACTER SET utf8mb4,
-  request_hash varchar(255) CHARACTER SET utf8mb4, tenant varchar(255) CHARACTER SET utf8mb4) RETURNS longtext CHARACTER SET utf8mb4
+CREATE FUNCTION {schema}.begin_request(operation varchar(256) CHARACTER SET utf8mb4, request_key varchar(1001) CHARACTER SET utf8mb4,
+  request_hash varchar(256) CHARACTER SET utf8mb4, tenant varchar(256) CHARACTER SET utf8mb4) RETURNS longtext CHARACTER SET utf8mb4
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE known varbinary(255);
@@ -42,8 +43,8 @@ BEGIN
 END;;
 
 -- Keeps the answer for whoever repeats the request.
-CREATE FUNCTION {schema}.finish_request(operation varchar(255) CHARACTER SET utf8mb4, request_key varchar(250) CHARACTER SET utf8mb4,
-  response longtext CHARACTER SET utf8mb4, tenant varchar(255) CHARACTER SET utf8mb4) RETURNS boolean
+CREATE FUNCTION {schema}.finish_request(operation varchar(256) CHARACTER SET utf8mb4, request_key varchar(1001) CHARACTER SET utf8mb4,
+  response longtext CHARACTER SET utf8mb4, tenant varchar(256) CHARACTER SET utf8mb4) RETURNS boolean
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   UPDATE {schema}.request r SET r.response = response

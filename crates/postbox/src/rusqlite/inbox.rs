@@ -99,7 +99,7 @@ impl Inbox {
             Some((last, Some(other))) if last == seq && !other.eq_ignore_ascii_case(&id) => {
                 let text =
                     format!("{aggregate_type}/{aggregate_id} has two events with the number {seq}: {other} and {id}");
-                return Err(DatabaseError::new(None, text.clone(), text));
+                return Err(DatabaseError::new(Some("23505".into()), text.clone(), text));
             }
             _ if last.as_ref().map_or(0, |(last, _)| *last).max(0) == seq - 1 => {
                 let sql = format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2, ?3, ?4, ?5)");

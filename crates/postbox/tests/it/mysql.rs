@@ -170,3 +170,24 @@ fn mysql_the_guides_sql_runs() {
     assert_eq!(db.run("root", listing).unwrap(), "1\nNULL\n1");
     assert_eq!(db.run("billing", &listing.replace("GRANT", "-- ")).unwrap_err().to_string().lines().count(), 1);
 }
+
+/// Cut off, two keys would be one.
+#[test]
+fn mysql_refuses_what_is_too_long_whatever_the_callers_sql_mode() {
+    let db = shop();
+    for call in [
+        "accept(@long, uuid())",
+        "accept('billing', concat(uuid(), '-2'))",
+        "accept_in_order('ledger', 'order', @long, 1, uuid())",
+        "accept_newer('search', @long, '7', 1)",
+        "accept_newer('search', 'product', @long, 1)",
+        "begin_request(@long, 'key', 'hash', '')",
+        "begin_request('order.place', @long, 'hash', '')",
+        "begin_request('order.place', 'key', @long, '')",
+        "begin_request('order.place', 'key', 'hash', @long)",
+    ] {
+        let sql = format!("SET sql_mode = '', @long = repeat('x', 2000); BEGIN; SELECT `post``box`.{call};");
+        let error = db.run("app", &sql).expect_err(call).to_string();
+        assert!(error.starts_with("ERROR 1406") || error.starts_with("ERROR 30005"), "{call}: {error}");
+    }
+}

@@ -64,8 +64,9 @@ fn case_i2_i3_events_have_their_effect_once_and_in_order() {
     assert_eq!([5, 4, 5].map(|seq| inbox.accept_newer(&tx, ("order", "42"), seq).unwrap()), [true, false, false]);
     assert_eq!([5, 7, 6].map(ask), [Duplicate, Gap, Apply]);
     assert_eq!([Apply, Duplicate, Gap].map(|what| inbox.count_of(what)), [7, 6, 3], "also what was rolled back");
-    let error = inbox.accept_in_order(&tx, ("order", "42"), 6, id).unwrap_err().to_string();
-    assert!(error.contains("two events with the number 6"), "{error}");
+    let error = inbox.accept_in_order(&tx, ("order", "42"), 6, id).unwrap_err();
+    assert_eq!(error.sqlstate(), Some("23505"));
+    assert!(error.to_string().contains("two events with the number 6"), "{error}");
 }
 
 /// As on PostgreSQL: an event that can never be the next one is neither waited for nor taken for a duplicate.
