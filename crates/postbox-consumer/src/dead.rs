@@ -47,12 +47,22 @@ pub(crate) async fn bury<H>(worker: &Worker<H>, event: &Delivery, error: &Error)
     delivery["in_order"] = worker.consumer.numbered.is_some().into();
     let sql = format!("SELECT {}.inbox_bury($1, $2::text::uuid, $3::text::json, $4, $5, $6)", inbox.quoted_schema());
     let burial = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(event.id.to_string());
-    let burial = burial
-        .bind(delivery.to_string().replace("\\u0000", "\\ufffd"))
-        .bind(&event.payload)
-        .bind(error.to_string().replace('\0', "")); // which no text of PostgreSQL holds
+    let burial = burial.bind(readable(delivery)).bind(&event.payload).bind(error.to_string().replace('\0', "")); // which no text of PostgreSQL holds
     burial.bind(i32::try_from(event.attempts).unwrap_or(i32::MAX)).execute(&worker.pool).await?;
     Ok(())
+}
+
+/// PostgreSQL reads no field of a JSON document with a NUL anywhere. Such a one has U+FFFD instead, and itself as a text in `exact`.
+fn readable(mut delivery: serde_json::Value) -> String {
+    let without_nul = |json: &str| {
+        let between_backslashes = json.split(r"\\").map(|piece| piece.replace(r"\u0000", r"\ufffd"));
+        between_backslashes.collect::<Vec<_>>().join(r"\\")
+    };
+    let exact = delivery.to_string();
+    if without_nul(&exact) != exact {
+        delivery["exact"] = exact.into();
+    }
+    without_nul(&delivery.to_string())
 }
 
 /// Each in a transaction of its own; one that fails is dead again, with what it met now.
@@ -99,8 +109,8 @@ async fn apply<H: Handler>(worker: &Worker<H>, id: &str) -> Result<u64, Error> {
     let mut tx = worker.pool.begin_with(AssertSqlSafe(session::begin(worker.consumer.effect_timeout))).await?;
     // Members of the group go through the letters one behind the other: their order counts.
     let sql = format!(
-        "SELECT delivery::text, payload, attempts FROM {schema}.inbox_dead WHERE consumer = $1 AND event_id = $2::text::uuid AND again \
-         FOR UPDATE"
+        "SELECT coalesce(delivery->>'exact', delivery::text), payload, attempts FROM {schema}.inbox_dead \
+         WHERE consumer = $1 AND event_id = $2::text::uuid AND again FOR UPDATE"
     );
     let row = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(id).fetch_optional(&mut *tx).await?;
     let Some(row) = row else { return Ok(0) }; // another member had it

@@ -18,13 +18,13 @@ pub struct Delivery {
     pub event_type: String,
     /// Of the aggregate that it happened to.
     pub aggregate_type: String,
-    /// The message's key.
+    /// The message's key; one that is no UTF-8 with escapes, as `a\xff`.
     pub aggregate_id: String,
     /// Its number within the aggregate, where the service has one.
     pub aggregate_seq: Option<i64>,
     /// Of the payload; handle this one and the one before it.
     pub schema_version: i32,
-    /// All headers whose values are text.
+    /// All headers whose names and values are text.
     pub headers: Vec<(String, String)>,
     /// `None`: a tombstone.
     #[serde(skip)]
@@ -55,7 +55,10 @@ const IDS: [&str; 3] = ["event_id", "ce_id", "id"];
 impl Delivery {
     pub(crate) fn of(message: &BorrowedMessage<'_>, topic: Arc<str>, hasher: &RandomState) -> Delivery {
         let text = |bytes: &[u8]| std::str::from_utf8(bytes).ok().map(str::to_owned);
-        let all = message.headers().into_iter().flat_map(|headers| headers.iter());
+        // rdkafka panics at a name that is no UTF-8, and has no other way to read it.
+        let all = message.headers().into_iter().flat_map(|headers| {
+            (0..headers.count()).filter_map(move |place| std::panic::catch_unwind(|| headers.get(place)).ok())
+        });
         let mut headers: Vec<(String, String)> =
             all.filter_map(|header| Some((header.key.to_owned(), text(header.value?)?))).collect();
         let payload = opened(&mut headers, message.payload());
@@ -85,7 +88,10 @@ impl Delivery {
                 Some(own) => own.to_owned(),
                 None => find("ce_source").and_then(aggregate_of).unwrap_or_default(),
             },
-            aggregate_id: message.key().map(String::from_utf8_lossy).unwrap_or_default().into_owned(),
+            aggregate_id: message
+                .key()
+                .map(|key| text(key).unwrap_or_else(|| key.escape_ascii().to_string()))
+                .unwrap_or_default(),
             aggregate_seq: find("aggregate_seq").or_else(|| find("ce_sequence")).and_then(|seq| seq.parse().ok()),
             schema_version: find("schema_version")
                 .or_else(|| find("ce_schemaversion"))

@@ -2,8 +2,8 @@
 
 use crate::scene::{Scene, Totals, event};
 use postbox::{EventId, Inbox};
-use postbox_consumer::{Gap, Session};
-use postbox_testkit::services::{Mode, PgBouncer, TcpProxy};
+use postbox_consumer::{Delivery, Error, Gap, Handler, Reject, Session, Tx};
+use postbox_testkit::services::{Kafka, Mode, PgBouncer, TcpProxy};
 use sqlx::{Executor, PgPool};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -199,4 +199,38 @@ async fn a_session_may_be_a_poolers() {
         assert!(!session.accept(event_id).await.unwrap());
     }
     assert_eq!(backends.len(), 3);
+}
+
+/// Refuses each event at first; then writes down what it was given.
+struct Reluctant;
+
+impl Handler for Reluctant {
+    async fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<(), Error> {
+        if event.attempts == 0 {
+            return Err(Reject("not yet".into()).into());
+        }
+        let given = format!("{} {}", event.event_type, event.aggregate_id.replace('\0', "NUL"));
+        sqlx::query("INSERT INTO applied (key) VALUES ($1)").bind(given).execute(&mut **tx).await?;
+        Ok(())
+    }
+}
+
+/// Of other producers, whose keys and names of headers are any bytes.
+#[tokio::test(flavor = "multi_thread")]
+async fn strange_bytes_end_no_consumer_and_a_dead_event_comes_back_as_it_was() {
+    let scene = Scene::set().await;
+    let send = r#"printf 'a\\u0000:1\nb\0:1\nc\376:1\nc\377:1\n' |
+        kcat -P -b "$0" -t "$1" -K: -H "$(printf 'caf\351=1')" -H event_type=moved"#;
+    let sent =
+        std::process::Command::new("sh").args(["-c", send, &Kafka::shared().bootstrap(), scene.topic()]).status();
+    assert!(sent.unwrap().success());
+    let consumer = scene.consumer();
+    let running = scene.run(consumer.clone(), Reluctant);
+    scene.until("all are dead", async || consumer.figures().dead == 4).await;
+    sqlx::query("SELECT postbox.inbox_retry($1)").bind(scene.group()).execute(&scene.pool).await.unwrap();
+    scene.until_applied(4).await;
+    running.stop().await;
+    let given: Vec<String> =
+        sqlx::query_scalar("SELECT key FROM applied ORDER BY 1").fetch_all(&scene.pool).await.unwrap();
+    assert_eq!(given, [r"moved a\u0000", "moved bNUL", r"moved c\xfe", r"moved c\xff"]);
 }
