@@ -29,7 +29,7 @@ func consumeKafka(apply func(headers map[string]string, payload []byte) error) {
 				headers[header.Key] = string(header.Value)
 			}
 			for err := apply(headers, event.Value); err != nil; err = apply(headers, event.Value) {
-				log.Println("again in a second:", err)
+				log.Println("event", headers["event_id"], "again in a second:", err)
 				time.Sleep(time.Second)
 			}
 		})

@@ -21,8 +21,8 @@ import (
 )
 
 const tables = `
-CREATE TABLE IF NOT EXISTS payments (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, purpose text NOT NULL, amount bigint NOT NULL);
-CREATE TABLE IF NOT EXISTS paid (purpose text PRIMARY KEY, amount numeric NOT NULL);`
+CREATE TABLE IF NOT EXISTS payments (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, purpose varchar(200) NOT NULL, amount bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS paid (purpose varchar(200) PRIMARY KEY, amount numeric NOT NULL);`
 
 type payment struct {
 	Purpose string `json:"purpose"`

@@ -24,7 +24,7 @@ final class Kafka {
                             effect.of(headers, event.value());
                             break;
                         } catch (Exception error) {
-                            System.err.println("again in a second: " + error);
+                            System.err.println("event " + headers.get("event_id") + " again in a second: " + error);
                             Thread.sleep(1000);
                         }
                     }

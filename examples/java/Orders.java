@@ -16,8 +16,8 @@ import java.util.concurrent.Executors;
  */
 public final class Orders {
     static final String TABLES = """
-        CREATE TABLE IF NOT EXISTS orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text NOT NULL, total bigint NOT NULL);
-        CREATE TABLE IF NOT EXISTS spent (customer text PRIMARY KEY, total numeric NOT NULL);""";
+        CREATE TABLE IF NOT EXISTS orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
+        CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL);""";
 
     /** What the database says of a request that it refuses. Any other error may be over soon: 503, and the client tries again. */
     static final Map<String, Integer> REFUSED = Map.of(

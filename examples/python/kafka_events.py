@@ -25,13 +25,14 @@ def consume(apply, topic="order", group="billing", **settings):
         if message.error():
             print("kafka:", message.error(), file=sys.stderr)
             continue
+        headers = {name: (value or b"").decode(errors="replace") for name, value in message.headers() or []}
         pause = 1
         while True:
             try:
-                apply({name: value.decode() for name, value in message.headers()}, message.value())
+                apply(headers, message.value())
                 break
             except Exception as error:
-                print(f"again in {pause} s: {error!r}", file=sys.stderr)
+                print(f"event {headers.get('event_id')} again in {pause} s: {error!r}", file=sys.stderr)
                 time.sleep(pause)
                 pause = min(2 * pause, 60)
         consumer.commit(message)  # not waited for: if it is lost, the event comes again

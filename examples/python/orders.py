@@ -20,8 +20,8 @@ PORT = int(os.environ.get("PORT", "8080"))
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS orders (
-  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text NOT NULL, total bigint NOT NULL);
-CREATE TABLE IF NOT EXISTS spent (customer text PRIMARY KEY, total numeric NOT NULL);
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL);
 """
 
 # What the database says of a request that it refuses. Any other error may be over soon: 503, and the client tries again.

@@ -13,7 +13,7 @@ from uuid import UUID
 import uvicorn
 from fastapi import Body, FastAPI, Header, Response
 from kafka_events import consume
-from sqlalchemy import JSON, BigInteger, Identity, Numeric, create_engine, func, literal, select
+from sqlalchemy import JSON, BigInteger, Identity, Numeric, String, create_engine, func, literal, select
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.exc import DataError, DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
@@ -32,13 +32,13 @@ class Base(DeclarativeBase):
 class Order(Base):
     __tablename__ = "orders"
     id: Mapped[int] = mapped_column(BigInteger, Identity(always=True), primary_key=True)
-    customer: Mapped[str]
+    customer: Mapped[str] = mapped_column(String(200))
     total: Mapped[int] = mapped_column(BigInteger)
 
 
 class Spent(Base):
     __tablename__ = "spent"
-    customer: Mapped[str] = mapped_column(primary_key=True)
+    customer: Mapped[str] = mapped_column(String(200), primary_key=True)
     total: Mapped[int] = mapped_column(Numeric)
 
 

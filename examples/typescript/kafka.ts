@@ -26,7 +26,7 @@ async function read(apply: Apply) {
   try {
     const events = await consumer.consume({ topics: [TOPIC], autocommit: false, mode: "committed", fallbackMode: "earliest" });
     for await (const event of events) {
-      while (!(await applied(apply(Object.fromEntries(event.headers), event.value)))) await sleep(1000);
+      while (!(await applied(apply, Object.fromEntries(event.headers), event.value))) await sleep(1000);
       await event.commit();
     }
   } finally {
@@ -34,12 +34,12 @@ async function read(apply: Apply) {
   }
 }
 
-async function applied(effect: Promise<void>): Promise<boolean> {
+async function applied(apply: Apply, headers: Record<string, string>, payload: string): Promise<boolean> {
   try {
-    await effect;
+    await apply(headers, payload);
     return true;
   } catch (error) {
-    console.error("again in a second:", error);
+    console.error("event", headers.event_id, "again in a second:", error);
     return false;
   }
 }

@@ -11,14 +11,15 @@ const { DATABASE_URL = "postgres://localhost/shop", PORT = "8080" } = process.en
 
 const TABLES = `
 CREATE TABLE IF NOT EXISTS orders (
-  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text NOT NULL, total bigint NOT NULL);
-CREATE TABLE IF NOT EXISTS spent (customer text PRIMARY KEY, total numeric NOT NULL);`;
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL);`;
 
 type Order = { customer: string; total: number };
 type Answer = { status: number; body?: string };
 
 const pool = new pg.Pool({ connectionString: DATABASE_URL });
 pool.on("error", (error) => console.error("an idle connection broke:", error.message)); // without this it ends the process
+pool.on("connect", (db) => db.on("error", () => {})); // so would one in use, whose query fails with the same error
 
 /** Commits what `work` did, or nothing of it where it throws. */
 async function transaction<T>(work: (db: pg.PoolClient) => Promise<T>): Promise<T> {

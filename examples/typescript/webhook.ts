@@ -14,7 +14,7 @@ export function consume(apply: (headers: Headers, payload: string) => Promise<vo
     try {
       const signed = request.headers as Headers;
       const payload = await buffer(request);
-      webhook.verify(payload, signed); // or it throws
+      webhook.verify(payload, signed, { jsonParse: false }); // or it throws
       const headers = Object.fromEntries(Object.entries(signed).map(([name, value]) => [name.replaceAll("-", "_"), value]));
       await apply({ ...headers, event_id: signed["webhook-id"] }, payload.toString()); // the id that was signed
       return 204; // committed: the relay need not send it again

@@ -13,8 +13,8 @@ use std::future::IntoFuture;
 
 const TABLES: &str = "
 CREATE TABLE IF NOT EXISTS orders (
-  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text NOT NULL, total bigint NOT NULL);
-CREATE TABLE IF NOT EXISTS spent (customer text PRIMARY KEY, total numeric NOT NULL);";
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
+CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL);";
 
 #[derive(Deserialize)]
 struct Order {
@@ -39,8 +39,8 @@ impl TypedEvent for OrderPlaced {
 
 /// `once` around this route begins the transaction, commits it with the answer, and gives that again to who repeats the request.
 async fn place(mut tx: Tx, Json(order): Json<Order>) -> Result<(StatusCode, Json<Value>), StatusCode> {
-    if order.customer.contains('\0') {
-        return Err(StatusCode::BAD_REQUEST); // no text of PostgreSQL has it
+    if order.customer.len() > 200 || order.customer.contains('\0') {
+        return Err(StatusCode::BAD_REQUEST); // no table takes it
     }
     let id = insert(&mut tx, order).await.map_err(|error| {
         eprintln!("{error}");

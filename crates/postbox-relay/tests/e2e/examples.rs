@@ -6,20 +6,39 @@ use crate::harness::{Folder, until};
 use crate::kafka::{to_topic, topic_name};
 use crate::postgres::execute;
 use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// What the clients want done, and how often each asks for it.
-const ORDERS: usize = 60;
+/// Orders between two blows, and how many clients ask for each.
+const CALM: usize = 10;
 const TIMES: usize = 3;
+
+/// A row in `trap` holds who writes to the inbox or the receipts, at that statement or in its COMMIT, which then succeeds without anybody
+/// hearing of it. Who is held has an advisory lock.
+const TRAPS: &str = "CREATE TABLE trap (name text);
+CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+  WHILE EXISTS (SELECT FROM public.trap WHERE name = TG_ARGV[0]) AND pg_try_advisory_xact_lock(4711, length(TG_ARGV[0])) LOOP
+    PERFORM pg_sleep(0.02);
+  END LOOP;
+  RETURN NULL;
+END $$;
+CREATE TRIGGER at_write AFTER INSERT ON postbox.inbox FOR EACH ROW EXECUTE FUNCTION hold('inbox write');
+CREATE TRIGGER at_write AFTER UPDATE ON postbox.request FOR EACH ROW EXECUTE FUNCTION hold('request write');
+CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON postbox.inbox INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION hold('inbox commit');
+CREATE CONSTRAINT TRIGGER at_commit AFTER UPDATE ON postbox.request INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION hold('request commit')";
+const CAUGHT: &str = "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database
+    WHERE locktype = 'advisory' AND classid = 4711 AND datname = current_database()";
+
+/// An event of a type that no example knows, and no JSON.
+const STRANGER: &str =
+    "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers, payload_binary, content_type)
+    SELECT aggregate_type, 'stranger', 'note.added', headers, 'hello', 'text/plain' FROM postbox.outbox LIMIT 1";
 
 pub(crate) struct Example {
     /// The line of examples/README.md that starts it.
@@ -155,58 +174,53 @@ impl Example {
         self.is_whole_in(self.scene());
     }
 
-    /// Killed in the middle of requests that repeat each other.
+    /// Struck in the middle of a request that others repeat, and of an event.
     pub(crate) fn is_whole_in(&self, (relay, database, mut service): (Folder, String, Service)) {
-        let door = service.door.clone();
-        let (_relay, answered) = (relay.leading_relay(), AtomicUsize::new(0));
-        let answers = Mutex::new(BTreeMap::<usize, Vec<String>>::new());
-        thread::scope(|scope| {
-            for _ in 0..TIMES {
-                scope.spawn(|| {
-                    for order in 0..ORDERS {
-                        let answer = self.ask(&door, order);
-                        answers.lock().unwrap().entry(order).or_default().push(answer);
-                        answered.fetch_add(1, SeqCst);
-                    }
-                });
-            }
-            let accepted = || -> usize {
-                let rows = execute(&database, "SELECT count(*) FROM postbox.inbox");
-                rows[0][0].as_deref().unwrap().parse().unwrap()
-            };
-            let mut before = 0;
-            for part in 1..=2 {
-                until("answers", || answered.load(SeqCst) >= part * ORDERS * TIMES / 3);
-                until("its consumer is at work, too", || accepted() > before);
-                service.kill();
-                before = accepted();
-                service.start();
-            }
-        });
-        if !self.path.is_empty() {
-            let refused = |key, body: &str| post(door.port, self.path, key, body).unwrap().0;
-            let [who, much] = self.body;
-            let other = format!(r#"{{"{who}": "x", "{much}": 7}}"#);
-            assert_eq!(refused("0", &other), "422", "the key was used for another request");
-            assert!(["400", "422"].contains(&&*refused("", &other)), "no key");
-            assert!(["400", "422"].contains(&&*refused("new", "{}")), "no order");
-            let strange = format!(r#"{{"{who}": "a\u0000b", "{much}": 7}}"#);
-            assert!(["400", "422"].contains(&&*refused("new", &strange)), "no table takes it");
+        let (door, _relay) = (service.door.clone(), relay.leading_relay());
+        let sum = |orders| (0..orders).map(amount).sum::<usize>().to_string();
+        let spent = |orders| until("effects", || execute(&database, self.sum) == [[Some(sum(orders))]]);
+        let mut answers = Vec::new();
+        execute(&database, TRAPS);
+        for (moment, is_killed) in [("write", false), ("write", true), ("commit", true)] {
+            (0..CALM).for_each(|_| answers.push(self.ask_at_once(&door, answers.len())));
+            spent(answers.len());
+            let set = |table| execute(&database, &format!("INSERT INTO trap VALUES ('{table} {moment}')"));
+            let caught = |count| until("it is caught", || execute(&database, CAUGHT).len() == count);
+            set("inbox");
+            answers.push(self.ask_at_once(&door, answers.len()));
+            caught(1);
+            set("request");
+            answers.push(thread::scope(|scope| {
+                let clients = scope.spawn(|| self.ask_at_once(&door, answers.len()));
+                caught(2);
+                if is_killed {
+                    service.kill();
+                    execute(&database, "DELETE FROM trap");
+                    service.start();
+                } else {
+                    execute(
+                        &database,
+                        &format!("SELECT pg_terminate_backend(pid) FROM ({CAUGHT}) c; DELETE FROM trap"),
+                    );
+                }
+                clients.join().unwrap()
+            }));
         }
-        let answers = answers.into_inner().unwrap();
-        assert!(answers.values().all(|equal| equal.len() == TIMES && equal.iter().all(|answer| *answer == equal[0])));
-        let sum: usize = (0..ORDERS).map(amount).sum();
-        let made = [ORDERS, sum, ORDERS].map(|figure| Some(figure.to_string()));
-        assert_eq!(execute(&database, self.made), [made]);
-        let spent = |sum: usize| until("effects", || execute(&database, self.sum) == [[Some(sum.to_string())]]);
-        spent(sum);
+        let orders = answers.len();
+        assert_eq!((0..orders).map(|order| self.ask(&door, order)).collect::<Vec<_>>(), answers);
+        if !self.path.is_empty() {
+            self.refuses(&door);
+        }
+        assert_eq!(execute(&database, self.made), [[orders.to_string(), sum(orders), orders.to_string()].map(Some)]);
+        spent(orders);
+        execute(&database, STRANGER);
         // All of it comes once more, and then one that is new: behind them, since the topic has one partition.
         relay.ok(&["events", "replay", "--state", "published", "--yes"]);
         until("all was sent again", || {
-            execute(&database, "SELECT sum(replay) FROM postbox.lag") == [[Some("0".into())]]
+            execute(&database, "SELECT sum(replay + pending + retry + dead) FROM postbox.lag") == [[Some("0".into())]]
         });
-        self.ask(&door, ORDERS);
-        spent(sum + amount(ORDERS));
+        self.ask(&door, orders);
+        spent(orders + 1);
         if self.path == "/orders" && self.body[0] == "customer" {
             let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
             let call = readme.lines().find(|line| line.starts_with("curl ")).unwrap().replace("Key: 1'", "Key: new'");
@@ -214,6 +228,29 @@ impl Example {
             let answer = relay.shell(&format!("{call} -sS --fail-with-body"));
             assert!(answer.code == Some(0) && answer.stdout.contains("order"), "{answer:?}");
         }
+    }
+
+    fn refuses(&self, door: &Door) {
+        let refused = |key, body: &str| post(door.port, self.path, key, body).unwrap().0;
+        let [who, much] = self.body;
+        let of = |name: &str| format!(r#"{{"{who}": "{name}", "{much}": 7}}"#);
+        assert_eq!(refused("0", &of("x")), "422", "the key was used for another request");
+        assert!(["400", "422"].contains(&&*refused("", &of("x"))), "no key");
+        assert!(["400", "422"].contains(&&*refused("new", "{}")), "no order");
+        assert!(["400", "422"].contains(&&*refused("new", &of(r"a\u0000b"))), "no table takes it");
+        if who != "goal" {
+            let long = of(&"x".repeat(3_000));
+            assert!(["400", "422"].contains(&&*refused("new", &long)), "too long for a key of the consumer's");
+        }
+    }
+
+    /// The answer that several clients get for the same request.
+    fn ask_at_once(&self, door: &Door, order: usize) -> String {
+        let [first, others @ ..] = thread::scope(|scope| {
+            [(); TIMES].map(|()| scope.spawn(|| self.ask(door, order))).map(|client| client.join().unwrap())
+        });
+        assert!(others.iter().all(|other| *other == first), "{first}, and {others:?}");
+        first
     }
 
     /// A database, a relay's folder, and the service.
