@@ -84,3 +84,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} carries events, but cannot read how old they are"
           runbook: docs/guide/recovery.md#the-database-has-no-connection-left
+
+      # No relay knows what becomes of an event in Kafka: these metrics are kafka_exporter's, and without it this never rings. Nor does it
+      # for a partition of which the group has acknowledged nothing yet.
+      - alert: PostboxConsumerStandsStill
+        expr: max by (consumergroup, topic, partition) (kafka_consumergroup_lag > 0 and changes(kafka_consumergroup_current_offset[5m]) == 0)
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Events of {{ $labels.topic }} wait for {{ $labels.consumergroup }}, which does not move"
+          runbook: docs/guide/recovery.md#a-consumer-stands-still

@@ -204,3 +204,21 @@ tests:
             exp_annotations:
               summary: a carries events, but cannot read how old they are
               runbook: docs/guide/recovery.md#the-database-has-no-connection-left
+
+  - name: a consumer that is stuck raises one, and none that is busy or idle
+    interval: 30s
+    input_series:
+      - { series: 'kafka_consumergroup_lag{consumergroup="stuck",topic="order",partition="0"}', values: "1x40" }
+      - { series: 'kafka_consumergroup_current_offset{consumergroup="stuck",topic="order",partition="0"}', values: "7x40" }
+      - { series: 'kafka_consumergroup_lag{consumergroup="busy",topic="order",partition="0"}', values: "900x40" }
+      - { series: 'kafka_consumergroup_current_offset{consumergroup="busy",topic="order",partition="0"}', values: "7+1x40" }
+      - { series: 'kafka_consumergroup_lag{consumergroup="idle",topic="order",partition="0"}', values: "0x40" }
+      - { series: 'kafka_consumergroup_current_offset{consumergroup="idle",topic="order",partition="0"}', values: "7x40" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: PostboxConsumerStandsStill
+        exp_alerts:
+          - exp_labels: { severity: critical, consumergroup: stuck, topic: order, partition: "0" }
+            exp_annotations:
+              summary: Events of order wait for stuck, which does not move
+              runbook: docs/guide/recovery.md#a-consumer-stands-still

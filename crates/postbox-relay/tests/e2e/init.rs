@@ -151,6 +151,7 @@ fn a_starter_in_typescript_for_kafka() {
     let design =
         starter_is_whole("delivery", "deliveries", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
     assert!(design.contains("82 days") && design.contains("hundreds of rows"), "{design}");
+    assert!(design.contains("its partition waits"), "{design}");
 }
 
 #[test]

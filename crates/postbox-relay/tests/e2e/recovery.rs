@@ -106,8 +106,9 @@ fn each_command_for_people_on_call_works_on_postgresql() {
         pid.is_some()
     });
     execute(&database, &format!("BEGIN; SELECT 1; PREPARE TRANSACTION '{name}'"));
+    folder.ok(&["migrate", "inbox"]);
     for statement in lines("sql") {
-        let statement = statement.replace("GID", &name);
+        let statement = statement.replace("GID", &name).replace("EVENT_ID", "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b");
         let statement = statement.replace("ROLE relay", "ROLE CURRENT_USER").replace("PID", pid.as_ref().unwrap());
         execute(&database, &statement.replace("DATABASE shop", &format!("DATABASE {name}")));
     }

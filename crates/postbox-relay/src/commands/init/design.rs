@@ -108,8 +108,17 @@ fn failing(answers: &Answers) -> String {
             "The later events of its aggregate go on (`dead = \"skip\"`), since standing still would do more harm than a gap. The price: sent again, it arrives late, so consumers must bear an old event after newer ones."
         }
     };
+    let consumer = match (answers.broker, answers.language) {
+        (Broker::Webhook, _) => "What the receiver fails on comes again from the relay, which tells of it.",
+        (Broker::Kafka, super::Language::Rust) => {
+            "What Kafka has taken is the consumer's: where its effect fails again and again, it is kept in `postbox.inbox_dead`, and later events go on. No relay sees that: watch the table, or `figures().dead`."
+        }
+        (Broker::Kafka, _) => {
+            "What Kafka has taken is the consumer's: where its effect fails, it is tried for ever, and its partition waits. No relay sees that: the alarm for it needs kafka_exporter."
+        }
+    };
     format!(
-        "An outage costs no event an attempt: the relay waits. What is refused by itself is tried again for a quarter of an hour, then it is dead: kept, counted, and told with its reason. {later} RUNBOOK.md has the commands."
+        "An outage costs no event an attempt: the relay waits. What is refused by itself is tried again for a quarter of an hour, then it is dead: kept, counted, and told with its reason. {later} {consumer} RUNBOOK.md has the commands."
     )
 }
 
