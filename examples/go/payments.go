@@ -49,8 +49,7 @@ func take(ctx context.Context, db *pgxpool.Pool, key string, body []byte) (answe
 			return err
 		}
 		var id string
-		err = tx.QueryRow(ctx, "INSERT INTO payments (purpose, amount) VALUES ($1, $2) RETURNING id::text", p.Purpose, p.Amount).Scan(&id)
-		if err != nil {
+		if err = tx.QueryRow(ctx, "INSERT INTO payments (purpose, amount) VALUES ($1, $2) RETURNING id::text", p.Purpose, p.Amount).Scan(&id); err != nil {
 			return err
 		}
 		answer = must(json.Marshal(map[string]string{"payment": id}))
@@ -65,13 +64,14 @@ func take(ctx context.Context, db *pgxpool.Pool, key string, body []byte) (answe
 
 // add adds the payment to what was paid for its purpose. An event can come again: only the first time it is accepted.
 func add(ctx context.Context, db *pgxpool.Pool, headers map[string]string, payload []byte) error {
-	if headers["event_type"] != "payment.taken" {
+	if headers["event_type"] == "" {
+		return errors.New("no event_type") // it may be a payment
+	} else if headers["event_type"] != "payment.taken" {
 		return nil // all that happens to payments comes here
 	}
-	// One statement is a transaction.
 	_, err := db.Exec(ctx, `INSERT INTO paid SELECT * FROM json_to_record($2) AS p (purpose text, amount bigint)
 		WHERE (SELECT postbox.accept('paid', $1))
-		ON CONFLICT (purpose) DO UPDATE SET amount = paid.amount + excluded.amount`, headers["event_id"], payload)
+		ON CONFLICT (purpose) DO UPDATE SET amount = paid.amount + excluded.amount`, headers["event_id"], payload) // one statement is a transaction
 	return err
 }
 

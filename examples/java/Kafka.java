@@ -18,7 +18,7 @@ final class Kafka {
             while (true) {
                 for (var event : consumer.poll(Duration.ofSeconds(1))) {
                     var headers = new HashMap<String, String>();
-                    event.headers().forEach(header -> headers.put(header.key(), new String(header.value())));
+                    event.headers().forEach(header -> headers.put(header.key(), header.value() == null ? null : new String(header.value())));
                     while (true) {
                         try {
                             effect.of(headers, event.value());

@@ -74,7 +74,7 @@ public final class Orders {
 
     /** Adds the order to what its customer has spent. An event can come again: only the first time it is accepted. */
     static void bill(Map<String, String> headers, String payload) throws Exception {
-        if (!headers.get("event_type").equals("order.placed")) return; // all that happens to orders comes here
+        if (!Objects.requireNonNull(headers.get("event_type"), "no event_type").equals("order.placed")) return; // all that happens to orders comes here
         transaction(db -> one(db, """
             INSERT INTO spent SELECT * FROM json_to_record(?::json) AS o (customer text, total bigint)
             WHERE (SELECT postbox.accept('billing', ?::uuid))

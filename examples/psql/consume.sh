@@ -8,17 +8,18 @@ psql --quiet -v ON_ERROR_STOP=1 "$DATABASE_URL" -f tables.sql
 MESSAGE=$(mktemp) && export MESSAGE
 trap 'rm -f "$MESSAGE"' EXIT
 
-# A message as kcat prints it; of its headers the first are event_id and event_type, names and values in turn.
+# A message as kcat prints it: of its headers names and values in turn. Events of other types may have bytes that no text of
+# PostgreSQL has; these are left out.
 bill() {
   psql --quiet -v ON_ERROR_STOP=1 "$DATABASE_URL" <<'SQL'
-\set message `cat "$MESSAGE"`
+\set message `iconv -c -f UTF-8 -t UTF-8 "$MESSAGE"`
 BEGIN;
-CREATE TEMPORARY TABLE message ON COMMIT DROP AS
-SELECT m, m -> 'headers' ->> 1 AS event_id, m -> 'headers' ->> 3 AS event_type,
-  CASE m -> 'headers' ->> 3 WHEN 'order.placed' THEN (m ->> 'payload')::json END AS placed
-FROM CAST(:'message' AS json) m;
-INSERT INTO spent SELECT placed ->> 'customer', (placed ->> 'total')::bigint FROM message
-WHERE event_type = 'order.placed' AND postbox.accept('billing', event_id::uuid)
+CREATE TEMPORARY TABLE message (m json, event_type text NOT NULL, event_id uuid) ON COMMIT DROP;
+INSERT INTO message SELECT m, headers ->> 'event_type', (headers ->> 'event_id')::uuid
+FROM CAST(regexp_replace(:'message', '(\\\\)|\\u0000', '\1', 'g') AS json) m,
+  json_object(ARRAY(SELECT json_array_elements_text(m -> 'headers'))) headers;
+INSERT INTO spent SELECT (m ->> 'payload')::json ->> 'customer', ((m ->> 'payload')::json ->> 'total')::bigint FROM message
+WHERE event_type = 'order.placed' AND postbox.accept('billing', event_id)
 ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total;
 INSERT INTO reading SELECT (m ->> 'partition')::integer, (m ->> 'offset')::bigint + 1 FROM message
 ON CONFLICT (partition) DO UPDATE SET next_offset = excluded.next_offset;
@@ -34,7 +35,10 @@ while sleep 0.2; do
     kcat -b "$KAFKA" -C -t "$TOPIC" -p "$partition" -o "$from" -X auto.offset.reset=earliest -c 100 -e -q -J |
       while read -r message; do
         printf '%s' "$message" >"$MESSAGE"
-        until bill; do sleep 1; done # the next one waits
+        until bill; do # the next one waits
+          echo "$(grep -ao '"event_id","[^"]*"' "$MESSAGE") again in a second" >&2
+          sleep 1
+        done
       done
   done
 done

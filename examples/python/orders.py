@@ -87,9 +87,10 @@ def bill(headers, payload):
         return  # all that happens to orders comes here
     with pool.connection() as db:
         db.execute(
-            "INSERT INTO spent SELECT %(customer)s, %(total)s WHERE (SELECT postbox.accept('billing', %(event_id)s))"
+            "INSERT INTO spent SELECT * FROM json_to_record(%s) AS o (customer text, total bigint)"
+            " WHERE (SELECT postbox.accept('billing', %s))"
             " ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total",
-            json.loads(payload) | {"event_id": headers["event_id"]},
+            (payload.decode(), headers["event_id"]),
         )
 
 

@@ -2,11 +2,11 @@ package shop;
 
 import com.fasterxml.jackson.core.JsonProcessingException;
 import com.fasterxml.jackson.databind.ObjectMapper;
-import java.io.IOException;
 import java.security.MessageDigest;
 import java.sql.SQLException;
 import java.util.HexFormat;
 import java.util.Map;
+import java.util.Objects;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -75,23 +75,29 @@ public class Orders {
     /** Adds the order to what its customer has spent. An event can come again: only the first time it is accepted. */
     @KafkaListener(topics = "${TOPIC:order}", groupId = "${GROUP:billing}")
     @Transactional(rollbackFor = Exception.class)
-    public void bill(ConsumerRecord<String, String> event) throws IOException {
-        if (!header(event, "event_type").equals("order.placed")) return; // the topic has all that happens to orders
-        var order = json.readValue(event.value(), Order.class);
+    public void bill(ConsumerRecord<String, String> event) {
+        var type = Objects.requireNonNull(header(event, "event_type"), "no event_type");
+        if (!type.equals("order.placed")) return; // the topic has all that happens to orders
         db.sql("""
-            INSERT INTO spent SELECT ?, ? WHERE (SELECT postbox.accept('billing', ?::uuid))
+            INSERT INTO spent SELECT * FROM json_to_record(?::json) AS o (customer text, total bigint)
+            WHERE (SELECT postbox.accept('billing', ?::uuid))
             ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total""")
-            .params(order.customer, order.total, header(event, "event_id")).update();
+            .params(event.value(), header(event, "event_id")).update();
     }
 
     static String header(ConsumerRecord<?, ?> event, String name) {
-        return new String(event.headers().lastHeader(name).value());
+        var header = event.headers().lastHeader(name);
+        return header == null || header.value() == null ? null : new String(header.value());
     }
 
-    /** No event is left out: the next one waits. By default Spring gives one up after ten tries. */
+    /** No event is left out: the next one waits. By default Spring gives one up after ten tries, some at once, and does not say what fails meanwhile. */
     @Bean
     DefaultErrorHandler again() {
-        return new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
+        var handler = new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
+        handler.setClassifications(Map.of(), true);
+        handler.setRetryListeners((event, error, tries) ->
+            System.err.println("event " + header(event, "event_id") + " again in a second: " + error.getCause()));
+        return handler;
     }
 
     /** The first column of a statement's only row, as text. */

@@ -67,11 +67,12 @@ function parse(body: Buffer): Order | undefined {
 
 /** Adds the order to what its customer has spent. An event can come again: only the first time it is accepted. */
 async function bill(headers: Record<string, string>, payload: string) {
+  if (!headers.event_type) throw new Error("no event_type"); // it may be an order
   if (headers.event_type !== "order.placed") return; // all that happens to orders comes here
-  const order: Order = JSON.parse(payload);
-  const add = `INSERT INTO spent SELECT $1, $2 WHERE (SELECT postbox.accept('billing', $3))
+  const add = `INSERT INTO spent SELECT * FROM json_to_record($1) AS o (customer text, total bigint)
+    WHERE (SELECT postbox.accept('billing', $2))
     ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total`;
-  await pool.query(add, [order.customer, order.total, headers.event_id]); // one statement is a transaction
+  await pool.query(add, [payload, headers.event_id]); // one statement is a transaction
 }
 
 /** What the database says of a request that it refuses. Any other error may be over soon: 503, and the client tries again. */

@@ -85,7 +85,9 @@ struct Billing;
 impl Handler for Billing {
     /// Adds the order to what its customer has spent. Only the first time that an event comes it is given to this.
     async fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<(), Error> {
-        if event.event_type != "order.placed" {
+        if event.event_type.is_empty() {
+            return Err("no event_type".into()); // it may be an order
+        } else if event.event_type != "order.placed" {
             return Ok(()); // the topic has all that happens to orders
         }
         let order: Order = event.json()?;

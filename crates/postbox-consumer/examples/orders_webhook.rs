@@ -71,7 +71,7 @@ async fn receive(State(billing): State<Billing>, headers: HeaderMap, payload: By
 impl Billing {
     /// Adds the order to what its customer has spent. An event can come again: only the first time a transaction begins with it.
     async fn bill(&self, headers: &HeaderMap, payload: &[u8]) -> Result<(), Error> {
-        if headers.get("event-type").is_none_or(|event_type| event_type != "order.placed") {
+        if headers.get("event-type").ok_or("no event_type")? != "order.placed" {
             return Ok(()); // all that happens to orders comes here
         }
         let event_id = headers["webhook-id"].to_str()?.parse()?;

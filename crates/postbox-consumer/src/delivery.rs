@@ -120,8 +120,11 @@ impl Delivery {
     /// The payload as an event of this type; `None` where it is another one.
     ///
     /// # Errors
-    /// As [`Delivery::json`]. `E` reads the versions that are about, which `schema_version` tells apart.
+    /// As [`Delivery::json`]; or the event does not say its type, and so may be of this one. `E` reads the versions that are about, which `schema_version` tells apart.
     pub fn typed<E: TypedEvent + serde::de::DeserializeOwned>(&self) -> Result<Option<E>, serde_json::Error> {
+        if self.event_type.is_empty() {
+            return Err(serde::de::Error::custom("the message has no header event_type"));
+        }
         if self.event_type == E::TYPE { self.json().map(Some) } else { Ok(None) }
     }
 
@@ -188,6 +191,25 @@ mod tests {
         let distinct: std::collections::BTreeSet<EventId> = texts.into_iter().map(id_of).collect();
         assert_eq!(distinct.len(), texts.len());
         assert_eq!(id_of(texts[0]).to_string(), id_of(&["orders", "0", "1"]).to_string());
+    }
+
+    #[test]
+    fn an_event_without_a_type_is_not_taken_for_one_of_another_type() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Placed;
+        impl TypedEvent for Placed {
+            const TYPE: &str = "order.placed";
+            const AGGREGATE: &str = "order";
+            fn aggregate_id(&self) -> String {
+                "42".into()
+            }
+        }
+        let is_placed = |event_type| {
+            let event = serde_json::json!({"event_type": event_type, "aggregate_type": "order", "aggregate_id": "42",
+                "schema_version": 1, "headers": [], "topic": "order", "partition": 0, "offset": 0});
+            serde_json::from_value::<Delivery>(event).unwrap().typed::<Placed>().ok().map(|placed| placed.is_some())
+        };
+        assert_eq!(["order.placed", "order.paid", ""].map(is_placed), [Some(true), Some(false), None]);
     }
 
     #[test]

@@ -38,7 +38,7 @@ const CAUGHT: &str = "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = dat
 /// An event of a type that no example knows, and no JSON.
 const STRANGER: &str =
     "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers, payload_binary, content_type)
-    SELECT aggregate_type, 'stranger', 'note.added', headers, 'hello', 'text/plain' FROM postbox.outbox LIMIT 1";
+    SELECT aggregate_type, 'stranger', 'note.added', headers, '\\x0800', 'text/plain' FROM postbox.outbox LIMIT 1";
 
 pub(crate) struct Example {
     /// The line of examples/README.md that starts it.
@@ -176,9 +176,10 @@ impl Example {
 
     /// Struck in the middle of a request that others repeat, and of an event.
     pub(crate) fn is_whole_in(&self, (relay, database, mut service): (Folder, String, Service)) {
-        let (door, _relay) = (service.door.clone(), relay.leading_relay());
+        let (door, running) = (service.door.clone(), relay.leading_relay());
         let sum = |orders| (0..orders).map(amount).sum::<usize>().to_string();
-        let spent = |orders| until("effects", || execute(&database, self.sum) == [[Some(sum(orders))]]);
+        let has_spent = |orders| execute(&database, self.sum) == [[Some(sum(orders))]];
+        let spent = |orders| until("effects", || has_spent(orders));
         let mut answers = Vec::new();
         execute(&database, TRAPS);
         for (moment, is_killed) in [("write", false), ("write", true), ("commit", true)] {
@@ -214,6 +215,9 @@ impl Example {
         assert_eq!(execute(&database, self.made), [[orders.to_string(), sum(orders), orders.to_string()].map(Some)]);
         spent(orders);
         execute(&database, STRANGER);
+        if self.has_keys() {
+            self.tells_of_poison_until_it_is_given_up(&database, &service);
+        }
         // All of it comes once more, and then one that is new: behind them, since the topic has one partition.
         relay.ok(&["events", "replay", "--state", "published", "--yes"]);
         until("all was sent again", || {
@@ -221,6 +225,18 @@ impl Example {
         });
         self.ask(&door, orders);
         spent(orders + 1);
+        // In an envelope that it may not know: never taken for an event of another type.
+        running.stop();
+        let topic = service
+            .environment
+            .iter()
+            .find(|(name, _)| *name == "TOPIC")
+            .map_or("{aggregate_type}", |(_, topic)| topic);
+        let routes = format!("[{{ topic = '{topic}', envelope = 'cloudevents-binary' }}]");
+        let relay = relay.env("POSTBOX__STREAM__MAIN__ROUTES", &routes);
+        let (_running, before) = (relay.leading_relay(), service.log().len());
+        self.ask(&door, orders + 1);
+        until("an effect or an error", || service.log()[before..].contains("event_type") || has_spent(orders + 2));
         if self.path == "/orders" && self.body[0] == "customer" {
             let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
             let call = readme.lines().find(|line| line.starts_with("curl ")).unwrap().replace("Key: 1'", "Key: new'");
@@ -228,6 +244,28 @@ impl Example {
             let answer = relay.shell(&format!("{call} -sS --fail-with-body"));
             assert!(answer.code == Some(0) && answer.stdout.contains("order"), "{answer:?}");
         }
+    }
+
+    /// What a request names is the key of a row of the consumer's.
+    fn has_keys(&self) -> bool {
+        self.path != "/runs"
+    }
+
+    /// As the page for people on call says.
+    fn tells_of_poison_until_it_is_given_up(&self, database: &str, service: &Service) {
+        let poison = format!(
+            "SELECT postbox.publish(aggregate_type, 'poison', event_type, (payload::jsonb || jsonb_build_object('{}', repeat('x', 300)))::json)
+             FROM (SELECT * FROM postbox.outbox ORDER BY id LIMIT 1) o",
+            self.body[0]
+        );
+        let before = service.log().len();
+        let id = execute(database, &poison).remove(0).remove(0).unwrap();
+        until("its error is told", || service.log()[before..].contains("value too long"));
+        until("its id is told, by the service or the relay", || {
+            service.log().contains(&id)
+                || !execute(database, "SELECT 1 FROM postbox.lag WHERE last_error LIKE '%503%'").is_empty()
+        });
+        execute(database, &format!("SELECT postbox.accept(min(consumer), '{id}') FROM postbox.inbox"));
     }
 
     fn refuses(&self, door: &Door) {
@@ -238,7 +276,7 @@ impl Example {
         assert!(["400", "422"].contains(&&*refused("", &of("x"))), "no key");
         assert!(["400", "422"].contains(&&*refused("new", "{}")), "no order");
         assert!(["400", "422"].contains(&&*refused("new", &of(r"a\u0000b"))), "no table takes it");
-        if who != "goal" {
+        if self.has_keys() {
             let long = of(&"x".repeat(3_000));
             assert!(["400", "422"].contains(&&*refused("new", &long)), "too long for a key of the consumer's");
         }
@@ -365,6 +403,7 @@ pub(crate) struct Service {
     environment: Vec<(&'static str, String)>,
     door: Door,
     process: Option<Child>,
+    log: tempfile::NamedTempFile,
 }
 
 impl Service {
@@ -374,7 +413,8 @@ impl Service {
         environment: Vec<(&'static str, String)>,
         door: Door,
     ) -> Service {
-        let mut service = Service { example, environment, door, process: None };
+        let mut service =
+            Service { example, environment, door, process: None, log: tempfile::NamedTempFile::new().unwrap() };
         // One at a time: this installs what it needs.
         static ONE: Mutex<()> = Mutex::new(());
         let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -391,8 +431,14 @@ impl Service {
             .args(["-c", &command.replace(RUST, &(built + "/"))])
             .current_dir(examples().join(folder))
             .envs(self.environment.iter().cloned());
-        self.process = Some(shell.process_group(0).spawn().unwrap());
+        let log = || self.log.as_file().try_clone().unwrap();
+        self.process = Some(shell.stdout(log()).stderr(log()).process_group(0).spawn().unwrap());
         until("the service listens", || folder == "psql" || self.listens());
+    }
+
+    /// All that it has printed.
+    fn log(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(self.log.path()).unwrap()).into_owned()
     }
 
     fn listens(&self) -> bool {
@@ -411,6 +457,9 @@ impl Service {
 
 impl Drop for Service {
     fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("the service of the failed test said:\n{}", self.log());
+        }
         if self.process.is_some() {
             self.kill();
         }

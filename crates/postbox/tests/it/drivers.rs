@@ -66,7 +66,9 @@ async fn case_w1_sqlx_0_8() {
         sqlx_08::query("SELECT 1").execute(&mut **tx).await.map(drop)?;
         Ok::<_, Any>(())
     };
-    assert!(Inbox::new("billing").once(&mut tx, id, effect).await.unwrap().is_some());
+    for is_new in [true, false] {
+        assert_eq!(Inbox::new("billing").once(&mut tx, id, effect).await.unwrap().is_some(), is_new);
+    }
     tx.commit().await.unwrap();
     assert_eq!(code(refusing.publish(&mut pool.begin().await.unwrap(), &event("refused")).await), "PB003");
     assert_eq!(db.event_types().await, ["kept"]);
@@ -86,7 +88,9 @@ async fn case_w1_sea_orm() {
         sea_orm::ConnectionTrait::execute_unprepared(tx, "SELECT 1").await.map(drop)?;
         Ok::<_, Any>(())
     };
-    assert!(Inbox::new("billing").once(&mut tx, id, effect).await.unwrap().is_some());
+    for is_new in [true, false] {
+        assert_eq!(Inbox::new("billing").once(&mut tx, id, effect).await.unwrap().is_some(), is_new);
+    }
     tx.commit().await.unwrap();
     assert_eq!(code(refusing.publish(&pool.begin().await.unwrap(), &event("refused")).await), "PB003");
     assert_eq!(db.event_types().await, ["kept"]);
@@ -110,7 +114,9 @@ async fn case_w1_w2_diesel_async() {
             diesel_async::RunQueryDsl::execute(diesel::sql_query("SELECT 1"), &mut **tx).await?;
             Ok::<_, Any>(())
         };
-        assert!(Inbox::new("billing").once(&mut Tx::of_async(connection)?, id, effect).await?.is_some());
+        for is_new in [true, false] {
+            assert_eq!(Inbox::new("billing").once(&mut Tx::of_async(connection)?, id, effect).await?.is_some(), is_new);
+        }
         Ok::<_, Any>(())
     });
     kept.await.unwrap();
@@ -149,7 +155,9 @@ fn by_diesel(url: &str, refusing: &postbox::Outbox) {
             diesel::RunQueryDsl::execute(diesel::sql_query("SELECT 1"), &mut **tx)?;
             Ok::<_, Any>(())
         };
-        assert!(now(Inbox::new("billing").once(&mut Tx::of(connection)?, id, effect))?.is_some());
+        for is_new in [true, false] {
+            assert_eq!(now(Inbox::new("billing").once(&mut Tx::of(connection)?, id, effect))?.is_some(), is_new);
+        }
         Ok::<_, Any>(())
     });
     kept.unwrap();
