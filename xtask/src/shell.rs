@@ -83,14 +83,17 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
 
 /// The debug build with all features, which tests use: its processes can be told where to crash.
 pub(crate) fn build_with_failpoints() -> Result<PathBuf> {
-    run(cargo(&["build", "--workspace", "--all-features", "--bin", "postbox"]))?;
-    Ok(target().join("debug/postbox"))
+    build_as_tests_do(&["--all-features"])
 }
 
-/// A debug build without Kafka. Its dependencies are those of the whole workspace with all features, which are there.
+/// A debug build without Kafka.
 pub(crate) fn build_without_kafka() -> Result<PathBuf> {
-    let features = "postbox/sqlx,postbox/tokio-postgres,postbox/rusqlite,postbox-relay/webhook";
-    run(cargo(&["build", "--workspace", "--bin", "postbox", "--no-default-features", "--features", features]))?;
+    build_as_tests_do(&["--no-default-features", "--features", "postbox-relay/webhook"])
+}
+
+/// With a small test beside it: only then cargo gives dependencies the features that they have in the tests, and finds them built.
+fn build_as_tests_do(features: &[&str]) -> Result<PathBuf> {
+    run(cargo(&[&["build", "--workspace", "--bin", "postbox", "--test", "embedded"], features].concat()))?;
     Ok(target().join("debug/postbox"))
 }
 
