@@ -30,6 +30,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 /// A transaction of several events that takes longer has fewer the next time.
 const LONG: Duration = Duration::from_millis(300);
+/// A worker whose batch met others takes single events for so long: a hundred times what the batch may have waited.
+const SINGLY: Duration = Duration::from_secs(10);
 /// For another transaction, which tells whether it is.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// So often an event may lose its session while the database is there.
@@ -71,7 +73,11 @@ enum Fate {
 
 /// After other errors a new session may do better: it has no statements of old tables. The old one, dropped, rolls back at once.
 fn leaves_sound(error: &Error) -> bool {
-    Trouble::of(error) == Trouble::Conflict || error.is::<Early>()
+    met_others(error) || error.is::<Early>()
+}
+
+fn met_others(error: &Error) -> bool {
+    matches!(Trouble::of(error), Trouble::Conflict | Trouble::Locked)
 }
 
 /// What a handler said when it panicked.
@@ -87,11 +93,27 @@ fn add(count: &AtomicU64, more: u64) {
 impl<H: Handler> Worker<H> {
     pub(crate) async fn run(&self) {
         // Slow effects each have their own transaction, and leave work to other workers; quick ones share one.
-        let (mut held, mut most) = (None, 1);
+        let (mut held, mut most, mut singly_until) = (None, 1, Instant::now());
         while let Some(events) = self.next(most).await {
             let begun = Instant::now();
-            self.work(&mut held, events).await;
-            most = if begun.elapsed() < LONG { (most * 2).min(self.consumer.batch_max) } else { most.div_ceil(2) };
+            let all: Vec<&Delivery> = events.iter().collect();
+            match self.insist(&mut held, &all).await {
+                Ok(()) => self.shared.all_done(&events),
+                Err(error) => {
+                    if events.len() > 1 && met_others(&error) {
+                        tracing::info!(%error, "a batch shares rows with other transactions: single events for a while");
+                        singly_until = Instant::now() + SINGLY;
+                    }
+                    self.take_apart(&mut held, events, error).await;
+                }
+            }
+            most = if begun < singly_until {
+                1
+            } else if begun.elapsed() < LONG {
+                (most * 2).min(self.consumer.batch_max)
+            } else {
+                most.div_ceil(2)
+            };
         }
         if let Some(session) = held {
             session.close().await;
@@ -114,25 +136,20 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    async fn work(&self, held: &mut Held, events: Vec<Delivery>) {
-        let all: Vec<&Delivery> = events.iter().collect();
-        match self.insist(held, &all).await {
-            Ok(()) => self.shared.all_done(&events),
-            Err(error) => {
-                let alone = events.len() == 1; // then it is looked at below
-                let mut out = !alone && self.is_out(&error).await;
-                if out {
-                    self.outage(&error);
-                } else if !alone {
-                    tracing::debug!(%error, events = events.len(), "together they failed: each is tried alone");
-                }
-                let (mut known, mut events) = (Some(error).filter(|_| alone), events.into_iter().peekable());
-                while let Some(first) = events.next() {
-                    let (key, mut run) = (first.key, VecDeque::from([first]));
-                    run.extend(std::iter::from_fn(|| events.next_if(|event| event.key == key)));
-                    out |= self.one_by_one(held, run, known.take(), out).await;
-                }
-            }
+    /// Events that failed in one transaction, key by key.
+    async fn take_apart(&self, held: &mut Held, events: Vec<Delivery>, error: Error) {
+        let alone = events.len() == 1; // then it is looked at below
+        let mut out = !alone && self.is_out(&error).await;
+        if out {
+            self.outage(&error);
+        } else if !alone {
+            tracing::debug!(%error, events = events.len(), "together they failed: each is tried alone");
+        }
+        let (mut known, mut events) = (Some(error).filter(|_| alone), events.into_iter().peekable());
+        while let Some(first) = events.next() {
+            let (key, mut run) = (first.key, VecDeque::from([first]));
+            run.extend(std::iter::from_fn(|| events.next_if(|event| event.key == key)));
+            out |= self.one_by_one(held, run, known.take(), out).await;
         }
     }
 
@@ -231,7 +248,7 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Has the effects of these events, however often other transactions are in the way.
+    /// Has the effects of these events. One alone is tried again where others were in its way; a batch would meet them again.
     async fn insist(&self, held: &mut Held, events: &[&Delivery]) -> Result<(), Error> {
         let (mut conflicts, mut is_kept) = (0, held.is_some());
         loop {
@@ -246,7 +263,9 @@ impl<H: Handler> Worker<H> {
                 }
                 // The server may have ended the session long ago, when nobody asked it.
                 Err(error) if Trouble::of(&error) == Trouble::Outage && is_kept => is_kept = false,
-                Err(error) if Trouble::of(&error) == Trouble::Conflict && conflicts < CONFLICTS_MAX => {
+                Err(error)
+                    if Trouble::of(&error) == Trouble::Conflict && events.len() == 1 && conflicts < CONFLICTS_MAX =>
+                {
                     conflicts += 1;
                     tokio::time::sleep(jitter(Duration::from_millis(1 << conflicts.min(7)))).await;
                 }
@@ -305,7 +324,10 @@ impl<H: Handler> Worker<H> {
                 Did { applied: 1, duplicates: 0 }
             }
             _ => {
-                session.begin().await?;
+                match events {
+                    [_] => session.begin().await?,
+                    _ => session.begin_batch().await?,
+                }
                 self.apply_in(session.tx(), events).await?
             }
         };

@@ -181,6 +181,8 @@ impl Consumer {
     }
 
     /// So many events share a transaction when more are waiting and their effects are quick; 100. With 1, each has its own.
+    /// A batch that waits 100 ms for a lock, as where events of different keys change the same rows, is rolled back, and its worker takes
+    /// single events for ten seconds.
     pub fn batch_max(mut self, events: usize) -> Consumer {
         self.batch_max = events.max(1);
         self

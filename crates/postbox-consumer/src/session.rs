@@ -65,6 +65,12 @@ impl Session {
         self.tx.execute(AssertSqlSafe(&*self.begin)).await.map(drop)
     }
 
+    /// For several events. They lock rows in any order, and the server would take a second to find each deadlock, and might end the
+    /// application's own transaction for it: so a batch gives way long before.
+    pub(crate) async fn begin_batch(&mut self) -> Result<(), sqlx::Error> {
+        self.tx.execute(AssertSqlSafe(format!("{}; SET LOCAL lock_timeout = '100ms'", self.begin))).await.map(drop)
+    }
+
     /// Begins a transaction with the event accepted. False: it is a duplicate, and there is no transaction.
     pub async fn accept(&mut self, event_id: EventId) -> Result<bool, Error> {
         let is_new = if self.careful > 0 {

@@ -21,6 +21,8 @@ pub(crate) enum Trouble {
     Outage,
     /// Another transaction was in the way: again, at once.
     Conflict,
+    /// A lock did not come in time. Of a batch that is a conflict; an event alone fails, by its handler's own limit.
+    Locked,
     /// The event fails.
     Event,
     /// The event fails for good.
@@ -68,6 +70,7 @@ impl Trouble {
     fn of_state(state: &str) -> Trouble {
         match state {
             "40001" | "40P01" => Trouble::Conflict,
+            "55P03" => Trouble::Locked,
             state if is_outage(state) => Trouble::Outage,
             _ => Trouble::Event,
         }

@@ -5,7 +5,8 @@ use postbox::{EventId, Inbox};
 use postbox_consumer::{Delivery, Error, Gap, Handler, Reject, Session, Tx};
 use postbox_testkit::services::{Kafka, Mode, PgBouncer, TcpProxy};
 use sqlx::{Executor, PgPool};
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,4 +234,44 @@ async fn strange_bytes_end_no_consumer_and_a_dead_event_comes_back_as_it_was() {
     let given: Vec<String> =
         sqlx::query_scalar("SELECT key FROM applied ORDER BY 1").fetch_all(&scene.pool).await.unwrap();
     assert_eq!(given, [r"moved a\u0000", "moved bNUL", r"moved c\xfe", r"moved c\xff"]);
+}
+
+/// Adds each order to one of few customers; counts its calls, and the deadlocks that the server had to find.
+#[derive(Clone, Default)]
+struct Customers {
+    calls: Arc<AtomicI64>,
+    deadlocks: Arc<AtomicI64>,
+}
+
+impl Handler for Customers {
+    async fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<(), Error> {
+        self.calls.fetch_add(1, SeqCst);
+        let add =
+            "INSERT INTO total VALUES (left(md5($1), 1), 1) ON CONFLICT (key) DO UPDATE SET events = total.events + 1";
+        let added = sqlx::query(add).bind(&event.aggregate_id).execute(&mut **tx).await;
+        let is_deadlock = added.as_ref().is_err_and(|error| error.to_string().contains("deadlock"));
+        self.deadlocks.fetch_add(is_deadlock.into(), SeqCst);
+        Ok(added.map(drop)?)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_whose_keys_share_rows_give_way_and_cost_no_attempt() {
+    const EVENTS: i64 = 2_000;
+    let scene = Scene::set().await;
+    for n in 0..EVENTS {
+        scene.send(&event(n, n, 1)).await;
+    }
+    let (consumer, handler) = (scene.consumer(), Customers::default());
+    let running = scene.run(consumer.clone(), handler.clone());
+    let is_done = async || {
+        // A session that the machine leaves out for a second may still find one.
+        assert!(handler.deadlocks.load(SeqCst) < 3, "each costs all workers a second");
+        consumer.figures().applied == EVENTS as u64
+    };
+    scene.until("all are applied", is_done).await;
+    running.stop().await;
+    let sum: i64 = sqlx::query_scalar("SELECT sum(events)::bigint FROM total").fetch_one(&scene.pool).await.unwrap();
+    assert_eq!((sum, consumer.figures().retries), (EVENTS, 0));
+    assert!(handler.calls.load(SeqCst) <= 2 * EVENTS, "once in a batch, and once alone");
 }
