@@ -87,6 +87,7 @@ async fn main() -> Result<(), Error> {
 
     let topic = setting("TOPIC", "order");
     let consumer = Consumer::new(&setting("KAFKA", "localhost:9092"), &setting("GROUP", "billing"), &[&topic])
+        .attempts_max(10) // then an event is dead, and later ones of its key go on
         .option("session.timeout.ms", "6000"); // for so long after a crash nobody has the events of the dead process
     let stop = async { tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C") };
     consumer.run(pool, Billing, stop).await?;

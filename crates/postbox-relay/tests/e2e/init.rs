@@ -173,7 +173,18 @@ fn a_starter_in_rust_is_an_example_and_names_what_that_needs() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../postbox-consumer/examples");
     for (broker, example) in [("kafka", "orders.rs"), ("webhook", "orders_webhook.rs")] {
         let folder = Folder::new();
-        folder.ok(&["init", "a", "--language", "rust", "--broker", broker, "--events", "order.placed"]);
+        folder.ok(&[
+            "init",
+            "a",
+            "--language",
+            "rust",
+            "--broker",
+            broker,
+            "--events",
+            "order.placed",
+            "--order",
+            "relaxed",
+        ]);
         let read = |name: &str| std::fs::read_to_string(folder.file(name)).unwrap();
         let program = read("a/src/main.rs");
         let example = std::fs::read_to_string(examples.join(example)).unwrap();
@@ -190,6 +201,15 @@ fn a_starter_in_rust_is_an_example_and_names_what_that_needs() {
             }
         }
     }
+}
+
+#[test]
+fn a_strict_starter_in_rust_gives_no_event_up() {
+    let folder = Folder::new();
+    folder.ok(&["init", "a", "--language", "rust", "--broker", "kafka", "--order", "strict"]);
+    let read = |name: &str| std::fs::read_to_string(folder.file(name)).unwrap();
+    assert!(read("a/src/main.rs").contains(".attempts_max(u32::MAX)"));
+    assert!(read("a/DESIGN.md").contains("its aggregate waits"));
 }
 
 #[test]

@@ -110,6 +110,9 @@ fn failing(answers: &Answers) -> String {
     };
     let consumer = match (answers.broker, answers.language) {
         (Broker::Webhook, _) => "What the receiver fails on comes again from the relay, which tells of it.",
+        (Broker::Kafka, super::Language::Rust) if answers.order == Order::Strict => {
+            "What Kafka has taken is the consumer's: where its effect fails, it is tried for ever, and its aggregate waits. No relay sees that: the alarm for it needs kafka_exporter."
+        }
         (Broker::Kafka, super::Language::Rust) => {
             "What Kafka has taken is the consumer's: where its effect fails again and again, it is kept in `postbox.inbox_dead`, and later events go on. No relay sees that: watch the table, or `figures().dead`."
         }

@@ -1,6 +1,6 @@
 //! The service: an example of this repository, about something else.
 
-use super::{Answers, Broker, Language};
+use super::{Answers, Broker, Language, Order};
 use crate::failure::Failure;
 
 /// A program, and what it needs.
@@ -179,7 +179,13 @@ pub(super) fn files(answers: &Answers) -> Result<Vec<(String, String)>, Failure>
         _ => about(programs[0].0),
     };
     // What names the other broker names this one, before there are names that others chose.
-    let service = replace(programs[0].1, &pair(other, broker));
+    let mut service = replace(programs[0].1, &pair(other, broker));
+    if answers.order == Order::Strict {
+        service = service.replace(
+            ".attempts_max(10) // then an event is dead, and later ones of its key go on",
+            ".attempts_max(u32::MAX) // later events of its key wait for one that fails",
+        );
+    }
     let mut files = vec![(name, about(&service))];
     let others = programs[1..].iter().filter(|(name, _)| is_wanted(name));
     files.extend(others.map(|(name, text)| (about(name), about(text))));
