@@ -25,7 +25,7 @@ func consumeWebhook(apply func(headers map[string]string, payload []byte) error)
 		for name := range r.Header {
 			headers[strings.ReplaceAll(strings.ToLower(name), "-", "_")] = r.Header.Get(name)
 		}
-		headers["event_id"] = headers["webhook_id"] // the one that was signed
+		headers["event_id"] = r.Header.Get("webhook-id") // the one that was signed
 		if err := apply(headers, payload); err != nil {
 			log.Println("it will come again:", err)
 			w.WriteHeader(http.StatusServiceUnavailable)

@@ -27,7 +27,7 @@ final class Webhook {
         try {
             var payload = new String(request.getRequestBody().readAllBytes(), "UTF-8");
             signature.verify(payload, signed);
-            headers.put("event_id", headers.get("webhook_id")); // the one that was signed
+            headers.put("event_id", signed.get("webhook-id").get(0)); // the one that was signed
             effect.of(headers, payload);
             return 204; // committed: the relay need not send it again
         } catch (WebhookVerificationException error) {

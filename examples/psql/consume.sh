@@ -8,16 +8,14 @@ psql --quiet -v ON_ERROR_STOP=1 "$DATABASE_URL" -f tables.sql
 MESSAGE=$(mktemp) && export MESSAGE
 trap 'rm -f "$MESSAGE"' EXIT
 
-# A message as kcat prints it: of its headers names and values in turn. Events of other types may have bytes that no text of
-# PostgreSQL has; these are left out.
+# A message as kcat prints it: of its headers names and values in turn.
 bill() {
   psql --quiet -v ON_ERROR_STOP=1 "$DATABASE_URL" <<'SQL'
-\set message `iconv -c -f UTF-8 -t UTF-8 "$MESSAGE"`
+\set message `cat "$MESSAGE"`
 BEGIN;
 CREATE TEMPORARY TABLE message (m json, event_type text NOT NULL, event_id uuid) ON COMMIT DROP;
 INSERT INTO message SELECT m, headers ->> 'event_type', (headers ->> 'event_id')::uuid
-FROM CAST(regexp_replace(:'message', '(\\\\)|\\u0000', '\1', 'g') AS json) m,
-  json_object(ARRAY(SELECT json_array_elements_text(m -> 'headers'))) headers;
+FROM CAST(:'message' AS json) m, json_object(ARRAY(SELECT json_array_elements_text(m -> 'headers'))) headers;
 INSERT INTO spent SELECT (m ->> 'payload')::json ->> 'customer', ((m ->> 'payload')::json ->> 'total')::bigint FROM message
 WHERE event_type = 'order.placed' AND postbox.accept('billing', event_id)
 ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total;
@@ -34,7 +32,8 @@ while sleep 0.2; do
     # Where retention has taken that place, the oldest that is left.
     kcat -b "$KAFKA" -C -t "$TOPIC" -p "$partition" -o "$from" -X auto.offset.reset=earliest -c 100 -e -q -J |
       while read -r message; do
-        printf '%s' "$message" >"$MESSAGE"
+        # Without the payloads of other types: they may have bytes that no text of PostgreSQL has.
+        printf '%s' "$message" | LC_ALL=C sed '/"event_type","order.placed"/!s/,"payload":.*/}/' >"$MESSAGE"
         until bill; do # the next one waits
           echo "$(grep -ao '"event_id","[^"]*"' "$MESSAGE") again in a second" >&2
           sleep 1

@@ -25,10 +25,10 @@ def consume(apply, topic="order", group="billing", **settings):
         if message.error():
             print("kafka:", message.error(), file=sys.stderr)
             continue
-        headers = {name: (value or b"").decode(errors="replace") for name, value in message.headers() or []}
-        pause = 1
+        headers, pause = {}, 1
         while True:
             try:
+                headers = {name: (value or b"").decode(errors="replace") for name, value in message.headers() or []}
                 apply(headers, message.value())
                 break
             except Exception as error:

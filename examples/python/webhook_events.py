@@ -15,10 +15,11 @@ def consume(apply):
     class Receiver(BaseHTTPRequestHandler):
         def do_POST(self):
             payload = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            headers = {name.lower().replace("-", "_"): value for name, value in self.headers.items()}
+            signed = {name.lower(): value for name, value in self.headers.items()}
+            headers = {name.replace("-", "_"): value for name, value in signed.items()}
             try:
-                webhook.verify(payload, dict(self.headers), json_parse=False)
-                apply(headers | {"event_id": headers["webhook_id"]}, payload)  # the id that was signed
+                webhook.verify(payload, signed, json_parse=False)
+                apply(headers | {"event_id": signed["webhook-id"]}, payload)  # the id that was signed
                 self.send_response(HTTPStatus.NO_CONTENT)  # committed: the relay need not send it again
             except WebhookVerificationError:
                 self.send_response(HTTPStatus.UNAUTHORIZED)

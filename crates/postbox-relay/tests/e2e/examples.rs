@@ -38,7 +38,7 @@ const CAUGHT: &str = "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = dat
 /// An event of a type that no example knows, and no JSON.
 const STRANGER: &str =
     "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers, payload_binary, content_type)
-    SELECT aggregate_type, 'stranger', 'note.added', headers, '\\x0800', 'text/plain' FROM postbox.outbox LIMIT 1";
+    SELECT aggregate_type, 'stranger', 'note.added', headers, '\\x0800ff', 'text/plain' FROM postbox.outbox LIMIT 1";
 
 pub(crate) struct Example {
     /// The line of examples/README.md that starts it.
@@ -214,7 +214,12 @@ impl Example {
         }
         assert_eq!(execute(&database, self.made), [[orders.to_string(), sum(orders), orders.to_string()].map(Some)]);
         spent(orders);
-        execute(&database, STRANGER);
+        if std::fs::read_to_string(relay.file("postbox.toml")).unwrap().contains("[stream.main.webhook]") {
+            service.is_sent_a_captured_request(&database);
+            execute(&database, &STRANGER.replace("00ff", "00")); // some libraries check the signatures of UTF-8 alone
+        } else {
+            execute(&database, STRANGER);
+        }
         if self.has_keys() {
             self.tells_of_poison_until_it_is_given_up(&database, &service);
         }
@@ -227,11 +232,7 @@ impl Example {
         spent(orders + 1);
         // In an envelope that it may not know: never taken for an event of another type.
         running.stop();
-        let topic = service
-            .environment
-            .iter()
-            .find(|(name, _)| *name == "TOPIC")
-            .map_or("{aggregate_type}", |(_, topic)| topic);
+        let topic = service.variable("TOPIC").unwrap_or("{aggregate_type}");
         let routes = format!("[{{ topic = '{topic}', envelope = 'cloudevents-binary' }}]");
         let relay = relay.env("POSTBOX__STREAM__MAIN__ROUTES", &routes);
         let (_running, before) = (relay.leading_relay(), service.log().len());
@@ -373,13 +374,17 @@ fn place_by_psql(url: &str, order: usize, tries: u32) -> Option<String> {
     ended.status.success().then(|| String::from_utf8(ended.stdout).unwrap())
 }
 
-/// Status and body; HTTP/1.0, so that the body ends with the connection.
 fn post(port: u16, path: &str, key: &str, body: &str) -> Option<(String, String)> {
+    post_with(port, path, &format!("Idempotency-Key: {key}"), body)
+}
+
+/// Status and body; HTTP/1.0, so that the body ends with the connection.
+fn post_with(port: u16, path: &str, headers: &str, body: &str) -> Option<(String, String)> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     write!(
         stream,
-        "POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\nIdempotency-Key: {key}\r\n\
+        "POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json\r\n{headers}\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     )
@@ -434,6 +439,28 @@ impl Service {
         let log = || self.log.as_file().try_clone().unwrap();
         self.process = Some(shell.stdout(log()).stderr(log()).process_group(0).spawn().unwrap());
         until("the service listens", || folder == "psql" || self.listens());
+    }
+
+    fn variable(&self, name: &str) -> Option<&str> {
+        self.environment.iter().find(|(known, _)| *known == name).map(|(_, value)| &**value)
+    }
+
+    /// The first event again, with other ids in headers that nobody signed: it stays a duplicate.
+    fn is_sent_a_captured_request(&self, database: &str) {
+        let first = execute(database, "SELECT event_id, event_type, payload FROM postbox.outbox ORDER BY id LIMIT 1");
+        let [Some(id), Some(event_type), Some(payload)] = &first[0][..] else { panic!("{first:?}") };
+        let (secret, now) = (self.variable("WEBHOOK_SECRET").unwrap(), jiff::Timestamp::now().as_second());
+        let signature = standardwebhooks::Webhook::new(secret).unwrap().sign(id, now, payload.as_bytes()).unwrap();
+        let other = uuid::Uuid::now_v7();
+        let headers = format!(
+            "webhook-id: {id}\r\nwebhook-timestamp: {now}\r\nwebhook-signature: {signature}\r\nevent-type: {event_type}\r\n\
+             webhook_id: {other}\r\nevent-id: {other}"
+        );
+        let port = self.variable("EVENTS_PORT").unwrap().parse().unwrap();
+        for _ in 0..10 {
+            assert_eq!(post_with(port, "/", &headers, payload).unwrap().0, "204"); // Go reads headers in any order
+        }
+        assert!(execute(database, &format!("SELECT 1 FROM postbox.inbox WHERE event_id = '{other}'")).is_empty());
     }
 
     /// All that it has printed.
