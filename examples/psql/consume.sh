@@ -19,15 +19,15 @@ FROM CAST(:'message' AS json) m, json_object(ARRAY(SELECT json_array_elements_te
 INSERT INTO spent SELECT (m ->> 'payload')::json ->> 'customer', ((m ->> 'payload')::json ->> 'total')::bigint FROM message
 WHERE event_type = 'order.placed' AND postbox.accept('billing', event_id)
 ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total;
-INSERT INTO reading SELECT (m ->> 'partition')::integer, (m ->> 'offset')::bigint + 1 FROM message
-ON CONFLICT (partition) DO UPDATE SET next_offset = excluded.next_offset;
+INSERT INTO reading SELECT m ->> 'topic', (m ->> 'partition')::integer, (m ->> 'offset')::bigint + 1 FROM message
+ON CONFLICT (topic, partition) DO UPDATE SET next_offset = excluded.next_offset;
 COMMIT;
 SQL
 }
 
 while sleep 0.2; do
   for partition in $(kcat -b "$KAFKA" -L -t "$TOPIC" | sed -n 's/^ *partition \([0-9]*\),.*/\1/p'); do
-    next="SELECT coalesce((SELECT next_offset FROM reading WHERE partition = $partition), 0)"
+    next="SELECT coalesce((SELECT next_offset FROM reading WHERE topic = '$TOPIC' AND partition = $partition), 0)"
     from=$(psql -At "$DATABASE_URL" -c "$next") || continue
     # Where retention has taken that place, the oldest that is left.
     kcat -b "$KAFKA" -C -t "$TOPIC" -p "$partition" -o "$from" -X auto.offset.reset=earliest -c 100 -e -q -J |

@@ -156,7 +156,7 @@ fn evolution(answers: &Answers) -> String {
         ),
     };
     format!(
-        "{several} A new field may come at any time. What is removed, or changes its meaning, gets a type of its own: first the consumers learn both, then the service publishes the new one. Keep the old reader for {old}, and for as long as the topic keeps them: old events can come again. \
+        "{several} A new field may come at any time. What is removed, or changes its meaning, gets a type of its own: first the consumers learn both, then the service publishes the new one. Keep the old reader for {old}, and for as long as anything else keeps them: old events can come again. \
          `postbox schema check OLD NEW` judges a change in CI."
     )
 }
