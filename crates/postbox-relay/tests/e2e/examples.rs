@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Orders between two blows, and how many clients ask for each.
-const CALM: usize = 10;
+const CALM: usize = 18;
 const TIMES: usize = 3;
 
 /// A row in `trap` holds who writes to the inbox or the receipts, at that statement or in its COMMIT, which then succeeds without anybody

@@ -209,6 +209,9 @@ fn a_strict_starter_in_rust_gives_no_event_up() {
     folder.ok(&["init", "a", "--language", "rust", "--broker", "kafka", "--order", "strict"]);
     let read = |name: &str| std::fs::read_to_string(folder.file(name)).unwrap();
     assert!(read("a/src/main.rs").contains(".attempts_max(u32::MAX)"));
+    let program = read("a/src/main.rs").replace("order.create", "order.place");
+    let rest = |text: &str| text.lines().filter(|line| !line.contains(".attempts_max(")).collect::<Vec<_>>().join("\n");
+    assert_eq!(rest(&program), rest(include_str!("../../../postbox-consumer/examples/orders.rs")));
     assert!(read("a/DESIGN.md").contains("its aggregate waits"));
 }
 
