@@ -121,6 +121,16 @@ impl AnySink {
         }
     }
 
+    /// Why dead letters cannot go to this destination, or `None` if they can. Does not connect.
+    pub fn unusable_for_dead_letters(&self, destination: &str) -> Option<String> {
+        match self {
+            _ if destination.is_empty() => Some("it is empty".into()),
+            #[cfg(feature = "webhook")]
+            AnySink::Webhook(sink) => sink.dead_letter_target(destination).err(),
+            _ => self.unusable(destination),
+        }
+    }
+
     /// Why no destination of the sink can have this text in it, whatever else is. Asks nobody.
     pub fn unusable_part(&self, text: &str) -> Option<String> {
         match self {

@@ -6,9 +6,14 @@ use std::time::Duration;
 /// A duration in a file: one or more numbers with units (`ms`, `s`, `m`, `h`, `d`), as in "30s" or "1h30m".
 ///
 /// # Errors
-/// The text is none.
+/// The text is not a duration, or uses the unit `M`, which could mean months or minutes.
 pub fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
+    if text.split(|c: char| !c.is_ascii_alphabetic()).any(|unit| unit == "M") {
+        return Err(de::Error::custom(format!(
+            "\"{text}\" is ambiguous: M could mean months or minutes; write minutes as \"3m\" and months in days, as \"90d\""
+        )));
+    }
     let hint = || format!("\"{text}\" is no duration; write a number with its unit (ms, s, m, h, d), as in \"30s\"");
     parse_units(&text, &DURATIONS).map(Duration::from_millis).ok_or_else(|| de::Error::custom(hint()))
 }

@@ -144,11 +144,24 @@ impl WebhookSink {
 
     /// The destination itself where it is a URL, else the configured one.
     fn target(&self, destination: &str) -> Result<Url, String> {
-        if destination.starts_with("http://") || destination.starts_with("https://") {
+        // Any scheme counts, so that a mistyped one is an error instead of a delivery to the wrong receiver.
+        if destination.contains("://") {
             return address::check_url(destination, self.config.allow_private);
         }
         let none = || format!("destination {destination:?} is no URL, and the sink has no `url`; set one of them");
         self.url.clone().ok_or_else(none)
+    }
+
+    /// The URL for dead letters. The live receiver would take a signed dead letter for the event itself.
+    pub(crate) fn dead_letter_target(&self, destination: &str) -> Result<Url, String> {
+        let url = self.target(destination)?;
+        if self.url.as_ref() == Some(&url) {
+            return Err(
+                "dead letters would go to the live receiver; a webhook's dead_topic must be a URL other than `url`"
+                    .into(),
+            );
+        }
+        Ok(url)
     }
 
     /// What is wrong with destinations that are known before any event is, beside the sink's own `url`.
@@ -172,7 +185,11 @@ impl WebhookSink {
     }
 
     async fn post(&self, message: &Message) -> Result<(), SendError> {
-        let url = self.target(&message.destination).map_err(|why| SendError::new(SendErrorKind::Failed, why))?;
+        let url = match message.event.dead_id() {
+            Some(_) => self.dead_letter_target(&message.destination),
+            None => self.target(&message.destination),
+        };
+        let url = url.map_err(|why| SendError::new(SendErrorKind::Failed, why))?;
         let (own, place) =
             (self.url.as_ref().is_some_and(|own| own.origin() == url.origin()), url.origin().ascii_serialization());
         let path = url[..Position::AfterPath].to_owned();
@@ -188,6 +205,11 @@ impl WebhookSink {
                 return self.urls.leave(&path, began, result, true);
             }
             Some(Fault::Unclear(_)) => return result, // it has failed before, and says nothing of others
+            Some(Fault::RefusesAll(_)) => {
+                self.urls.works(&path);
+                self.others.works(&place);
+                return result;
+            }
             _ => self.urls.works(&path),
         }
         if own {
@@ -240,6 +262,10 @@ impl WebhookSink {
             // A gateway says 503 also where its service falls over this very event.
             SendErrorKind::Unavailable if doubtful && error.retry_after.is_none() => {
                 (SendError { kind: SendErrorKind::Failed, ..error }, SendErrorKind::Unavailable)
+            }
+            SendErrorKind::Failed if refusal.answered => {
+                let fault = self.accepted.client_error(&origin, &path, message.event.event_id(), began);
+                return (Err(fault.judge(error, doubt)), Some(fault));
             }
             _ => return (Err(error), None),
         };

@@ -48,14 +48,17 @@ impl Place {
                 );
                 (denied(text), Also::TopicRefused)
             }
-            Code::InvalidRecord | Code::PolicyViolation | Code::UnsupportedForMessageFormat if alone => {
+            // Neither code is about a record: Azure Event Hubs throttles with 44, and 43 depends on the topic or codec.
+            Code::PolicyViolation | Code::UnsupportedForMessageFormat => {
+                let hint = "check the broker's quotas, and that it supports the configured compression";
+                (say(Unavailable, format!("topic {topic} accepts no messages: {code}; hint: {hint}")), Also::Nothing)
+            }
+            Code::InvalidRecord if alone => {
                 (say(Rejected, format!("topic {topic} refused the message: {code}")), Also::Nothing)
             }
             Code::MessageSizeTooLarge
             | Code::MessageBatchTooLarge
             | Code::InvalidRecord
-            | Code::PolicyViolation
-            | Code::UnsupportedForMessageFormat
             | Code::InvalidDifferentRecord => {
                 let text = format!("topic {topic} refused a batch: {code}; its messages go one by one now");
                 (say(Unavailable, text), Also::Isolate)
@@ -86,6 +89,9 @@ impl Place {
         let (error, _) = self.answer(code, topic, true, None);
         match error.kind {
             SendErrorKind::PlaceUnavailable | SendErrorKind::Rejected => error,
+            SendErrorKind::Unavailable => {
+                SendError { kind: SendErrorKind::PlaceUnavailable, retry_after: Some(DENIED), ..error }
+            }
             _ => SendError::new(SendErrorKind::Failed, error.message),
         }
     }
@@ -132,7 +138,7 @@ mod tests {
             (error.kind, also)
         };
         // A neighbour's fault never kills an event.
-        for code in [Code::MessageSizeTooLarge, Code::InvalidRecord, Code::PolicyViolation] {
+        for code in [Code::MessageSizeTooLarge, Code::InvalidRecord] {
             assert_eq!(kind(code, false), (Unavailable, Also::Isolate));
             assert_eq!(kind(code, true), (Rejected, Also::Nothing));
         }
@@ -159,12 +165,12 @@ mod tests {
     #[test]
     fn what_is_wrong_with_one_topic_never_stops_the_others() {
         let place = Place { brokers: "b:9092".into(), principal: "User:app".into() };
-        for code in
-            [Code::InvalidReplicationFactor, Code::PolicyViolation, Code::Unknown, Code::UnknownTopicOrPartition]
-        {
+        for code in [Code::InvalidReplicationFactor, Code::Unknown, Code::UnknownTopicOrPartition] {
             assert!(matches!(place.no_topic(code, "shop").kind, Failed | Rejected), "{code:?}");
         }
-        assert_eq!(place.no_topic(Code::TopicAuthorizationFailed, "shop").kind, PlaceUnavailable);
+        for code in [Code::TopicAuthorizationFailed, Code::PolicyViolation] {
+            assert_eq!(place.no_topic(code, "shop").kind, PlaceUnavailable);
+        }
     }
 
     #[test]

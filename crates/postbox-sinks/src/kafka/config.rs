@@ -145,6 +145,11 @@ const OWN_FAMILIES: &[(&str, &str)] = &[
 
 /// Why an option is refused.
 fn instead(option: &str) -> Option<&'static str> {
+    // librdkafka accepts every topic-level setting with this prefix too.
+    refusal(option).or_else(|| refusal(option.strip_prefix("topic.")?))
+}
+
+fn refusal(option: &str) -> Option<&'static str> {
     let own = OWN.iter().find(|(own, _)| *own == option);
     own.or_else(|| OWN_FAMILIES.iter().find(|(family, _)| option.starts_with(family))).map(|(_, instead)| *instead)
 }
@@ -410,6 +415,16 @@ mod tests {
         let text = refused(r#", "options": {"compresion.type": "hunter2"}"#);
         assert!(text.contains("compresion.type") && !text.contains("hunter2"), "{text}");
         assert!(config(r#", "broker": "x""#).unwrap_err().to_string().contains("unknown field `broker`"));
+    }
+
+    #[test]
+    fn topic_prefix_does_not_bypass_the_deny_list() {
+        for (name, _) in OWN {
+            let text = refused(&format!(r#", "options": {{"topic.{name}": "1"}}"#));
+            assert!(text.contains("cannot be set"), "{text}");
+        }
+        let allowed = r#", "options": {"topic.metadata.refresh.interval.ms": "9000", "topic.compression.type": "lz4"}"#;
+        assert!(config(allowed).unwrap().client().is_ok());
     }
 
     #[test]

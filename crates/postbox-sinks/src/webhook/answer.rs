@@ -6,8 +6,8 @@
 //! | 410, 413 | rejected: gone for good, or too large for good |
 //! | 429, 503; no connection, no such name, TLS refused | unavailable: a pause (`Retry-After` is honoured); 503 without it, where others get through: as any other 5xx |
 //! | 5xx; no answer in time; a connection that broke | failed, if the receiver has accepted another event of late; else it is out |
-//! | 401, 403, 404, 405 and redirects, as after a wrong secret or URL | the same of the sink's own receiver; of others, which may have many addresses: failed |
-//! | any other | failed: an answer about this event |
+//! | 401, 403, 404, 405 and redirects, as after a wrong secret or URL | the same of the sink's own receiver; of other receivers: as any other status |
+//! | any other | failed, if the receiver accepts other events; otherwise the event waits without spending an attempt |
 
 use super::address::Private;
 use postbox_engine::{SendError, SendErrorKind};
@@ -27,11 +27,13 @@ pub(super) struct Refusal {
     pub(super) doubtful: bool,
     /// It may be the address or the secret.
     pub(super) address: bool,
+    /// The receiver sent an HTTP response.
+    pub(super) answered: bool,
 }
 
 impl Refusal {
     fn new(kind: SendErrorKind, message: String) -> Refusal {
-        Refusal { error: SendError::new(kind, message), doubtful: false, address: false }
+        Refusal { error: SendError::new(kind, message), doubtful: false, address: false, answered: false }
     }
 }
 
@@ -69,6 +71,7 @@ impl Place {
         };
         let mut refusal = Refusal::new(kind, format!("{self} answered {status}{more}"));
         refusal.error.retry_after = retry_after;
+        refusal.answered = true;
         refusal.doubtful = status.is_server_error();
         refusal.address = matches!(status.as_u16(), 300..=399 | 401 | 403 | 404 | 405);
         Err(refusal)
@@ -77,7 +80,7 @@ impl Place {
     pub(super) fn no_answer(&self, error: &reqwest::Error) -> Refusal {
         let cause = root(error);
         if cause.downcast_ref::<Private>().is_some() {
-            return Refusal::new(SendErrorKind::Failed, format!("{self}: {cause}"));
+            return Refusal { address: true, ..Refusal::new(SendErrorKind::Failed, format!("{self}: {cause}")) };
         }
         if error.is_connect() {
             return Refusal::new(SendErrorKind::Unavailable, format!("{self} cannot be reached: {cause}"));

@@ -130,11 +130,7 @@ impl Accepted {
         let Some(last) = receivers.places.get(place).copied().filter(|last| *last + LATELY > began) else {
             return Fault::Place;
         };
-        if receivers.failing.len() >= FAILING_MAX {
-            receivers.failing.clear();
-        }
-        let failing = Failing { since: Instant::now(), blamed: vec![] };
-        let failing = receivers.failing.entry(url.into()).or_insert(failing);
+        let failing = receivers.failing_at(url);
         if failing.blamed.contains(&event) {
             return Fault::Unclear(failing.since.elapsed());
         }
@@ -145,6 +141,24 @@ impl Accepted {
         // Other URLs of the place work: what is behind this one is out, and holds up none of theirs.
         if last > failing.since { Fault::Url(failing.since.elapsed()) } else { Fault::Place }
     }
+
+    /// As [`Accepted::fault`], for an answer such as 400. A wrong secret and a run of invalid events look the same, so
+    /// an event that cannot be blamed waits without pausing the events behind it.
+    pub(super) fn client_error(&self, place: &str, url: &str, event: [u8; 16], began: Instant) -> Fault {
+        if self.fault(place, url, event, began) == Fault::Event {
+            return Fault::Event;
+        }
+        Fault::RefusesAll(self.0.lock().unwrap_or_else(PoisonError::into_inner).failing_at(url).since.elapsed())
+    }
+}
+
+impl Receivers {
+    fn failing_at(&mut self, url: &str) -> &mut Failing {
+        if self.failing.len() >= FAILING_MAX {
+            self.failing.clear();
+        }
+        self.failing.entry(url.into()).or_insert(Failing { since: Instant::now(), blamed: vec![] })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -154,6 +168,8 @@ pub(super) enum Fault {
     Unclear(Duration),
     /// The same, and so many others have failed there: none is sent to that URL until one has looked again.
     Url(Duration),
+    /// The receiver is reachable, but this URL has refused every event for so long.
+    RefusesAll(Duration),
     Place,
 }
 
@@ -162,7 +178,7 @@ impl Fault {
     pub(super) fn judge(self, error: SendError, doubt: SendErrorKind) -> SendError {
         match self {
             Fault::Event => error,
-            Fault::Unclear(since) | Fault::Url(since) => {
+            Fault::Unclear(since) | Fault::Url(since) | Fault::RefusesAll(since) => {
                 let pause = since.clamp(LOOK, PAUSE_MAX);
                 unavailable(error.message, error.retry_after.unwrap_or_default().max(pause))
             }

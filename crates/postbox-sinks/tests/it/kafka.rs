@@ -527,3 +527,34 @@ async fn case_k2_a_slow_broker_is_waited_for() {
     assert!(early.is_err(), "{early:?}");
     assert_eq!(kinds(&within(send).await), [None]);
 }
+
+/// Apache Kafka cannot be made to send these codes, so this test uses librdkafka's mock cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn throttling_is_an_outage() {
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+    let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
+    cluster.create_topic("t", 1, 1).unwrap();
+    for code in [
+        RDKafkaRespErr::RD_KAFKA_RESP_ERR_POLICY_VIOLATION,
+        RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNSUPPORTED_FOR_MESSAGE_FORMAT,
+    ] {
+        let (sink, batch) = (sink(&cluster.bootstrap_servers()), [message("t", 1, "k", b"1")]);
+        cluster.request_errors(RDKafkaApiKey::Produce, &[code; 3]);
+        for _ in 0..3 {
+            assert_eq!(kinds(&within(sink.send(&batch)).await), [Some(SendErrorKind::Unavailable)], "{code:?}");
+        }
+        cluster.clear_request_errors(RDKafkaApiKey::Produce);
+        assert_eq!(pump(&sink, batch.into(), 1, |_| {}).await, BTreeSet::new());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_codec_round_trips() {
+    for codec in ["gzip", "snappy", "lz4", "zstd"] {
+        let topic = topic(1, &[]);
+        let sink =
+            sink_with(&Kafka::shared().bootstrap(), &format!(r#", "options": {{"compression.type": "{codec}"}}"#));
+        assert_eq!(kinds(&within(sink.send(&[message(&topic, 1, "k", &[b'1'; 9_000])])).await), [None], "{codec}");
+        assert_eq!(seen(&topic, 1).len(), 1, "{codec}");
+    }
+}

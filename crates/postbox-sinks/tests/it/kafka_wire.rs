@@ -6,7 +6,6 @@ use postbox_engine::Sink;
 use postbox_sinks::kafka::KafkaSink;
 use postbox_testkit::services::{Api, Kafka, KafkaOptions, TcpProxy};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
 
 /// A broker behind a proxy. One test has it at a time: all that is sent is counted.
 struct Counted(MutexGuard<'static, Kafka>);
@@ -49,24 +48,20 @@ async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
     assert_eq!(counted.asked(Api::InitProducerId), ids + 1);
 }
 
-/// Left to itself, librdkafka lets about every tenth wait for half a second before it asks for its producer id.
+/// Each metadata response makes librdkafka request its producer id, which otherwise may wait for a 500 ms timer.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_send_of_a_sink_does_not_wait_for_librdkafkas_timer() {
-    let topic = crate::kafka::topic(1, &[]);
-    let mut slow = Vec::new();
-    // A busy machine may be slow now and then, but not each time.
-    while slow.len() < 5 && slow.last() != Some(&0) {
-        let mut took = Vec::new();
-        for n in 0..60 {
-            let (sink, began) = (sink(&Kafka::shared().bootstrap()), Instant::now());
-            assert_eq!(kinds(&within(sink.send(&[message(&topic, n, "k", b"1")])).await), [None]);
-            took.push(began.elapsed());
+async fn a_prepared_sink_requests_metadata_without_waiting_for_a_timer() {
+    let counted = Counted::broker();
+    assert_eq!(kinds(&within(counted.sink().send(&[message("t", 0, "k", b"1")])).await), [None]);
+    let (sink, before) = (counted.sink(), counted.asked(Api::Metadata));
+    sink.prepare();
+    // librdkafka makes two requests by itself, and the sink adds two.
+    let requested = async {
+        while counted.asked(Api::Metadata) < before + 4 {
+            tokio::task::yield_now().await;
         }
-        let timer = *took.iter().min().unwrap() + Duration::from_millis(450);
-        slow.push(took.iter().filter(|took| **took > timer).count());
-    }
-    println!("slow ones of sixty: {slow:?}");
-    assert_eq!(slow.last(), Some(&0));
+    };
+    within(requested).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -259,19 +259,19 @@ async fn cloudevents_over_http_in_both_modes() {
 
 #[tokio::test]
 async fn case_k9_what_each_answer_means() {
-    use SendErrorKind::{Doubtful, Failed, Rejected, Unavailable};
+    use SendErrorKind::{Doubtful, PlaceUnavailable, Rejected, Unavailable};
     for (answer, kind, retry_after, says) in [
         ("429 Too Many Requests\r\nretry-after: 7", Unavailable, Some(7), "429"),
         ("503 Service Unavailable\r\nretry-after: 7", Unavailable, Some(7), "503"),
         ("503 Service Unavailable", Unavailable, None, "503"),
         ("500 Oops", Doubtful, None, "500"),
         ("502 Bad Gateway", Doubtful, None, "502"),
-        ("400 Bad Request", Failed, None, "400"),
+        ("400 Bad Request", PlaceUnavailable, Some(5), "400"),
         ("401 Unauthorized", Doubtful, None, "does the receiver know the secret"),
         ("404 Not Found", Doubtful, None, "404"),
         ("410 Gone", Rejected, None, "wants no more events"),
         ("413 Too Large", Rejected, None, "the body has 13 bytes: raise the receiver's limit"),
-        ("422 Unprocessable", Failed, None, "422"),
+        ("422 Unprocessable", PlaceUnavailable, Some(5), "422"),
     ] {
         let text: &'static str = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n").leak();
         let receiver = Receiver::start(&[Reply::Say(text)]);
@@ -496,4 +496,38 @@ async fn case_t1_certificates_are_verified() {
             assert!(error.message.contains(says), "{error}");
         }
     }
+}
+
+#[tokio::test]
+async fn client_errors_cost_attempts_only_while_other_events_are_accepted() {
+    for (status, own) in
+        [("400 Bad", true), ("422 Bad", true), ("400 Bad", false), ("401 No", false), ("404 No", false)]
+    {
+        let refuse = Reply::Say(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n").leak());
+        let (receiver, other) = (Receiver::start(&[&[refuse; 40][..], &[OK, refuse]].concat()), Receiver::start(&[OK]));
+        let sink = sink(&if own { receiver.url() } else { other.url() });
+        let send = async |n| kinds(&within(sink.send(&[message(&receiver.url(), n, "k", b"1")])).await)[0];
+        for n in 0..40 {
+            assert_eq!(send(n).await, Some(SendErrorKind::PlaceUnavailable), "{status}");
+        }
+        assert_eq!(send(40).await, None, "a valid event does not wait behind invalid ones");
+        assert_eq!(send(0).await, Some(SendErrorKind::Failed), "{status}");
+        assert_eq!(send(0).await, Some(SendErrorKind::PlaceUnavailable), "nothing was accepted since");
+    }
+}
+
+#[tokio::test]
+async fn urls_and_dead_letters_never_fall_back_to_the_live_receiver() {
+    let (live, other) = (Receiver::start(&[OK]), Receiver::start(&[OK]));
+    let sink = sink(&live.url());
+    for (scheme, delivered) in [("HTTP", true), (" http", true), ("htp", false)] {
+        let event = message(&other.url().replacen("http", scheme, 1), 1, "k", b"1");
+        assert_eq!(within(sink.send(&[event])).await[0].is_ok(), delivered, "{scheme}");
+    }
+    for topic in ["orders.dead", &live.url()] {
+        let mut letter = message(topic, 1, "k", b"1");
+        letter.event = letter.event.letter();
+        assert!(within(sink.send(&[letter])).await[0].is_err(), "{topic}");
+    }
+    assert_eq!((live.count(), other.count()), (0, 2));
 }
