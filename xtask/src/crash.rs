@@ -50,8 +50,8 @@ pub(crate) struct Options {
     /// Kills the primary PostgreSQL instead and promotes its standby
     #[arg(long, group = "servers")]
     failover: bool,
-    /// Crashes relays at each failpoint, over each source, into each sink; or in the cells with this in their names, as
-    /// sent/sqlite/kafka
+    /// Crashes relays at every failpoint on each source, and around a send on each sink; or in all combinations with
+    /// this in their names, as sent/sqlite/kafka
     #[arg(long, value_name = "CELLS", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["kills", "seed", "servers"])]
     matrix: Option<String>,
 }

@@ -14,6 +14,7 @@ mod relay;
 mod shell;
 mod soak;
 mod tidy;
+mod tiers;
 mod way;
 mod world;
 
@@ -30,12 +31,14 @@ struct Args {
 }
 
 const EXAMPLES: &str = "Examples:
-  cargo x test                      all tests, with real servers
+  cargo x test                      the fast tier: every source and sink, on real servers
+  cargo x test --full               adds other server versions, examples, lean builds, benchmarks and long crash runs
+  cargo x test -- --test e2e upgrade      only the tests with this name
   cargo x sim --seeds 20000         the engine under 20,000 seeded schedules of failure
   cargo x sim --seed 4711           one schedule again
   cargo x crash --kills 50          real PostgreSQL and Kafka, two relays, 50 times SIGKILL
   cargo x crash --broker            the same for one of three brokers; --database, --failover: for PostgreSQL
-  cargo x crash --matrix            a crash at each place where it hurts, over each source, into each sink
+  cargo x crash --matrix            a crash at every failpoint on each source, and around a send on each sink
   cargo x crash --matrix sent/sqlite/kafka      one of these
   cargo x mutate                    without each important mechanism in turn, its test must fail
   cargo x mutate case_r1            one of these
@@ -48,8 +51,11 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Starts what the tests need, then runs all of them; arguments after `--` go to `cargo test`
+    /// Installs and starts what the tests need, and runs the fast tier; arguments after `--` go to `cargo test`
     Test {
+        /// Run the full tier
+        #[arg(long)]
+        full: bool,
         #[arg(last = true)]
         cargo: Vec<String>,
     },
@@ -125,10 +131,11 @@ fn run(verb: Verb) -> Result<()> {
         verb,
         Verb::Test { .. } | Verb::Crash(_) | Verb::Mutate { .. } | Verb::Soak(_) | Verb::Bench { .. } | Verb::Services
     ) {
-        shell::run(shell::command("bash", &[".ci/packages"]))?; // what real servers need
+        let packages = if matches!(verb, Verb::Test { full: true, .. }) { "examples" } else { "servers" };
+        shell::run(shell::command("bash", &[".ci/packages", packages]))?;
     }
     match verb {
-        Verb::Test { cargo } => checks::test(&cargo),
+        Verb::Test { full, cargo } => tiers::run(full, &cargo),
         Verb::Sim { seeds, seed } => {
             let (first, count) = (seed.unwrap_or(0), seeds.unwrap_or(if seed.is_some() { 1 } else { 1_000 }));
             checks::sim(first..first.checked_add(count).context("there are no seeds beyond 2^64")?)

@@ -16,6 +16,9 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+/// `cargo x test` sets this environment variable to `fast` or `full`. Unset means `full`.
+pub const TIER_VARIABLE: &str = "TEST_TIER";
+
 /// A rule that takes longer hangs: no wait in the suites is longer than a third of it.
 const RULE_MAX: Duration = Duration::from_secs(300);
 

@@ -1,5 +1,6 @@
-//! `cargo x crash --matrix`: a relay crashes at each failpoint, over each source, into each sink, while a writer is at work and some
-//! events are held. Started again, it must deliver all that committed, in order. A cell in which nothing crashed proves nothing.
+//! `cargo x crash --matrix`: a relay crashes at a failpoint while a writer is at work and some events are held. Started again,
+//! it must deliver all that committed, in order, with a bounded number of duplicates. A cell in which nothing crashed fails.
+//! The matrix is additive: every failpoint on each source, and only the sending failpoints on each further sink.
 
 mod cell;
 mod destination;
@@ -17,6 +18,8 @@ use tokio::runtime::Handle;
 
 const SOURCES: [&str; 2] = ["postgres", "sqlite"];
 const SINKS: [&str; 3] = ["kafka", "webhook", "stdout"];
+/// The failpoints whose effect depends on the sink.
+const SENDING: [Failpoint; 2] = [Failpoint::Sending, Failpoint::Sent];
 /// At once, per core: most of a cell is waiting for a dead relay's lease to end.
 const CELLS: usize = 3;
 
@@ -28,7 +31,7 @@ struct Servers {
     runtime: Handle,
 }
 
-/// `filter`: a part of the cells' names, as in `sent`, `sqlite/kafka` or `sent/sqlite/kafka`.
+/// `filter`: a part of the cells' names, as in `sent`, `sqlite/kafka` or `sent/sqlite/kafka`. It selects from all combinations.
 pub(super) fn run(filter: &str, runtime: Handle) -> Result<()> {
     let cells = cells(filter);
     ensure!(
@@ -66,7 +69,10 @@ fn cells(filter: &str) -> Vec<Cell> {
             cells.extend(SINKS.map(|sink| Cell { point, source, sink }));
         }
     }
-    cells.retain(|cell| cell.name().contains(filter));
+    cells.retain(|cell| match filter {
+        "" => cell.sink == SINKS[0] || cell.source == SOURCES[0] && SENDING.contains(&cell.point),
+        _ => cell.name().contains(filter),
+    });
     cells
 }
 
@@ -108,7 +114,8 @@ mod tests {
 
     #[test]
     fn every_failpoint_has_its_cells_and_a_filter_finds_one() {
-        assert_eq!(cells("").len(), Failpoint::ALL.len() * SOURCES.len() * SINKS.len() - SINKS.len());
+        assert_eq!(cells("").len(), Failpoint::ALL.len() * SOURCES.len() - 1 + SENDING.len() * (SINKS.len() - 1));
+        assert_eq!(cells("/").len(), Failpoint::ALL.len() * SOURCES.len() * SINKS.len() - SINKS.len());
         for point in Failpoint::ALL {
             assert_eq!(cells(&format!("{}/postgres/kafka", point.name())).len(), 1);
         }

@@ -13,6 +13,7 @@ const ARROWS: &[(&str, &[&str], &[&str])] = &[
     ("postbox-testkit", &["postbox-engine"], &[]),
     ("postbox-sim", &["postbox-engine"], &[]),
     ("xtask", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),
+    ("xtask-launcher", &[], &[]),
     ("embedded", &["postbox", "postbox-relay"], &[]),
 ];
 

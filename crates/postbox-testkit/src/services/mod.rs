@@ -32,7 +32,7 @@ use std::sync::{Mutex, PoisonError};
 /// # Errors
 /// What is missing, and the command that installs it.
 pub fn ensure_all() -> Result<()> {
-    for version in PgVersion::PROMISED {
+    for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
         eprintln!("services: PostgreSQL {version:?}: programs and an empty cluster");
         version.template().with_context(|| format!("PostgreSQL {version:?}"))?;
     }

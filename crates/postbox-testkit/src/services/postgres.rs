@@ -32,6 +32,16 @@ impl PgVersion {
     pub const PROMISED: [PgVersion; 5] =
         [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
 
+    /// Those of [`PgVersion::ALL`] that the current test tier loops over.
+    pub fn tested() -> impl Iterator<Item = PgVersion> {
+        PgVersion::ALL.into_iter().filter(PgVersion::is_in_tier)
+    }
+
+    /// The fast tier repeats no test for a second version.
+    pub fn is_in_tier(&self) -> bool {
+        *self == PgVersion::V15 || std::env::var_os(crate::TIER_VARIABLE).is_none_or(|tier| tier != "fast")
+    }
+
     fn number(self) -> u32 {
         match self {
             PgVersion::V14 => 14,

@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[tokio::test]
 async fn one_transaction_carries_four_things_or_none() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (pool, client) = (db.pool().await, db.client().await);
         client.batch_execute("CREATE TABLE orders (id integer)").await.unwrap();

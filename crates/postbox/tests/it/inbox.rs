@@ -46,7 +46,7 @@ async fn deliver(client: &mut Client, inbox: &Inbox, id: EventId, level: Isolati
 
 #[tokio::test(flavor = "multi_thread")]
 async fn case_i1_deliveries_at_the_same_instant_have_one_effect() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, inbox) = (db.client().await, Inbox::new("billing"));
         client.batch_execute(ACCOUNT).await.unwrap();
@@ -78,7 +78,7 @@ async fn case_i1_the_statement_of_the_effect_asks_once() {
     let accept = "SELECT postbox.accept('billing', $1::text::uuid)";
     let insert = "INSERT INTO postbox.inbox (consumer, event_id) VALUES ('billing', $1::text::uuid) ON CONFLICT DO NOTHING RETURNING true";
     for (version, (before, asks)) in
-        PgVersion::ALL.into_iter().flat_map(|version| [(version, ("", accept)), (version, (insert, "TABLE event"))])
+        PgVersion::tested().flat_map(|version| [(version, ("", accept)), (version, (insert, "TABLE event"))])
     {
         let db = Db::fresh(version).await;
         let client = db.client().await;
@@ -300,7 +300,7 @@ async fn a_transaction_that_the_driver_has_left_open_is_ended_first() {
 /// Time goes by: rows are told to be older than they are.
 #[tokio::test]
 async fn case_i5_the_inbox_lets_go_what_is_older_than_its_retention_and_nothing_else() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         // In half of the bins all are old; in the others, as with random ids, some are.

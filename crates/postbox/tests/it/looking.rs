@@ -48,7 +48,7 @@ async fn snapshot(client: &Client) -> String {
 
 #[tokio::test]
 async fn trace_and_lag_follow_the_cursor_exactly() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, open) = (db.client().await, db.client().await);
         let early = publish(&client, "early").await;
@@ -89,7 +89,7 @@ async fn trace_and_lag_follow_the_cursor_exactly() {
 
 #[tokio::test]
 async fn held_events_are_told_by_their_rows() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         let event = publish(&client, "x").await;
@@ -121,7 +121,7 @@ async fn held_events_are_told_by_their_rows() {
 /// 'infinity' is a time to wait for, and none to reckon with.
 #[tokio::test]
 async fn an_event_that_is_never_available_is_pending_and_has_no_age() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         let never = "INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0); SELECT postbox.publish('a', '1', 'x', available_at => 'infinity')";
@@ -134,7 +134,7 @@ async fn an_event_that_is_never_available_is_pending_and_has_no_age() {
 
 #[tokio::test]
 async fn lag_stops_counting_and_estimates() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         let fill = "INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0);
@@ -154,7 +154,7 @@ async fn lag_stops_counting_and_estimates() {
 
 #[tokio::test]
 async fn uuid7_is_a_uuid_of_version_7_with_the_time_in_front() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let sql = "SELECT bool_and(substr(u, 15, 1) = '7' AND substr(u, 20, 1) IN ('8', '9', 'a', 'b')), count(DISTINCT u),
               bool_and(('x' || translate(left(u, 13), '-', ''))::bit(48)::bigint BETWEEN floor(extract(epoch FROM now()) * 1000)

@@ -20,7 +20,7 @@ const TEXTS: &[&str] = &[
 
 #[tokio::test]
 async fn case_p1_json_stays_byte_for_byte() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
         let mut client = db.client().await;
@@ -49,7 +49,7 @@ async fn case_p1_json_stays_byte_for_byte() {
 
 #[tokio::test]
 async fn case_p1_null_and_nothing_and_empty_are_three_things() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let mut client = db.client().await;
         let tx = client.transaction().await.unwrap();
@@ -79,7 +79,7 @@ async fn case_p1_null_and_nothing_and_empty_are_three_things() {
 /// All bytes, in a database whose settings are odd; and every other field of the event.
 #[tokio::test]
 async fn case_p2_p3_bytes_and_fields_under_odd_settings() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let odd = "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET bytea_output = ''escape''', current_database());
             EXECUTE format('ALTER DATABASE %I SET DateStyle = ''German''', current_database());
@@ -122,7 +122,7 @@ async fn case_p2_p3_bytes_and_fields_under_odd_settings() {
 
 #[tokio::test]
 async fn a_delay_counts_from_the_databases_now() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let mut client = db.client().await;
         let tx = client.transaction().await.unwrap();
@@ -136,7 +136,7 @@ async fn a_delay_counts_from_the_databases_now() {
 /// What a database in LATIN1 can hold, it holds; what it cannot, it says at the write.
 #[tokio::test]
 async fn case_p3_a_database_in_another_encoding() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh_with(version, "TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'").await;
         let outbox = Outbox::default();
         let mut client = db.client().await;

@@ -37,7 +37,7 @@ async fn orders(client: &Client) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn case_i4_five_equal_requests_at_once_have_one_effect_and_five_equal_answers() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, client) = shop(version).await;
         let mut requests = tokio::task::JoinSet::new();
         for _ in 0..5 {

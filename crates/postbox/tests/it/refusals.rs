@@ -31,7 +31,7 @@ async fn case_w5_publish_refuses_with_codes_of_its_own() {
         ("postbox.publish('a', '1', '')", "PB004"),
         ("postbox.publish('a', '1', 'x', destination => '')", "PB004"),
     ];
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         for (call, code) in refused {
@@ -65,7 +65,7 @@ async fn case_w5_a_plain_insert_is_refused_by_constraints() {
         ("'a', '1', 'x', NULL, NULL, '{}', NULL, 'infinity'", "outbox_created_at_finite"),
         ("'a', '1', 'x', NULL, NULL, '{}', NULL, '-infinity'", "outbox_created_at_finite"),
     ];
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         for (values, constraint) in refused {
@@ -81,7 +81,7 @@ async fn case_w5_a_plain_insert_is_refused_by_constraints() {
 
 #[tokio::test]
 async fn case_w5_what_the_library_refuses_leaves_the_transaction_usable() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default().payload_bytes_max(10));
         let mut client = db.client().await;
         let tx = client.transaction().await.unwrap();
@@ -102,7 +102,7 @@ async fn case_w5_what_the_library_refuses_leaves_the_transaction_usable() {
 /// The database's limit counts even if the application allows more; it is replaced without a lock.
 #[tokio::test]
 async fn case_w5_the_databases_own_limit() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
         let limit = "CREATE OR REPLACE FUNCTION postbox.payload_max() RETURNS integer LANGUAGE sql IMMUTABLE RETURN 10";

@@ -10,7 +10,7 @@ fn event(seq: i64) -> Event {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn numbers_have_no_gap_and_are_in_commit_order_whoever_fails() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let mut writers = tokio::task::JoinSet::new();
         for writer in 0..8 {
@@ -84,7 +84,7 @@ async fn an_insert_that_asks_for_its_number_waits_before_it_has_a_place() {
 /// Each reads max + 1 before the other commits.
 #[tokio::test]
 async fn case_w6_two_writers_that_take_the_same_number_are_told() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (mut first, mut second) = (db.client().await, db.client().await);
         let (one, two) = (first.transaction().await.unwrap(), second.transaction().await.unwrap());

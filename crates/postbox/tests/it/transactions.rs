@@ -53,7 +53,7 @@ fn case_w2_sqlite_takes_a_transaction_or_savepoint_and_no_connection() {
 
 #[tokio::test]
 async fn case_w1_committed_is_there_and_rolled_back_is_not() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
         let mut client = db.client().await;
@@ -99,7 +99,7 @@ async fn case_w1_committed_is_there_also_after_a_crash() {
 
 #[tokio::test]
 async fn case_w3_savepoints_keep_what_was_released() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
         let mut tx = pool.begin().await.unwrap();
@@ -129,7 +129,7 @@ async fn case_w3_savepoints_keep_what_was_released() {
 
 #[tokio::test]
 async fn case_w3_a_function_that_catches_keeps_what_it_did_outside() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let sql = "CREATE FUNCTION place() RETURNS void LANGUAGE plpgsql AS $$ BEGIN
                PERFORM postbox.publish('a', '1', 'before');
@@ -147,7 +147,7 @@ async fn case_w3_a_function_that_catches_keeps_what_it_did_outside() {
 /// NOTIFY bars PREPARE TRANSACTION, so the wake-up must not come in its way, even when it is due.
 #[tokio::test]
 async fn case_w3_prepared_transactions() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         let name = |fate: &str| format!("'{fate} {}'", db.url);
@@ -167,7 +167,7 @@ async fn case_w3_prepared_transactions() {
 
 #[tokio::test]
 async fn ordered_takes_the_keys_lock_before_the_id() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let (mut first, mut other) = (db.client().await, db.client().await);
         let pool = db.pool().await;
@@ -211,7 +211,7 @@ async fn the_transaction_id_is_taken_before_the_event_id_is_drawn() {
         "SELECT postbox.publish('a', '1', 'publish')".to_owned(),
         "PREPARE p AS INSERT INTO postbox.outbox (event_type, aggregate_id, aggregate_type) VALUES ('prepared', '1', 'a'); EXECUTE p".to_owned(),
     ];
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         client.batch_execute(&witness).await.unwrap();
@@ -227,7 +227,7 @@ async fn the_transaction_id_is_taken_before_the_event_id_is_drawn() {
 /// The writer's own errors reach the writer, with their code.
 #[tokio::test]
 async fn case_w7_a_deadlock_is_the_callers_to_repeat() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let (mut one, mut two) = (db.client().await, db.client().await);
         let (one, two) = (one.transaction().await.unwrap(), two.transaction().await.unwrap());

@@ -9,7 +9,7 @@ const PUBLISH: &str = "SELECT postbox.publish('a', '1', 'x')";
 /// Notifications arrive in the order of commits, so a marker shows that none came before it.
 #[tokio::test]
 async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, mut heard) = db.listener().await;
         client.batch_execute("LISTEN postbox; SET postbox.wake = on").await.unwrap();
@@ -40,7 +40,7 @@ async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed(
 /// prepared, so a prepared transaction shows that its commit takes none.
 #[tokio::test]
 async fn case_d4_while_the_relay_is_awake_commits_do_not_queue_for_the_lock_of_notify() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let client = Db::fresh(version).await.client().await;
         let prepare = format!("BEGIN; {PUBLISH}; PREPARE TRANSACTION 'silent'");
         client.batch_execute("SET postbox.wake = on; SELECT setval('postbox.wake', 1)").await.unwrap();
@@ -74,7 +74,7 @@ async fn case_d4_without_prepared_transactions_waking_is_on_by_itself() {
 /// as the schema is, however that is spelled.
 #[tokio::test]
 async fn a_writer_without_rights_wakes_the_relay_of_any_schema() {
-    for version in PgVersion::ALL {
+    for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, mut heard) = db.listener().await;
         let name = "My \"own\" schema";

@@ -1,4 +1,5 @@
-//! One cell: crashes at one failpoint, over one source, into one sink; then a relay that fails there and lives on, and the count.
+//! One cell: crashes at one failpoint, over one source, into one sink; then a relay that hangs there, a relay that
+//! fails there and lives on, and the count.
 
 use super::Servers;
 use super::destination::Destination;
@@ -9,6 +10,7 @@ use crate::relay::Relay;
 use crate::world::postbox;
 use anyhow::{Context, Result, bail, ensure};
 use postbox_engine::failpoint::Failpoint;
+use postbox_engine::repeated_max;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -22,6 +24,10 @@ use tempfile::TempDir;
 const PATIENCE: Duration = Duration::from_secs(90);
 /// Between two looks at the status: each is a process.
 const LOOK: Duration = Duration::from_millis(200);
+/// The relay's `events_max`. Small, so that the bound on duplicates is well below the number of events written.
+const EVENTS_MAX: usize = 20;
+/// How long a relay hangs: longer than its lease.
+const HANG: Duration = Duration::from_millis(1_500);
 /// What `process::abort` ends a process with.
 const SIGABRT: i32 = 6;
 /// Of `postbox events retry`: no event is meant.
@@ -76,9 +82,10 @@ impl Cell {
         let (truth, (crashes, mut relay)) = (truth.context("the writer failed")?, lived?);
         place.until(Some(&mut relay), "all is published", || place.status(is_empty))?;
         relay.stop()?;
-        let borne = place.last().map(|what| format!("failpoint {}:{what}", self.point.name()));
         let log = std::fs::read_to_string(&place.log)?;
-        ensure!(borne.is_none_or(|text| log.contains(&text)), "the last relay never passed the failpoint");
+        for action in ["hang", "error"] {
+            ensure!(!place.is_survivable() || place.has_passed(action)?, "no relay passed the failpoint with {action}");
+        }
         ensure!(!log.contains("standstill"), "a relay at work says that it stands still:\n{log}");
         let (written, audit) = (truth.len() as u64, place.destination.audit()?);
         if self.point == Failpoint::Archiving {
@@ -88,6 +95,8 @@ impl Cell {
         }
         let Wrong { lost, foreign } = audit.against(truth.into_iter());
         ensure!(foreign == 0, "{foreign} events were delivered that never committed");
+        let allowed = place.duplicates_max(crashes, written);
+        ensure!(audit.duplicated <= allowed, "{} duplicates, and at most {allowed} are allowed", audit.duplicated);
         Ok(Outcome { crashes, written, lost, reordered: audit.reordered, duplicated: audit.duplicated })
     }
 }
@@ -111,7 +120,7 @@ impl Place<'_> {
         std::fs::create_dir_all(archive)?;
         let retention = if self.removes() { "1s" } else { "1d" };
         let config = format!(
-            "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n[relay]\nlease = \"1s\"\nevents_max = 100\n[http]\nlisten = \"off\"\n{}",
+            "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n[relay]\nlease = \"1s\"\nevents_max = {EVENTS_MAX}\n[http]\nlisten = \"off\"\n{}",
             self.outbox.url(),
             self.destination.config(mended)
         );
@@ -213,9 +222,7 @@ impl Place<'_> {
         for _ in 0..2 {
             let mut relay = self.relay(Some(pass))?;
             if point == Failpoint::Leaving {
-                let pid = relay.pid();
-                let its_own = |shard: &Value| shard["owner"].as_str().is_some_and(|owner| owns(owner, pid));
-                self.until(Some(&mut relay), "the relay has the lease", || self.status(its_own))?;
+                self.wait_for_lease(&mut relay)?;
                 relay.terminate()?;
             }
             self.crashed(relay.ended(PATIENCE).context("the failpoint was never passed")?)
@@ -249,23 +256,50 @@ impl Place<'_> {
         Ok(1)
     }
 
-    /// What the last relay has to bear: a failure there, or to stand still for longer than its lease.
-    fn last(&self) -> Option<&'static str> {
-        match (self.cell.point, self.cell.sink) {
-            _ if self.removes() => None,
-            (Failpoint::Acting | Failpoint::Resharding | Failpoint::Rebasing, _) => None,
-            (_, "webhook") => Some("1=hang 1500"),
-            _ => Some("1=error"),
+    /// The failpoint is in the relay's loop, which must also survive a hang and an error there.
+    fn is_survivable(&self) -> bool {
+        !self.removes() && !matches!(self.cell.point, Failpoint::Acting | Failpoint::Resharding | Failpoint::Rebasing)
+    }
+
+    fn has_passed(&self, action: &str) -> Result<bool> {
+        Ok(std::fs::read_to_string(&self.log)?.contains(&format!("failpoint {}:1={action}", self.cell.point.name())))
+    }
+
+    /// The promise of SEMANTICS.md, once for each crash, hang and error.
+    fn duplicates_max(&self, crashes: u64, written: u64) -> u64 {
+        if (self.cell.point, self.cell.source) == (Failpoint::Rebasing, "sqlite") {
+            return written; // there a rebase restarts the stream
         }
+        (crashes + if self.is_survivable() { 2 } else { 0 }) * repeated_max(EVENTS_MAX) as u64
+    }
+
+    fn wait_for_lease(&self, relay: &mut Relay) -> Result<()> {
+        let pid = relay.pid();
+        let its_own = |shard: &Value| shard["owner"].as_str().is_some_and(|owner| owns(owner, pid));
+        self.until(Some(relay), "the relay has the lease", || self.status(its_own))
+    }
+
+    /// A relay hangs at the failpoint for longer than its lease, and then continues.
+    fn hang(&self) -> Result<()> {
+        let mut relay = self.relay(Some(&format!("1=hang {}", HANG.as_millis())))?;
+        if self.cell.point != Failpoint::Leaving {
+            self.until(Some(&mut relay), "the relay hangs", || self.has_passed("hang"))?;
+            std::thread::sleep(HANG);
+        }
+        self.wait_for_lease(&mut relay)?;
+        relay.stop()
     }
 
     /// What kept some events from going is mended, and a relay lives on.
     fn recover(&self) -> Result<Relay> {
+        if self.is_survivable() {
+            self.hang()?;
+        }
         self.configure(true)?;
         let retried = self.postbox(&["events", "retry", "--yes"], None).output()?;
         let fine = retried.status.success() || retried.status.code() == Some(NONE_MEANT);
         ensure!(fine, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());
-        self.relay(self.last())
+        self.relay(self.is_survivable().then_some("1=error"))
     }
 }
 

@@ -1,0 +1,32 @@
+//! What `cargo x` starts. It builds xtask with the features that the tests use, and runs it. `cargo run -p xtask` would
+//! select other features, and so compile librdkafka, SQLite and most other dependencies a second time.
+
+use std::env;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+/// Building one small test makes cargo apply the features of dev-dependencies too.
+const BUILD: [&str; 7] = ["build", "--workspace", "--all-features", "--bin", "xtask", "--test", "refusals"];
+
+fn main() -> std::io::Result<ExitCode> {
+    let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/packages");
+    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    if !(command("bash").args([packages, "build"]).status()?.success()
+        && command(cargo).args(BUILD).status()?.success())
+    {
+        return Ok(ExitCode::FAILURE);
+    }
+    Err(command(env::current_exe()?.with_file_name("xtask")).args(env::args_os().skip(1)).exec())
+}
+
+/// Without the variables that `cargo run` sets for this package: build scripts that watch them would run again.
+fn command(program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    command
+}
