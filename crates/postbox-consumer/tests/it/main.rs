@@ -191,3 +191,15 @@ async fn a_database_without_the_inbox_is_refused_with_the_command() {
     let error = scene.consumer().run(scene.pool.clone(), Totals::default(), std::future::pending()).await.unwrap_err();
     assert!(error.to_string().contains("run `postbox migrate inbox`"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_a_zstd_topic() {
+    let scene = Scene::with_topic_settings(&[("compression.type", "zstd")]).await;
+    for n in 0..20 {
+        scene.send(&event(n, n, 1)).await;
+    }
+    let running = scene.run(scene.consumer(), Totals::default());
+    scene.until_applied(20).await;
+    running.stop().await;
+    assert_eq!(scene.applied().await, 20);
+}

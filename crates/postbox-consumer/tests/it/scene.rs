@@ -50,9 +50,13 @@ fn header<'a>(key: &'a str, value: &'a str) -> Header<'a, &'a str> {
 
 impl Scene {
     pub(crate) async fn set() -> Scene {
+        Scene::with_topic_settings(&[]).await
+    }
+
+    pub(crate) async fn with_topic_settings(settings: &[(&str, &str)]) -> Scene {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let name = format!("consumer-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
-        Kafka::shared().create_topic(&name, 6, &[]).unwrap();
+        Kafka::shared().create_topic(&name, 6, settings).unwrap();
         let url = Postgres::shared(PgVersion::V18).create_database();
         let pool = PgPool::connect(&url).await.unwrap();
         sqlx::raw_sql("CREATE SCHEMA postbox").execute(&pool).await.unwrap();

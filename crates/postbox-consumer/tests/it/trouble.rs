@@ -108,7 +108,8 @@ async fn while_the_database_is_away_no_attempt_is_spent() {
     let scene = Scene::set().await;
     let port = scene.url.split([':', '/']).find_map(|part| part.parse().ok()).unwrap();
     let proxy = TcpProxy::start(port).unwrap();
-    let url = scene.url.replace(&format!(":{port}/"), &format!(":{}/", proxy.port()));
+    let counter = TcpProxy::start(proxy.port()).unwrap(); // sees the connections that the other proxy refuses
+    let url = scene.url.replace(&format!(":{port}/"), &format!(":{}/", counter.port()));
     let pool = PgPool::connect(&url).await.unwrap();
     let consumer = scene.consumer();
     let running = scene.run_on(pool, consumer.clone(), Totals::default());
@@ -117,8 +118,10 @@ async fn while_the_database_is_away_no_attempt_is_spent() {
         if n % 500 == 100 {
             scene.until_applied(n / 2).await;
             proxy.set(Mode::Refuse);
-            scene.send(&event(n, n % 20, n / 20 + 1)).await;
-            tokio::time::sleep(Duration::from_millis(300)).await; // the schedule: the outage
+            let (before, next) = (counter.accepted(), n + 1);
+            scene.send(&event(next, next % 20, next / 20 + 1)).await;
+            scene.until("the consumer fails to reconnect", async || counter.accepted() >= before + 8).await;
+            assert!(scene.applied().await <= next, "an event was applied during the outage");
             proxy.set(Mode::Pass);
         }
     }
