@@ -290,6 +290,14 @@ impl PageBuilder {
         });
     }
 
+    /// Replaces the ordering key of the last event. A held event keeps the key that it was stored under, even if its
+    /// aggregate has been corrected since; otherwise that key would wait for it forever.
+    pub fn set_last_key(&mut self, key: u64) {
+        if let Some(event) = self.0.events.last_mut() {
+            event.key = key;
+        }
+    }
+
     /// The events, in the order of `push`. The builder is empty afterwards, with room for a page of the same size.
     pub fn finish(&mut self) -> Vec<Event> {
         let next = Page {

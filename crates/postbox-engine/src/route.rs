@@ -154,13 +154,13 @@ impl Route {
     }
 
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
-        if let Some(reason) = event.unreadable() {
-            return Err(RouteError::Unreadable(reason.to_owned()));
-        }
         let texts = Texts::of(event);
         let rule = self.rules.iter().find(|rule| rule.matches(&texts, event.destination()));
         if let Some(Compiled { topic: Topic::Nowhere, .. }) = rule {
             return Ok(None);
+        }
+        if let Some(reason) = event.unreadable() {
+            return Err(RouteError::Unreadable(reason.to_owned()));
         }
         let destination = match (rule, event.destination()) {
             (Some(rule), own) if own.is_none() || rule.maps_destinations => match &rule.topic {

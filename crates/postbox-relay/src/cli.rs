@@ -128,6 +128,16 @@ Examples:
   postbox rebase
   postbox rebase --yes")]
     Rebase(YesArgs),
+    /// Recreate dropped tables, and undo changes to the outbox that would make relays skip events
+    #[command(after_help = "\
+Run it as the tables' owner when a relay or `postbox check` asks for it. It restores partitions, column defaults and the id
+sequence, and renumbers pending events whose ids were used before. It never deletes an event. Running relays resume by themselves.
+A recreated table is empty and has no grants: apply `postbox migrate --print --roles WRITER,RELAY` again.
+
+Examples:
+  postbox repair
+  postbox repair --yes")]
+    Repair(YesArgs),
     /// Forget a stream that is no longer in the configuration, so that no event is kept for it
     #[command(after_help = "\
 A stream that was renamed or removed keeps its progress, since it may come back, and retention waits for it.
@@ -199,6 +209,12 @@ pub(crate) struct MigrateArgs {
     /// Print the grants for these roles instead: the service's, and the relay's for an outbox (PostgreSQL)
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = commands::migrate::roles)]
     pub(crate) roles: Option<Roles>,
+    /// MySQL and MariaDB: the version that is installed already; print only what follows it
+    #[arg(long, requires = "print", value_name = "VERSION", value_parser = clap::value_parser!(i32).range(0..))]
+    pub(crate) from: Option<i32>,
+    /// SQLite: migrate even if the file was last written by a version that is too old for postbox's tables
+    #[arg(long)]
+    pub(crate) yes: bool,
     /// Only the database of [sources.NAME]
     #[arg(long, value_name = "NAME")]
     pub(crate) source: Option<String>,
@@ -338,6 +354,7 @@ impl Cli {
             Command::Trace(args) => wait(commands::trace::run(&config, &args)),
             Command::Reshard(args) => wait(commands::reshard::run(&config, &args)),
             Command::Rebase(args) => wait(commands::rebase::run(&config, args)),
+            Command::Repair(args) => wait(commands::repair::run(&config, args)),
             Command::Retire(args) => wait(commands::retire::run(&config, &args)),
         }
     }

@@ -86,6 +86,11 @@ impl Database<'_> {
         postbox_sources::admin(&self.location(), self.section.retention).map_err(|error| self.named_wrongly(error))
     }
 
+    /// See [`postbox_sources::sqlite::install_warning`].
+    pub(crate) fn install_warning(self) -> Option<String> {
+        postbox_sources::sqlite::install_warning(&self.location().sqlite_path()?, &self.section.schema)
+    }
+
     /// The configuration has the stream here.
     pub(crate) fn serves(self, config: &Config, stream: &str) -> bool {
         config.stream.get(stream).is_some_and(|stream| stream.source.as_deref() == self.name)

@@ -8,6 +8,7 @@ mod commands;
 pub mod config;
 mod database;
 mod demo;
+mod escape;
 pub mod failure;
 mod http;
 mod live;

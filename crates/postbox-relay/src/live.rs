@@ -120,7 +120,7 @@ fn live_line(name: &str, now: &Snapshot, rate: f64, status: Option<&StreamStatus
     }
     line.push_str(&format!(", {} published, in hand {}", now.published, now.in_hand));
     if let (true, Some(error)) = (out || !stands.is_empty(), &now.last_error) {
-        line.push_str(&format!(": {error}"));
+        line.push_str(&format!(": {}", crate::escape::line(error)));
     }
     line
 }

@@ -9,7 +9,7 @@ use crate::schemas::{self, Check};
 use crate::watch::{self, Watch};
 use postbox_engine::{RelayOptions, Route, SourceError, Stopped, Stream, StreamCounters};
 use postbox_sinks::AnySink;
-use postbox_sources::{AnyGroup, Databases, SourceConfig, Told};
+use postbox_sources::{Databases, SizeLimited, SourceConfig, Told};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -42,6 +42,9 @@ pub async fn run(config: &Config, stop: impl Future<Output = ()> + Send) -> Resu
 /// A database cannot be reached, lacks rights, or has tables of a newer version.
 pub async fn migrate(config: &Config) -> Result<(), Failure> {
     for database in database::all(config) {
+        if let Some(warning) = database.install_warning() {
+            tracing::warn!("{warning}");
+        }
         database.admin()?.migrate("outbox").await.map_err(|error| database.failed(error.into()))?;
     }
     Ok(())
@@ -56,7 +59,7 @@ pub struct Runner {
 }
 
 /// A stream and its name.
-type Named = (Arc<str>, Arc<Stream<AnyGroup, AnySink>>);
+type Named = (Arc<str>, Arc<Stream<SizeLimited, AnySink>>);
 
 impl Runner {
     /// # Errors
@@ -159,6 +162,11 @@ fn stream(
     databases: &mut Databases,
     check: Option<&Check>,
 ) -> Result<Named, Failure> {
+    match stream.unused_sink_table(name) {
+        Some(unused) if stream.unnamed => return Err(unused.into()),
+        Some(unused) => tracing::warn!("{unused}; hint: {}", unused.remedy),
+        None => {}
+    }
     let (sink, route) = destination(name, stream)?;
     let route = schemas::guard(route, check);
     let RelaySection { events_max, bytes_max, send_timeout, drain_timeout, .. } = config.relay;
@@ -176,6 +184,7 @@ fn stream(
     let database = database::of(config, stream);
     let group =
         databases.stream(&source_config(config, name, stream)).map_err(|error| database.named_wrongly(error))?;
+    let group = group.with_event_bytes_max(stream.event_bytes_limit());
     Ok((name.into(), Arc::new(Stream::new(group, Arc::new(sink), route, options))))
 }
 
@@ -192,8 +201,14 @@ pub(crate) fn destination(name: &str, stream: &StreamSection) -> Result<(AnySink
             )
             .remedy("leave one of them out; dead = \"block\" holds the aggregate alone"));
         }
-        if let Some(why) = sink.unusable(topic).or_else(|| topic.is_empty().then(|| "it is empty".into())) {
+        if let Some(why) = sink.unusable_for_dead_letters(topic) {
             return Err(wrong(format!(".dead_topic: {why}")));
+        }
+        if route.fixed_topics().any(|live| live == topic) {
+            return Err(wrong(
+                ".dead_topic is also the topic of a route, so live consumers would get dead letters".into(),
+            )
+            .remedy("give dead letters a destination of their own"));
         }
     }
     let unusable = route.fixed_topics().find_map(|topic| sink.unusable(topic));
@@ -219,7 +234,7 @@ fn source_config(config: &Config, name: &str, stream: &StreamSection) -> SourceC
         letters: stream.dead_topic.is_some(),
         halts: stream.dead == DeadName::Halt,
         told: match stream.sink {
-            SinkName::Stdout if stream.unnamed => Told::Nothing,
+            SinkName::Stdout if stream.unnamed || stream.unused_sink_table(name).is_some() => Told::Nothing,
             SinkName::Stdout => Told::Print,
             SinkName::Kafka | SinkName::Webhook => Told::Place,
         },

@@ -1,5 +1,6 @@
 //! stderr of a running relay: log lines, and on a terminal one live line below them that is drawn again and again.
 
+use crate::escape;
 use crate::failure::Failure;
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -7,7 +8,9 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -26,7 +29,11 @@ impl Screen {
         let screen = Screen::default();
         let writer = screen.clone();
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
-        let lines = lines.with_writer(move || writer.clone());
+        let fields = debug_fn(|out, field, value| {
+            let value = escape::line(&format!("{value:?}"));
+            if field.name() == "message" { write!(out, "{value}") } else { write!(out, "{field}={value}") }
+        });
+        let lines = lines.fmt_fields(fields.delimited(" ")).with_writer(move || writer.clone());
         // A second call in one process (tests) keeps the first log.
         let _ = tracing_subscriber::registry().with(lines).with(log_filter()?).try_init();
         Ok(screen)
@@ -91,7 +98,7 @@ pub(crate) fn is_terminal() -> bool {
 
 /// A line for people on stderr, where no relay runs.
 pub(crate) fn tell(text: &str) {
-    put(&format!("{text}\n"));
+    put(&format!("{}\n", escape::line(text)));
 }
 
 /// Lines that wait for a reader of stderr.

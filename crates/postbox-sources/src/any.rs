@@ -2,6 +2,7 @@
 
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{Finding, Migrated, Roles, StreamStatus, Trace};
+use crate::size_limit::UNLIMITED;
 use crate::{SourceConfig, undivided};
 use postbox::schema::Part;
 use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
@@ -72,6 +73,24 @@ pub enum AnyGroup {
     Postgres(Box<crate::postgres::PostgresGroup>, SourceConfig, Arc<Hands>),
 }
 
+impl AnyGroup {
+    pub(crate) fn limited_source(&self, shard: u16, shards: u16, hand: ClaimLimit, event_bytes_max: i64) -> AnySource {
+        match self {
+            AnyGroup::Undivided(config, hands) => undivided(config, hand, hands.clone(), event_bytes_max),
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(group, config, hands) => {
+                let log = group.log(shard, shards, hand.events_max).limited(event_bytes_max);
+                AnySource::Postgres(Box::new(
+                    LogSource::new(log, config.policy)
+                        .with_letters(config.letters)
+                        .for_hand(hand)
+                        .beside(hands.clone()),
+                ))
+            }
+        }
+    }
+}
+
 impl Group for AnyGroup {
     type Source = AnySource;
 
@@ -89,19 +108,7 @@ impl Group for AnyGroup {
     }
 
     fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
-        match self {
-            AnyGroup::Undivided(config, hands) => undivided(config, hand, hands.clone()),
-            #[cfg(feature = "postgres")]
-            AnyGroup::Postgres(group, config, hands) => {
-                let log = group.log(shard, shards, hand.events_max);
-                AnySource::Postgres(Box::new(
-                    LogSource::new(log, config.policy)
-                        .with_letters(config.letters)
-                        .for_hand(hand)
-                        .beside(hands.clone()),
-                ))
-            }
-        }
+        self.limited_source(shard, shards, hand, UNLIMITED)
     }
 
     async fn leave(&self) {
@@ -203,6 +210,24 @@ impl AnyAdmin {
         }
     }
 
+    /// Recreates dropped tables and undoes changes that would make relays skip events. Returns one line per change, and
+    /// none for a healthy schema. Needs the privileges of the tables' owner.
+    ///
+    /// # Errors
+    /// The schema is not installed, or has damage that needs an operator. Nothing is changed then.
+    pub async fn repair(&self) -> Result<Vec<String>, SourceError> {
+        match self {
+            #[cfg(feature = "postgres")]
+            AnyAdmin::Postgres { url, schema, .. } => Box::pin(crate::postgres::repair::repair(&url.0, schema)).await,
+            #[cfg(feature = "sqlite")]
+            AnyAdmin::Sqlite { path, schema } => {
+                let (path, schema) = (path.clone(), schema.clone());
+                let repairing = tokio::task::spawn_blocking(move || crate::sqlite::repair::repair(&path, &schema));
+                repairing.await.expect("the repair does not panic")
+            }
+        }
+    }
+
     /// Divides a stream's keys among so many shards, and returns among how many they were. Relays hand over and go on; `tell`
     /// hears whom it waits for. Writers never notice, and each key's order holds.
     ///
@@ -236,7 +261,11 @@ impl AnyAdmin {
                 let (path, schema, part) = (path.clone(), schema.clone(), chosen(postbox::schema::SQLITE, part)?);
                 let migrating = tokio::task::spawn_blocking(move || crate::sqlite::install(&path, &schema, part));
                 let from = migrating.await.expect("the migration does not panic")?;
-                Ok(Migrated { from: from as i32, to: part.steps.len() as i32, retention_changed: false })
+                Ok(Migrated {
+                    from: from as i32,
+                    to: from.max(part.steps.len() as i64) as i32,
+                    retention_changed: false,
+                })
             }
         }
     }

@@ -37,12 +37,12 @@ impl Portion {
         Portion { folder: folder.into(), name: plain(name), writer, open: BTreeMap::new(), files: Vec::new() }
     }
 
-    /// One event of a month (`2026-12`), a line without its end.
-    pub(crate) fn line(&mut self, month: &str, line: &[u8]) -> Result<(), SourceError> {
-        self.write(month, line).map_err(|error| failed(&self.folder, error))
+    /// Appends to the file of a month (`2026-12`). An event is one line, which may come in several pieces.
+    pub(crate) fn append(&mut self, month: &str, bytes: &[u8]) -> Result<(), SourceError> {
+        self.write(month, bytes).map_err(|error| failed(&self.folder, error))
     }
 
-    fn write(&mut self, month: &str, line: &[u8]) -> io::Result<()> {
+    fn write(&mut self, month: &str, bytes: &[u8]) -> io::Result<()> {
         if !self.open.contains_key(month) {
             if self.open.len() == OPEN_MAX {
                 self.close()?;
@@ -57,8 +57,7 @@ impl Portion {
             self.open.insert(month.into(), GzEncoder::new(BufWriter::new(File::create(file)?), Compression::fast()));
         }
         let lines = self.open.get_mut(month).expect("opened above");
-        lines.write_all(line)?;
-        lines.write_all(b"\n")
+        lines.write_all(bytes)
     }
 
     /// All that is written is on the disk.
@@ -233,7 +232,7 @@ mod tests {
     fn written(folder: &Path, lines: &[(&str, &str)]) -> Result<(), SourceError> {
         let mut portion = Portion::begin(folder, "shop/postbox-1");
         for (month, line) in lines {
-            portion.line(month, line.as_bytes())?;
+            portion.append(month, format!("{line}\n").as_bytes())?;
         }
         portion.end()
     }
@@ -274,7 +273,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut both = [0, 1].map(|_| Portion::begin(folder.path(), "one"));
         for line in ["1", "2"] {
-            both.iter_mut().for_each(|portion| portion.line("2026-11", line.as_bytes()).unwrap());
+            both.iter_mut().for_each(|portion| portion.append("2026-11", format!("{line}\n").as_bytes()).unwrap());
         }
         both.into_iter().for_each(|portion| portion.end().unwrap());
         assert_eq!(files(folder.path()), [("2026-11/one.jsonl.gz".to_owned(), "1\n2\n".to_owned())]);
@@ -297,7 +296,7 @@ mod tests {
         let error = written(&gone, &[("2026-11", "1")]).unwrap_err().message;
         assert!(error.contains("gone") && error.contains("source.archive") && !gone.exists(), "{error}");
         let mut portion = Portion::begin(folder.path(), "one");
-        portion.line("2026-11", b"1").unwrap();
+        portion.append("2026-11", b"1\n").unwrap();
         drop(portion);
         assert_eq!(files(folder.path()), []);
         let left = |name: &str| File::create(folder.path().join("2026-11").join(name)).unwrap();

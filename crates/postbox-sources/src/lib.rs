@@ -7,14 +7,19 @@ mod any;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod archive;
 mod crashes;
+mod ledger;
 pub mod memory;
+pub mod mysql;
+mod orphans;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+mod size_limit;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 mod watch;
 
 pub use any::{AnyAdmin, AnyGroup, AnySource};
+pub use size_limit::SizeLimited;
 pub use watch::Watcher;
 
 use postbox_engine::{ClaimLimit, DeadPolicy, Hands, LogSource, SourceError, SourceErrorKind};
@@ -150,12 +155,13 @@ impl Databases {
 fn unnamed(stream: &str) -> SourceError {
     refused(format!(
         "stream {stream} goes to a place that a configuration names, and this one names none: its events would be printed here, and count as published. \
-         Start the relay with its configuration (postbox relay --config FILE), or say sink = \"stdout\" under [stream.{stream}]"
+         Start the relay with its configuration (postbox relay --config FILE), or say sink = \"stdout\" under [stream.{stream}] \
+         and remove its other sink tables"
     ))
 }
 
 /// The source of a stream that is not divided.
-fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>) -> AnySource {
+fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>, event_bytes_max: i64) -> AnySource {
     match config.location.database() {
         #[cfg(feature = "sqlite")]
         Ok(Database::Sqlite(path)) => {
@@ -174,7 +180,7 @@ fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>) -> AnyS
                 told: config.told,
             };
             AnySource::Sqlite(
-                LogSource::new(sqlite::SqliteLog::new(options), config.policy)
+                LogSource::new(sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
                     .with_letters(config.letters)
                     .for_hand(hand)
                     .beside(hands),

@@ -20,6 +20,17 @@ pub struct Migration {
 }
 
 impl Migration {
+    /// A program that knows this version of the part, or a later one, keeps working after this step. A step declares it
+    /// in its first line, `-- compatible-from: N`. Without that line, only programs that know the step can run on it.
+    ///
+    /// ```
+    /// assert_eq!(postbox::schema::POSTGRES[0].steps[1].compatible_from(), 1);
+    /// ```
+    pub fn compatible_from(&self) -> i32 {
+        let declared = self.template.strip_prefix("-- compatible-from: ");
+        declared.and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(self.version)
+    }
+
     /// The statements for a schema of this name, on PostgreSQL.
     ///
     /// ```
@@ -42,31 +53,34 @@ impl Migration {
     }
 }
 
-/// The only step of a part so far.
-macro_rules! first {
-    ($name:literal, $file:literal) => {
-        Part { name: $name, steps: &[Migration { version: 1, template: include_str!(concat!("../schema/", $file)) }] }
+macro_rules! part {
+    ($name:literal, $($version:literal => $file:literal),+) => {
+        Part {
+            name: $name,
+            steps: &[$(Migration { version: $version, template: include_str!(concat!("../schema/", $file)) }),+],
+        }
     };
 }
 
 /// PostgreSQL 14 and later: the outbox; what consumers need; receipts of requests; the audit trail.
 pub const POSTGRES: &[Part] = &[
-    first!("outbox", "postgres/0001_log.sql"),
-    first!("inbox", "postgres/0001_inbox.sql"),
-    first!("requests", "postgres/0001_requests.sql"),
-    first!("audit", "postgres/0001_audit.sql"),
+    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql"),
+    part!("inbox", 1 => "postgres/0001_inbox.sql"),
+    part!("requests", 1 => "postgres/0001_requests.sql"),
+    part!("audit", 1 => "postgres/0001_audit.sql"),
 ];
 
 /// SQLite 3.38 and later: the same. Another prefix takes the place of `"postbox_` everywhere.
 pub const SQLITE: &[Part] = &[
-    first!("outbox", "sqlite/0001_log.sql"),
-    first!("inbox", "sqlite/0001_inbox.sql"),
-    first!("requests", "sqlite/0001_requests.sql"),
-    first!("audit", "sqlite/0001_audit.sql"),
+    part!("outbox", 1 => "sqlite/0001_log.sql"),
+    part!("inbox", 1 => "sqlite/0001_inbox.sql"),
+    part!("requests", 1 => "sqlite/0001_requests.sql"),
+    part!("audit", 1 => "sqlite/0001_audit.sql"),
 ];
 
 /// MySQL 8.0 and MariaDB 10.6 and later: what consumers need, and receipts of requests. There is no outbox yet.
-pub const MYSQL: &[Part] = &[first!("inbox", "mysql/0001_inbox.sql"), first!("requests", "mysql/0001_requests.sql")];
+pub const MYSQL: &[Part] =
+    &[part!("inbox", 1 => "mysql/0001_inbox.sql"), part!("requests", 1 => "mysql/0001_requests.sql")];
 
 /// A name as a quoted SQL identifier. Names with a quote, a space or capital letters are the same to it.
 ///

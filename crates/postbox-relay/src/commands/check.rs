@@ -7,8 +7,8 @@ use crate::config::{Config, SinkName, StreamSection};
 use crate::database::{self, Database};
 use crate::failure::{Code, Failure};
 use crate::run::{Runner, destination};
-use crate::schemas;
 use crate::screen::log_filter;
+use crate::{escape, schemas};
 use postbox_engine::Sink;
 use postbox_sources::admin::{Finding, StreamStatus};
 use serde_json::json;
@@ -33,6 +33,7 @@ pub(crate) async fn run(config: &Config, output: OutputArgs) -> Result<(), Failu
         add(found);
     }
     for (name, stream) in &config.stream {
+        add(unused_sink_table(name, stream));
         add(check_sink(name, stream).await);
     }
     if findings.iter().all(|finding| finding.ok)
@@ -97,6 +98,15 @@ fn forgotten(config: &Config, database: Database<'_>, status: &[StreamStatus]) -
     names.into_iter().filter(|name| !database.serves(config, name) && !served(name)).collect()
 }
 
+/// An unused table fails the check if events would be printed instead. Beside a real sink it is only a warning.
+fn unused_sink_table(name: &str, stream: &StreamSection) -> Result<Vec<Finding>, Failure> {
+    match stream.unused_sink_table(name) {
+        None => Ok(Vec::new()),
+        Some(unused) if stream.sink == SinkName::Stdout => Err(unused.into()),
+        Some(unused) => Ok(vec![Finding { ok: true, what: format!("warning: {unused}"), remedy: Some(unused.remedy) }]),
+    }
+}
+
 async fn check_sink(name: &str, stream: &StreamSection) -> Result<Vec<Finding>, Failure> {
     let what = format!("stream {name}: sink {}", stream.sink.as_str());
     let (sink, route) = destination(name, stream)?;
@@ -131,8 +141,9 @@ fn bad(what: String, remedy: Option<String>) -> Finding {
 
 fn line(finding: &Finding) -> String {
     let mark = if finding.ok { "ok  " } else { "MEND" };
+    let what = escape::line(&finding.what);
     match &finding.remedy {
-        Some(remedy) => format!("{mark}  {}\n      mend: {remedy}\n", finding.what),
-        None => format!("{mark}  {}\n", finding.what),
+        Some(remedy) => format!("{mark}  {what}\n      mend: {}\n", escape::line(remedy)),
+        None => format!("{mark}  {what}\n"),
     }
 }

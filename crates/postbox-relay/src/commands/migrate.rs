@@ -1,7 +1,7 @@
 //! `postbox migrate`: the tables and functions, made or brought up to date, or printed.
 
-use super::{ask, print};
-use crate::cli::MigrateArgs;
+use super::{agreed, ask, print};
+use crate::cli::{MigrateArgs, YesArgs};
 use crate::config::{Config, SourceSection, show_duration};
 use crate::database::{self, Database};
 use crate::failure::Failure;
@@ -9,6 +9,9 @@ use crate::screen;
 use postbox::schema::MYSQL;
 use postbox_sources::AnyAdmin;
 use postbox_sources::admin::{Migrated, Roles};
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
 
 pub(crate) async fn run(config: &Config, args: &MigrateArgs) -> Result<(), Failure> {
     let name = args.source.as_deref();
@@ -17,6 +20,9 @@ pub(crate) async fn run(config: &Config, args: &MigrateArgs) -> Result<(), Failu
         && let Some(scripts) = mysql(database.section, args)
     {
         return print(&scripts?);
+    }
+    if args.from.is_some() {
+        return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("leave it out"));
     }
     if args.print {
         let admin = chosen?.admin()?;
@@ -28,6 +34,7 @@ pub(crate) async fn run(config: &Config, args: &MigrateArgs) -> Result<(), Failu
     }
     let databases = if name.is_some() { vec![database::chosen(config, name)?] } else { database::all(config) };
     let (_, failed) = ask(databases, async |database, admin| {
+        protect_application(database, args)?;
         for part in &args.parts {
             migrate(&database, &admin, part).await?;
         }
@@ -35,6 +42,31 @@ pub(crate) async fn run(config: &Config, args: &MigrateArgs) -> Result<(), Failu
     })
     .await;
     failed
+}
+
+/// Warns before the first change to an application's SQLite file, and asks if its SQLite is known to be too old.
+fn protect_application(database: Database<'_>, args: &MigrateArgs) -> Result<(), Failure> {
+    const SQLITE_MIN: u32 = 3_038_000;
+    let Some(warning) = database.install_warning() else { return Ok(()) };
+    screen::tell(&format!("warning: {warning}"));
+    match database.location().sqlite_path().and_then(|path| last_writer_version(&path)) {
+        Some(version) if version < SQLITE_MIN => {
+            let minor = version / 1_000 % 1_000;
+            agreed(
+                &format!("The file was last written by SQLite 3.{minor}. Upgrade that program first."),
+                YesArgs { yes: args.yes },
+            )
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Bytes 96 to 99 of a SQLite file hold the version of the library that last changed it. No connection may be open in
+/// this process, because closing the file would release that connection's locks.
+fn last_writer_version(path: &Path) -> Option<u32> {
+    let mut header = [0; 100];
+    File::open(path).ok()?.read_exact(&mut header).ok()?;
+    header.last_chunk().copied().map(u32::from_be_bytes)
 }
 
 /// Where the database is MySQL or MariaDB: what its own client is to run.
@@ -47,7 +79,7 @@ fn mysql(source: &SourceSection, args: &MigrateArgs) -> Option<Result<String, Fa
     let part = |name: &String| {
         let part = MYSQL.iter().find(|part| part.name == name);
         let part = part.ok_or_else(|| Failure::usage(format!("there is no {name} for MySQL and MariaDB")))?;
-        Ok(part.steps.iter().map(|step| step.mysql(&source.schema)).collect::<String>())
+        Ok(postbox_sources::mysql::script(&source.schema, part, args.from.unwrap_or(0)))
     };
     let scripts = args.parts.iter().map(part).collect::<Result<String, Failure>>();
     Some(scripts.map_err(|failure| failure.remedy("there are: inbox, requests")).and_then(|scripts| {

@@ -8,6 +8,7 @@ pub(crate) mod migrate;
 pub(crate) mod publish;
 pub(crate) mod rebase;
 pub(crate) mod relay;
+pub(crate) mod repair;
 pub(crate) mod reshard;
 pub(crate) mod retire;
 pub(crate) mod schema;
@@ -17,7 +18,7 @@ pub(crate) mod trace;
 use crate::cli::YesArgs;
 use crate::database::Database;
 use crate::failure::Failure;
-use crate::screen;
+use crate::{escape, screen};
 use postbox_sources::AnyAdmin;
 use std::io::{IsTerminal, Write};
 
@@ -76,15 +77,18 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 
 /// Writes one JSON value, for scripts.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<(), Failure> {
-    print(&format!("{value:#}\n"))
+    print(&escape::json(&format!("{value:#}\n")))
 }
 
 /// Rows below their names, in columns.
 pub(crate) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).chain([names[column].len()]).max();
     let widths: Vec<usize> = (0..names.len()).map(|column| width(column).unwrap_or_default()).collect();
     let line = |cells: Vec<&str>| {
-        let padded = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        // Not a format width, which panics above 65,535.
+        let padded =
+            cells.iter().zip(&widths).map(|(cell, width)| [*cell, &" ".repeat(width - cell.chars().count())].concat());
         padded.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
     };
     let body = rows.iter().map(|row| line(row.iter().map(String::as_str).collect()));

@@ -89,6 +89,9 @@ async fn relay(config: &Config, args: &RelayArgs) -> Result<(), Failure> {
 async fn make_tables(database: Database<'_>, screen: &Screen) -> Result<(), Failure> {
     let path = database.location().sqlite_path().filter(|path| !path.exists());
     let admin = database.admin()?;
+    if let Some(warning) = database.install_warning() {
+        tracing::warn!("{warning}");
+    }
     while let Err(error) = admin.migrate("outbox").await {
         if error.kind != SourceErrorKind::Unavailable {
             return Err(error.into());

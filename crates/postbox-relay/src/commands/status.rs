@@ -5,7 +5,7 @@ use crate::cli::OutputArgs;
 use crate::config::{Config, DeadName, show_duration};
 use crate::database::{self, Database};
 use crate::failure::Failure;
-use crate::screen;
+use crate::{escape, screen};
 use postbox_sources::admin::StreamStatus;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(super) fn refusal(config: &Config, database: Database<'_>, status: &StreamSt
 /// What the table has no room for.
 fn remarks(config: &Config, database: Database<'_>, status: &StreamStatus) -> Vec<String> {
     let (name, stream) = (name(status), &status.stream);
-    let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {error}\n"));
+    let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
     let waits = status.retention_waits(database.section.retention).map(|waits| {
         let waits = roughly(waits);
         format!("{name}: retention has waited for it for {waits}: it has not passed older events; mend: a relay that serves it, or postbox retire {stream}\n")

@@ -226,7 +226,7 @@ pub(crate) fn check(config: &Config) -> Result<(), ConfigError> {
             return Err(wrong(format!("stream.{name}.routes {why}"), remedy));
         }
         if let Some(url) = &stream.dead_webhook {
-            let url = url.expose_secret();
+            let url = url.expose_secret().to_ascii_lowercase();
             if !cfg!(feature = "webhook") {
                 let remedy = "build it with: cargo build --release --features webhook";
                 return Err(wrong(format!("stream.{name}.dead_webhook: this build has no webhooks"), remedy));
@@ -285,6 +285,9 @@ fn ranges(config: &Config) -> Result<(), ConfigError> {
     for (name, stream) in &config.stream {
         let key = |key: &str| format!("stream.{name}.{key}");
         within(&key("shards"), stream.shards.unwrap_or(1), 1..=256, |n| n.to_string())?; // as many as a key has slots
+        if let Some(max) = stream.event_bytes_max {
+            within(&key("event_bytes_max"), max, 1 << 10..=1 << 30, show_size)?;
+        }
         let RetrySection { base, pause_max, attempts_max, failing_max } = stream.retry;
         within(&key("retry.base"), base, MS..=DAY, show_duration)?;
         within(&key("retry.pause_max"), pause_max, MS..=30 * DAY, show_duration)?;

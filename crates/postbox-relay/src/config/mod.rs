@@ -179,6 +179,9 @@ pub struct StreamSection {
     pub shards: Option<u16>,
     /// When a failed event is tried again.
     pub retry: RetrySection,
+    /// A larger event, in bytes, is dead without being fetched. Unset: 16 MB, or Kafka's `message_bytes_max` if larger.
+    #[serde(deserialize_with = "units::some_size")]
+    pub event_bytes_max: Option<usize>,
     pub(crate) kafka: Option<sinks::KafkaTable>,
     pub(crate) webhook: Option<sinks::WebhookTable>,
 }
@@ -196,6 +199,7 @@ impl Default for StreamSection {
             begin: None,
             shards: None,
             retry: RetrySection::default(),
+            event_bytes_max: None,
             kafka: None,
             webhook: None,
         }

@@ -62,7 +62,7 @@ fn merge(under: &mut Table, over: Table) {
 
 fn leave_out_unused(stream: &mut Value) {
     let Value::Table(stream) = stream else { return };
-    let sink = stream.get("sink").and_then(Value::as_str).unwrap_or_default().to_owned();
+    let sink = stream.entry("sink").or_insert_with(|| "stdout".into()).as_str().unwrap_or_default().to_owned();
     stream.retain(|key, value| !value.is_table() || key == "retry" || *key == sink);
 }
 

@@ -25,7 +25,29 @@ impl SinkName {
     }
 }
 
+/// Several copies of an event of this size fit into a relay with 256 MB of memory.
+const EVENT_BYTES_MAX: usize = 16 << 20;
+
 impl StreamSection {
+    /// The size limit in force. The default never refuses an event that the Kafka sink was configured to accept.
+    pub(crate) fn event_bytes_limit(&self) -> usize {
+        let default = EVENT_BYTES_MAX;
+        #[cfg(feature = "kafka")]
+        let default = self.kafka.as_ref().map_or(default, |kafka| default.max(kafka.message_bytes_max));
+        self.event_bytes_max.unwrap_or(default)
+    }
+
+    /// Reports a sink table that is filled in but not selected by `sink`.
+    pub(crate) fn unused_sink_table(&self, stream: &str) -> Option<ConfigError> {
+        let tables = [(SinkName::Kafka, self.kafka.is_some()), (SinkName::Webhook, self.webhook.is_some())];
+        let (unused, _) = tables.into_iter().find(|(name, present)| *present && *name != self.sink)?;
+        let (unused, used) = (unused.as_str(), self.sink.as_str());
+        Some(ConfigError {
+            what: format!("[stream.{stream}.{unused}] is not used: the stream's sink is {used}"),
+            remedy: format!("set sink = \"{unused}\" under [stream.{stream}], or remove the table"),
+        })
+    }
+
     /// What the sink of this stream, named for messages, is made of.
     pub(crate) fn sink_config(&self, stream: &str) -> Result<SinkConfig, ConfigError> {
         let found = match self.sink {

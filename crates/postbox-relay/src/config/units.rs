@@ -24,6 +24,11 @@ pub(crate) fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option
     duration(from).map(Some)
 }
 
+/// A size that may be left out.
+pub(crate) fn some_size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
+    size(from).map(Some)
+}
+
 /// A value that may be read by the code that needs it and is `***` for everybody else: logs and errors.
 #[derive(Clone, Deserialize)]
 #[serde(from = "String")]

@@ -2,6 +2,7 @@
 //! What was told is in memory alone, so who takes over tells again of those that are still dead.
 
 use super::{ASK_EVERY, Served, Watch};
+use crate::escape;
 use postbox_engine::Closed;
 use postbox_sources::AnyAdmin;
 use postbox_sources::acts::{Listed, Selection};
@@ -64,7 +65,8 @@ fn words(stream: &str, dead: u64, news: &[&Listed]) -> String {
     let newest = news.first().map_or(String::new(), |event| {
         let Listed { event_type, aggregate_type, aggregate_id, event_id, error, .. } = event;
         let error = error.as_deref().unwrap_or("no reason is known");
-        format!(" The newest: {event_type} of {aggregate_type}/{aggregate_id}, {event_id}: {error}")
+        let event = format!("{event_type} of {aggregate_type}/{aggregate_id}, {event_id}: {error}");
+        format!(" The newest: {}", escape::chat(&event))
     });
     format!(
         "postbox: {events} in stream {stream}.{newest}\nAll of them: postbox events list --state dead --stream {stream}\n\

@@ -65,6 +65,9 @@ fn remedy(error: &str) -> Option<&str> {
     if let Some(from) = error.find("`postbox ") {
         return error[from + 1..].split('`').next();
     }
+    if let Some((_, hint)) = error.split_once("hint: ") {
+        return Some(hint);
+    }
     Some(error.split_once("(SQLSTATE ")?.1.split_once("). ")?.1)
 }
 

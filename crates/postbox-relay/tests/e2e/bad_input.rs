@@ -88,8 +88,8 @@ fn a_file_without_tables_or_with_newer_ones_names_the_command() {
     folder.ok(&["migrate"]);
     let file = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
     file.execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
-    checked(&folder, 1, &["version 99", "Upgrade postbox"]);
-    folder.ended_relay(&[]).failed_with(1, &["version 99", "Upgrade postbox"]);
+    checked(&folder, 1, &["version 99", "use a newer postbox"]);
+    folder.ended_relay(&[]).failed_with(1, &["version 99", "use a newer postbox"]);
 }
 
 /// At the write, where it is known; what only the destination knows is in `kafka`.
@@ -185,4 +185,36 @@ fn case_t5_names_from_the_configuration_are_quoted_or_refused() {
         configure(&refused, schema, "1h");
         refused.run(&["migrate"]).failed_with(2, &["cannot be the name of a schema"]);
     }
+}
+
+#[test]
+fn a_capital_m_in_a_duration_is_ambiguous() {
+    for setting in
+        ["[source]\nretention = \"3M\"", "[source]\ndead_retention = \"1 M\"", "[stream.main]\nbegin = \"1M15d\""]
+    {
+        Folder::with_config(setting).run(&["status"]).failed_with(2, &["ambiguous", "90d"]);
+    }
+    Folder::new().run(&["events", "discard", "--until", "1M"]).failed_with(2, &["ambiguous"]);
+    Folder::with_config("[source]\nretention = \"3D\"\n[relay]\nlease = \"5000MS\"").ok(&["config", "print"]);
+}
+
+#[test]
+fn a_generated_configuration_does_not_print_a_brokers_events() {
+    const KAFKA: &str = "[stream.main.kafka]\nbrokers = \"127.0.0.1:1\"\n";
+    let folder = Folder::new();
+    let configure = |text: &str| std::fs::write(folder.file("postbox.toml"), text).unwrap();
+    let generated = folder.ok(&["config", "default"]).stdout;
+    configure(&format!("{generated}{KAFKA}"));
+    folder.ended_relay(&[]).failed_with(2, &["[stream.main.kafka] is not used", "sink = \"kafka\""]);
+
+    configure("");
+    folder.leading_relay().stop();
+    let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+    file.execute_batch("UPDATE postbox_lease SET named = 1").unwrap(); // as a relay with a real sink does
+    configure(&generated);
+    folder.ended_relay(&[]).failed_with(1, &["would be printed"]);
+    configure(&format!("[stream.main]\nsink = \"stdout\"\n{KAFKA}"));
+    folder.ended_relay(&[]).failed_with(1, &["would be printed", "is not used"]);
+    let check = folder.run(&["check"]);
+    assert!(check.code == Some(2) && check.stdout.contains("[stream.main.kafka] is not used"), "{check:?}");
 }

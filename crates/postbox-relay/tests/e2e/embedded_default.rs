@@ -253,3 +253,24 @@ dd if=/dev/zero of=filler bs=1k 2>/dev/null || true # full again: it fails as ab
     let last = said.split("stopped: ").last().unwrap();
     assert!(last.contains("the disk is full") && last.contains("a relay less"), "{last}");
 }
+
+#[test]
+fn migrate_warns_before_it_changes_an_applications_file() {
+    let folder = Folder::new();
+    let create = || {
+        let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+        file.execute_batch("CREATE TABLE orders (id)").unwrap();
+    };
+    create();
+    folder.run(&["migrate"]).failed_with(0, &["warning", "SQLite 3.38", "trusted_schema"]);
+    assert!(!folder.ok(&["migrate"]).stderr.contains("warning"));
+
+    std::fs::remove_file(folder.file("postbox.db")).unwrap();
+    create();
+    let mut old = std::fs::read(folder.file("postbox.db")).unwrap();
+    old[96..100].copy_from_slice(&3_036_000_u32.to_be_bytes()); // the version of the last writer
+    std::fs::write(folder.file("postbox.db"), &old).unwrap();
+    folder.run(&["migrate"]).failed_with(2, &["SQLite 3.36", "--yes"]);
+    assert_eq!(std::fs::read(folder.file("postbox.db")).unwrap(), old);
+    folder.ok(&["migrate", "--yes"]);
+}

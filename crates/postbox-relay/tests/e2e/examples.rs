@@ -420,9 +420,10 @@ impl Service {
     ) -> Service {
         let mut service =
             Service { example, environment, door, process: None, log: tempfile::NamedTempFile::new().unwrap() };
-        // One at a time: this installs what it needs.
-        static ONE: Mutex<()> = Mutex::new(());
-        let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        // The first start installs dependencies. These tools share a folder between examples and do not lock it.
+        static INSTALLERS: [(&str, Mutex<()>); 2] = [("pip ", Mutex::new(())), ("mvn ", Mutex::new(()))];
+        let installer = INSTALLERS.iter().find(|(tool, _)| example.1.contains(tool));
+        let _turn = installer.map(|(_, lock)| lock.lock().unwrap_or_else(PoisonError::into_inner));
         service.start();
         service.example.1 = example.1.rsplit(" && ").next().unwrap();
         service

@@ -87,6 +87,14 @@ impl Folder {
         Running::new(self.command(&args).spawn().unwrap())
     }
 
+    /// Starts `postbox relay` with a limit on its heap, stacks and other writable memory.
+    pub(crate) fn relay_with_memory(&self, bytes: usize) -> Running {
+        let mut command = Command::new("prlimit");
+        command.arg(format!("--data={bytes}")).args([env!("CARGO_BIN_EXE_postbox"), "relay"]);
+        command.current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
+        Running::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    }
+
     /// Starts `postbox relay`, which ends by itself.
     pub(crate) fn ended_relay(&self, args: &[&str]) -> Ended {
         let mut relay = self.relay(args);

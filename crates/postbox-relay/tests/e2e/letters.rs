@@ -125,3 +125,50 @@ fn a_dead_webhook_is_a_url() {
     let folder = Folder::with_config("[stream.main]\ndead_webhook = \"#alarms\"\n");
     folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_webhook", "mend: "]);
 }
+
+#[test]
+fn dead_letters_cannot_be_routed_to_a_live_destination() {
+    let webhook = "sink = \"webhook\"\nwebhook = { url = \"http://127.0.0.1:1/\", allow_private = true, \
+                   secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\" }";
+    for (topic, rest) in
+        [("orders.dead", webhook), ("HTTP://127.0.0.1:1", webhook), ("t", "routes = [{ topic = \"t\" }]")]
+    {
+        let folder = Folder::with_config(&format!("[stream.main]\ndead_topic = \"{topic}\"\n{rest}\n"));
+        folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_topic", "live"]);
+    }
+}
+
+#[test]
+fn event_text_is_escaped_in_every_output() {
+    const HOSTILE: &str = "1\x1b[2J\nFAKE\u{9b}<!channel>";
+    let (port, messages) = receiver(&["200 OK"]);
+    let folder = Folder::with_config(&format!(
+        "[stream.main]\ndead_webhook = \"HTTP://127.0.0.1:{port}/\"\nroutes = [{{ event_type = \"none\", topic = \"t\" }}]\n"
+    ));
+    folder.ok(&["migrate"]);
+    let id = folder.ok(&["publish", HOSTILE, HOSTILE, HOSTILE, "\"\u{9b}\""]).stdout;
+    let relay = folder.leading_relay();
+    let (_, chat) = messages.recv_timeout(DEADLINE).unwrap();
+    assert!(chat.contains("&lt;!channel&gt;") && !chat.contains('<'), "{chat}");
+    let mut outputs = vec![relay.stderr.text()];
+    relay.stop();
+    let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+    file.execute("UPDATE postbox_held SET error = ?1", [HOSTILE]).unwrap();
+    for command in [
+        &["events", "list"][..],
+        &["events", "list", "--json"],
+        &["events", "show", id.trim()],
+        &["trace", id.trim()],
+        &["status"],
+    ] {
+        outputs.push(folder.ok(command).stdout);
+    }
+    folder.ok(&["events", "discard", id.trim(), "--why", HOSTILE, "--yes"]);
+    outputs.push(folder.ok(&["events", "log"]).stdout);
+    for output in outputs {
+        assert!(
+            output.contains("FAKE") && !output.contains("\nFAKE") && !output.contains(['\x1b', '\u{9b}']),
+            "{output:?}"
+        );
+    }
+}

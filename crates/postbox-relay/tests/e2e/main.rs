@@ -4,9 +4,11 @@
 
 mod adversarial;
 mod alarms;
+mod altered;
 mod bad_input;
 mod command_line;
 mod costs;
+mod dropped;
 mod embedded_default;
 mod events;
 #[cfg(all(feature = "kafka", feature = "webhook"))]
@@ -28,6 +30,8 @@ mod letters;
 mod mending;
 mod moves;
 mod outages;
+mod outbox;
+mod oversized;
 #[cfg(feature = "webhook")]
 mod poison;
 mod pooler;
@@ -41,6 +45,7 @@ mod shards;
 mod streams;
 #[cfg(feature = "webhook")]
 mod troubles;
+mod upgrade;
 mod watching;
 #[cfg(feature = "webhook")]
 mod webhook;

@@ -144,3 +144,28 @@ async fn by_each_driver(url: String, n: usize) -> Vec<String> {
     }
     ids
 }
+
+#[test]
+fn a_busy_transaction_pool_never_gets_our_settings() {
+    const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \
+                          pg_sleep(random() / 1000)";
+    let ((_, database), pooler) = (migrated(), pooler("transaction"));
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+    std::thread::scope(|scope| {
+        let commands = scope.spawn(|| {
+            for _ in 0..20 {
+                refused(&folder, &["pool_mode = transaction"]);
+                folder.run(&["status"]).failed_with(1, &["pool_mode = transaction"]);
+                assert_eq!(folder.run(&["check"]).code, Some(3));
+            }
+        });
+        let application = || loop {
+            let last = commands.is_finished();
+            assert_eq!(pooler.execute(&database, LEAKED).unwrap()[0][0].as_deref(), Some("f"));
+            if last {
+                break;
+            }
+        };
+        std::thread::scope(|clients| (0..4).for_each(|_| drop(clients.spawn(application))));
+    });
+}

@@ -51,7 +51,7 @@ fn a_consumers_database_has_what_it_needs_and_no_outbox() {
 
 #[test]
 fn an_event_written_by_sql_is_on_stdout_and_traced() {
-    PgVersion::PROMISED.into_iter().for_each(an_event_is_on_stdout_and_traced);
+    PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier).for_each(an_event_is_on_stdout_and_traced);
 }
 
 fn an_event_is_on_stdout_and_traced(version: PgVersion) {
@@ -368,4 +368,22 @@ fn pretend(mut stream: TcpStream) -> std::io::Result<()> {
 
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
+}
+
+#[test]
+fn migrate_changes_the_server_that_psql_connects_to() {
+    let (decoy, server) = (Postgres::shared(PgVersion::V15), Postgres::start(PgVersion::V15).unwrap());
+    let (wrong, port, socket) = (decoy.port(), server.port(), server.folder().join("data").display().to_string());
+    let urls = [
+        format!("postgres://postgres@127.0.0.1:{wrong}/postgres?host={socket}&port={port}"),
+        format!("postgres://postgres@127.0.0.1:{wrong}/postgres?port={port}"),
+        format!("postgres://nobody@127.0.0.1:{wrong}/none?host=127.0.0.1&port={port}&dbname=postgres&user=postgres"),
+        format!("host=127.0.0.1 port={wrong} user=postgres host = '{socket}' port={port}"),
+    ];
+    for url in urls {
+        let folder = Folder::new().env("DATABASE_URL", &url);
+        folder.ok(&["migrate"]);
+        let psql = folder.shell(r#"psql -X "$DATABASE_URL" -c 'DROP SCHEMA postbox CASCADE'"#);
+        assert_eq!(psql.code, Some(0), "{url}: {psql:?}");
+    }
 }

@@ -8,9 +8,9 @@ use super::events::rfc3339;
 use super::identity::examine;
 use super::sql::quoted;
 use super::wake::writers_notify;
-use super::{migrate, retention};
+use super::{ids, layout, migrate, retention};
 use crate::admin::{Finding, Migrated, StreamStatus, Trace};
-use postbox::schema::Part;
+use postbox::schema::{POSTGRES, Part};
 use postbox_engine::SourceError;
 use std::time::Duration;
 use tokio_postgres::Row;
@@ -26,7 +26,7 @@ pub async fn status(url: &str, schema: &str) -> Result<Vec<StreamStatus>, Source
     Ok(streams)
 }
 
-/// A connection to a schema of this version.
+/// A connection to a schema that this build can work with.
 pub(crate) async fn open(url: &str, schema: &str) -> Result<Session, SourceError> {
     let session = connect(url, Role::Admin, |_| ()).await?;
     migrate::require(&session, schema).await?;
@@ -140,6 +140,7 @@ pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) 
 pub async fn publish(url: &str, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
     let mut session = connect(url, Role::Admin, |_| ()).await?; // a writer has no right to look at the version
     let tx = within(STATEMENT_TIMEOUT, "begin", session.client.transaction()).await?;
+    within(STATEMENT_TIMEOUT, "begin", tx.batch_execute("SET LOCAL row_security = on")).await?; // policies apply to writers
     let published = postbox::Outbox::new(schema).publish(&tx, event).await;
     published.map_err(|e| refused(e.to_string()).caused_by(e))?;
     within(STATEMENT_TIMEOUT, "commit", tx.commit()).await
@@ -163,6 +164,10 @@ pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention:
 
 async fn look(url: &str, schema: &str, keep: Duration, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let Some(session) = needed(url, schema, findings).await? else { return Ok(()) };
+    protection(&session, schema, findings).await?;
+    for part in &POSTGRES[1..] {
+        findings.extend(migrate::verified(&session, schema, part).await.err().map(|error| bad(error.message, None)));
+    }
     let sql = retention::installed(schema);
     let installed = within(STATEMENT_TIMEOUT, "read the retention", session.query_one(&sql, &[])).await?.get(0);
     findings.push(match retention::mismatch(installed, keep) {
@@ -176,6 +181,29 @@ async fn look(url: &str, schema: &str, keep: Duration, findings: &mut Vec<Findin
          ALTER DATABASE .. SET postbox.wake = on lets writers that prepare none notify"
             .into()
     }));
+    Ok(())
+}
+
+/// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
+async fn protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let (doing, repair) = ("inspect the outbox table", || Some("postbox repair".to_owned()));
+    if migrate::version(session, schema).await? < 2 {
+        let what =
+            "warning: rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
+        findings.push(Finding {
+            remedy: Some("upgrade all relays, then run: postbox migrate".into()),
+            ..good(what.into())
+        });
+    }
+    if within(STATEMENT_TIMEOUT, doing, session.query_one(&layout::unguarded(schema), &[])).await?.get(0) {
+        findings.push(bad("the outbox's trigger guard is disabled or missing".into(), repair()));
+    }
+    for row in within(STATEMENT_TIMEOUT, doing, session.query(&layout::unlogged(schema), &[])).await? {
+        findings.push(bad(
+            format!("{} is UNLOGGED: a server crash would delete its events", row.get::<_, &str>(0)),
+            repair(),
+        ));
+    }
     Ok(())
 }
 
@@ -209,9 +237,11 @@ async fn needed(url: &str, schema: &str, findings: &mut Vec<Finding>) -> Result<
         return Ok(None);
     }
     migrate::require(&session, schema).await?;
-    findings.push(good(format!("schema {schema}: version {}", migrate::NEWEST)));
+    let version = migrate::verified(&session, schema, &POSTGRES[0]).await?;
+    findings.push(good(format!("schema {schema}: version {version}")));
     rights(&session, schema, &role, findings).await?;
     match examine(&session, schema).await {
+        Ok(_) if ids::first_reuse(&session, schema).await?.is_some() => findings.push(bad(ids::reused().message, None)),
         Ok(identity) if identity.system_id == 0 => findings.push(good(
             "cursor: of this database, as far as can be seen; the server does not tell its identifier (pg_control_system)".into(),
         )),

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 const LOCK_CLASS: i32 = 0x7062_6172;
 /// Events in one page.
 const PAGE: i64 = 1_000;
-/// Bytes compressed at once, one event more at most.
+/// Bytes compressed at once. The server cuts longer lines into pieces of this size, so no event is in memory whole.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The one who archives.
@@ -122,10 +122,11 @@ impl Archivist {
         let row = within(STATEMENT_TIMEOUT, "find what to archive", self.session.query_one(&sql, &[])).await?;
         let (first, last): (i64, i64) = (row.get(0), row.get(1));
         let sql = format!(
-            "SELECT row_to_json(r), to_char(o.created_at, 'YYYY-MM'), o.id FROM {table} o CROSS JOIN LATERAL (SELECT {}, \
+            "SELECT substring(line FROM piece FOR {BYTES_MAX}), month, id, piece = 1 FROM (\
+             SELECT json_send(row_to_json(r)) || '\\x0a'::bytea AS line, to_char(o.created_at, 'YYYY-MM') AS month, o.id FROM {table} o CROSS JOIN LATERAL (SELECT {}, \
              (SELECT array_agg(h.stream) FROM {schema}.held h WHERE h.stream = ANY (ARRAY(SELECT DISTINCT stream FROM {schema}.lease)) \
              AND h.id = o.id AND h.replay = 0 AND h.state = 'discarded') AS discarded) r \
-             WHERE o.id > $1 AND {which} ORDER BY o.id LIMIT {PAGE}",
+             WHERE o.id > $1 AND {which} ORDER BY o.id LIMIT {PAGE}) e CROSS JOIN LATERAL generate_series(1, length(line), {BYTES_MAX}) piece",
             self.columns
         );
         let mut portion = Portion::begin(&self.folder, &format!("{}-{first:012}-{last:012}", self.place));
@@ -140,7 +141,7 @@ impl Archivist {
                 bytes += line.len();
                 lines.push((row.get(1), line));
                 at = row.get(2);
-                events += 1;
+                events += u64::from(row.get::<_, bool>(3));
                 if bytes >= BYTES_MAX {
                     (portion, bytes) = (compress(portion, std::mem::take(&mut lines)).await?, 0);
                 }
@@ -160,7 +161,7 @@ impl Archivist {
 /// On a thread that may wait for the disk.
 async fn compress(mut portion: Portion, lines: Vec<(String, Vec<u8>)>) -> Result<Portion, SourceError> {
     let writing = tokio::task::spawn_blocking(move || {
-        lines.iter().try_for_each(|(month, line)| portion.line(month, line)).map(|()| portion)
+        lines.iter().try_for_each(|(month, line)| portion.append(month, line)).map(|()| portion)
     });
     writing.await.expect("writing does not panic")
 }

@@ -54,7 +54,7 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     driver: JoinHandle<()>,
     stream: Shared,
-    /// Process id of the server's session, as it was when this one was set up.
+    /// Process id of the server's session: as announced at startup, then as queried when the session is set up.
     pub(crate) backend: i32,
     /// The database's encoding may lack characters.
     narrow: bool,
@@ -106,21 +106,35 @@ pub(crate) async fn connect(
 ) -> Result<Session, SourceError> {
     let (mut session, raw) = reach(url, role, on_notice).await?;
     require_fit(&session, role).await?;
-    if role != Role::Reader {
-        // That one is compared with the settler. Nothing is set before this: a pool's sessions go on to others.
-        let before = first_cell(&session, IDENTITY).await?;
-        let (beside, _) = reach(url, role, |_| ()).await?;
-        let other = first_cell(&beside, IDENTITY).await?;
-        if before == other || before != first_cell(&session, IDENTITY).await? {
-            return Err(pooled());
-        }
-    }
+    require_dedicated(&session, url, role).await?;
     session.backend = set_up(&session, role, raw).await?;
     Ok(session)
 }
 
-/// One of the server's sessions, told from all others.
-const IDENTITY: &str = "SELECT pg_catalog.pg_backend_pid()::text || ' of ' || pg_catalog.pg_postmaster_start_time()";
+/// Rounds of the pooler probe. Even a pool that picks one of only two sessions at random passes once in 2^48 probes.
+const PROBE_ROUNDS: usize = 16;
+
+/// Refuses a pooler in transaction mode before anything is set, because other clients would inherit the settings.
+///
+/// A pooler invents the process id that it announces at startup, so a matching id proves a direct connection. Otherwise
+/// two connections take turns, and each must keep its own server session throughout.
+async fn require_dedicated(session: &Session, url: &str, role: Role) -> Result<(), SourceError> {
+    const IDENTITY: &str =
+        "SELECT pg_catalog.pg_backend_pid()::text || ' of ' || pg_catalog.pg_postmaster_start_time()";
+    let own = first_cell(session, IDENTITY).await?;
+    if own.starts_with(&format!("{} of ", session.backend)) {
+        return Ok(());
+    }
+    let (second, _) = reach(url, role, |_| ()).await?;
+    let other = first_cell(&second, IDENTITY).await?;
+    // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
+    for (connection, expected) in [(session, &own), (session, &own), (&second, &other)].repeat(PROBE_ROUNDS) {
+        if own == other || first_cell(connection, IDENTITY).await? != *expected {
+            return Err(pooled());
+        }
+    }
+    Ok(())
+}
 
 /// A connection on which nothing is set yet. True: the database's encoding is SQL_ASCII.
 async fn reach(
@@ -230,7 +244,8 @@ fn drive<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         on_notice(None);
     });
     let stream = dial.made().expect("a connection has a stream");
-    (Session { client, driver, stream, backend: 0, narrow }, raw)
+    let backend = stream.finish_startup().unwrap_or_default();
+    (Session { client, driver, stream, backend, narrow }, raw)
 }
 
 /// What may be wrong where nobody answered; what a server answered says it itself.
@@ -280,7 +295,9 @@ async fn set_up(session: &Session, role: Role, raw: bool) -> Result<i32, SourceE
     // A database of encoding SQL_ASCII takes any bytes; asked for UTF-8 it would fail the whole page that they are in.
     let encoding = if raw { "; SET client_encoding = SQL_ASCII" } else { "" };
     let patient = if role == Role::Loader { "; SET statement_timeout = '30min'" } else { "" };
-    let settings = format!("{}{encoding}{patient}; SELECT pg_catalog.pg_backend_pid()", settings(role));
+    // With row_security off, a query fails where a policy would have hidden rows from the cursor.
+    let settings =
+        format!("{}; SET row_security = off{encoding}{patient}; SELECT pg_catalog.pg_backend_pid()", settings(role));
     let backend = first_cell(session, &settings).await?;
     if matches!(role, Role::Admin | Role::Loader) {
         // The statement of a command that was ended keeps its locks no longer, nor that of a relay its snapshot; not every
@@ -296,7 +313,7 @@ pub(crate) const POOLED: &str = "a pooler in transaction mode stands between (Pg
 
 /// Refuses a pooler that lends one of the server's sessions to several of ours, or several to one: settings, prepared
 /// statements and LISTEN would be another's. `now`: the process id of `session` as a statement just read it; `other`:
-/// that of a connection that is open beside it. A busy pool may have hidden from `connect`; then what was set up is undone
+/// that of a connection that is open beside it. The pool's mode may have changed since `connect`; then what was set up is undone
 /// where it is found: others get that session next.
 pub(crate) async fn require_own(session: &Session, now: i32, other: i32) -> Result<(), SourceError> {
     if now == session.backend && now != other {

@@ -2,6 +2,8 @@
 //! stream, so that it can be taken over once the connection is set up (see `wire`). It lets nobody but TLS have a stream;
 //! so plain text is, for it, a TLS that is not negotiated and changes nothing.
 
+use bytes::BytesMut;
+use postgres_protocol::message::backend::Message;
 use std::error::Error;
 use std::future::Future;
 use std::io;
@@ -68,18 +70,28 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> fo
                     Box::new(tls.connect(stream).await?)
                 }
             };
-            let shared = Shared(Arc::new(Mutex::new(stream)));
+            let shared = Shared(Arc::new(Mutex::new(stream)), Arc::new(Mutex::new(Some(Vec::new()))));
             *lock(&self.made) = Some(shared.clone());
             Ok(shared)
         })
     }
 }
 
-/// What tokio-postgres reads from and writes to.
+/// What tokio-postgres reads from and writes to, and a copy of the server's startup messages.
 #[derive(Clone)]
-pub(crate) struct Shared(Arc<Mutex<Stream>>);
+pub(crate) struct Shared(Arc<Mutex<Stream>>, Arc<Mutex<Option<Vec<u8>>>>);
 
 impl Shared {
+    /// Stops copying, and returns the process id announced at startup, which tokio-postgres does not expose.
+    pub(crate) fn finish_startup(&self) -> Option<i32> {
+        let mut messages = BytesMut::from(&lock(&self.1).take()?[..]);
+        loop {
+            if let Message::BackendKeyData(key) = Message::parse(&mut messages).ok()?? {
+                return Some(key.process_id());
+            }
+        }
+    }
+
     /// The stream itself, if this is the last handle on it.
     pub(crate) fn into_stream(self) -> Option<Stream> {
         Arc::into_inner(self.0).map(|stream| stream.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -94,7 +106,12 @@ impl TlsStream for Shared {
 
 impl AsyncRead for Shared {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *lock(&self.0)).poll_read(context, into)
+        let before = into.filled().len();
+        let read = Pin::new(&mut *lock(&self.0)).poll_read(context, into);
+        if let Some(startup) = &mut *lock(&self.1) {
+            startup.extend_from_slice(&into.filled()[before..]);
+        }
+        read
     }
 }
 

@@ -43,6 +43,11 @@ pub(crate) fn answered(doing: &str, code: &str, message: &str) -> SourceError {
     SourceError::new(kind, message)
 }
 
+/// The SQLSTATE behind an error that [`failed`] made.
+pub(super) fn sqlstate(error: &SourceError) -> Option<&SqlState> {
+    error.source.as_ref()?.downcast_ref::<tokio_postgres::Error>()?.code()
+}
+
 fn causes(error: &tokio_postgres::Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(error.source(), |&cause| cause.source())
 }
@@ -68,10 +73,10 @@ fn by_state(doing: &str, code: &SqlState, message: &str) -> (SourceErrorKind, St
             || *c == SqlState::UNDEFINED_FUNCTION
             || *c == SqlState::INVALID_SCHEMA_NAME =>
         {
-            "postbox's tables are missing there or are of another version; `postbox migrate` makes them"
+            "postbox's tables are missing or were altered; hint: `postbox repair` recreates what was dropped"
         }
         c if *c == SqlState::INSUFFICIENT_PRIVILEGE => {
-            "the relay's role lacks a right; `postbox migrate --print --roles WRITER,RELAY` prints the grants that it needs"
+            "the relay's role lacks a right or is subject to row-level security; `postbox migrate --print --roles WRITER,RELAY` prints the grants that it needs"
         }
         c if *c == SqlState::INVALID_PASSWORD || *c == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
             "check user, password and pg_hba.conf, and whether the role may log in"

@@ -10,6 +10,7 @@ use postbox_engine::{HeldEvent, HeldId, HeldPage, HeldQuery, Letter, Loaded, Pag
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
 
 /// With many millions of rows that no vacuum has seen yet, it takes minutes; the lease is renewed meanwhile.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -146,7 +147,8 @@ async fn take(
     while !ready.is_empty() && (held.is_empty() || bytes < bytes_max) {
         let (asked, rest) = ready.split_at(piece.min(ready.len()));
         let ids: Vec<i64> = asked.iter().map(|r| r.get(0)).collect();
-        let sent = session.query_raw(&statement, [&ids]);
+        let event_ids: Vec<&str> = asked.iter().map(|r| r.get(7)).collect();
+        let sent = session.query_raw(&statement, [&ids as &(dyn ToSql + Sync), &event_ids]);
         let mut rows = Box::pin(within(STATEMENT_TIMEOUT, "read held events", sent).await?);
         let mut asked = asked.iter();
         while let Some(row) = within(STATEMENT_TIMEOUT, "read held events", rows.try_next()).await?
@@ -154,6 +156,7 @@ async fn take(
         {
             let why = asked.find(|r| r.get::<_, i64>(0) == row.get::<_, i64>(0)).expect("each was asked for");
             row::push(row::columns(&row), why.get(3), &mut one);
+            one.set_last_key(why.get::<_, i64>(8).cast_unsigned());
             bytes += one.bytes();
             // Each in a page of its own: one may stay long in memory, and must keep no others there.
             held.extend(one.finish().into_iter().map(|event| (event, why)));

@@ -4,7 +4,8 @@
 
 use crate::postgres::connect::Session;
 use crate::postgres::error::{STATEMENT_TIMEOUT, refused, within};
-use crate::postgres::sql::quoted;
+use crate::postgres::sql::{drawn, quoted};
+use crate::postgres::{ids, layout};
 use postbox_engine::SourceError;
 use tokio_postgres::error::SqlState;
 
@@ -34,21 +35,30 @@ struct Stored {
 /// # Errors
 /// `Refused`, with the reason and the remedy, when one of the checks fails.
 pub(crate) async fn examine(session: &Session, schema: &str) -> Result<Identity, SourceError> {
+    let generation = layout::verify(session, schema).await?;
+    let (identity, datname) = here(session).await?;
+    if let Some(why) = foreign_cursor(session, schema, identity, &datname).await? {
+        return Err(refused(format!("the cursor of schema {schema} cannot be trusted: {why}")));
+    }
+    numbers(session, schema, generation).await?;
+    Ok(Identity { generation, ..identity })
+}
+
+/// Why the cursor does not belong to this database, if it does not.
+pub(super) async fn foreign_cursor(
+    session: &Session,
+    schema: &str,
+    here: Identity,
+    datname: &str,
+) -> Result<Option<String>, SourceError> {
     let name = quoted(schema);
-    let (Identity { system_id, database, .. }, datname) = here(session).await?;
     let sql = format!(
         "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot()) \
          FROM {name}.cursor ORDER BY seq DESC LIMIT 1"
     );
     let row = within(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&sql, &[])).await?;
     let stored = row.map(|r| Stored { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
-    let written = within(STATEMENT_TIMEOUT, "count the bins", session.query_one(&generation(schema), &[])).await?;
-    let generation = written.get(0);
-    if let Some(why) = stored.and_then(|s| mistrust(&s, system_id, database, &datname)) {
-        return Err(refused(format!("the cursor of schema {schema} cannot be trusted: {why}")));
-    }
-    numbers(session, schema, generation).await?;
-    Ok(Identity { system_id, database, generation })
+    Ok(stored.and_then(|s| mistrust(&s, here.system_id, here.database, datname)))
 }
 
 /// This cluster and this database, and its name; whatever any cursor says.
@@ -94,34 +104,30 @@ fn mistrust(stored: &Stored, system_id: i64, database: u32, datname: &str) -> Op
     })
 }
 
-/// The transaction ids and event ids must be this cluster's, and ids must be drawn one by one.
+/// The transaction ids and event ids must be this cluster's, and the sequence must be ahead of every id in use.
 async fn numbers(session: &Session, schema: &str, generation: i16) -> Result<(), SourceError> {
     let name = quoted(schema);
     let sql = format!(
         "SELECT (SELECT txid::text FROM {name}.outbox WHERE bin >= 6 * {generation} AND txid >= pg_snapshot_xmax(pg_current_snapshot()) \
           ORDER BY txid, id LIMIT 1), \
-         (SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1) > (SELECT last_value FROM {name}.outbox_id_seq), \
-         (SELECT seqcache FROM pg_sequence WHERE seqrelid = $1::text::regclass)"
+         greatest((SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1), (SELECT max(id_floor) FROM ({}) c), 0), {}",
+        ids::newest_cursors(schema),
+        drawn(&name)
     );
-    let sequence = format!("{name}.outbox_id_seq");
-    let row = within(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[&sequence])).await?;
+    let row = within(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[])).await?;
     if let Some(txid) = row.get::<_, Option<String>>(0) {
         return Err(refused(format!(
             "the outbox of schema {schema} holds transaction {txid}, which this server has not begun yet: the rows come from another cluster. {MEND}"
         )));
     }
-    if row.get::<_, Option<bool>>(1) == Some(true) {
+    let (used, drawn): (i64, i64) = (row.get(1), row.get(2));
+    if used > drawn {
         return Err(refused(format!(
-            "the outbox of schema {schema} holds ids beyond its sequence, as a logical copy does. Run \
-             SELECT setval('{sequence}', (SELECT max(id) FROM {name}.outbox))"
+            "the outbox has used id {used}, which is beyond its sequence {name}.outbox_id_seq (at {drawn}): the sequence was \
+             moved back by RESTART or setval, or a writer set the column id; hint: run `postbox repair`"
         )));
     }
-    match row.get::<_, Option<i64>>(2) {
-        None | Some(1) => Ok(()),
-        Some(n) => Err(refused(format!(
-            "the sequence {sequence} has CACHE {n}: ids would not follow the order of row locks. Run ALTER SEQUENCE {sequence} CACHE 1"
-        ))),
-    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use crate::postgres::row::SnapshotText;
 use crate::postgres::sql::{HeldSql, ReadSql, SettleSql};
 use crate::postgres::together::{Coming, Kin};
 use crate::postgres::wake::Wake;
-use crate::postgres::{PostgresOptions, clock, held, lease, migrate, record, retention};
+use crate::postgres::{PostgresOptions, clock, held, layout, lease, migrate, orphans, record, retention};
+use crate::size_limit::UNLIMITED;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, DeadPolicy, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError,
     SourceErrorKind, SourceMeter,
@@ -31,7 +32,7 @@ pub struct Mark {
     pub(crate) since: Arc<str>,
     pub(crate) until: Option<Arc<str>>,
     pub(crate) last_id: i64,
-    /// The id sequence as a statement before the settle read it: see `ReadSql::floor`.
+    /// The id sequence as a statement before the settle read it: see `ids`.
     pub(crate) drawn: i64,
 }
 
@@ -44,6 +45,7 @@ pub struct PostgresLog {
     hub: Arc<Hub>,
     sql: Box<SettleSql>,
     held_sql: Box<HeldSql>,
+    event_bytes_max: i64,
     tenure: Mutex<Option<Arc<Tenure>>>,
     /// Of the lease that we took last, unless it was given back or is known to be another's.
     taken: Mutex<Option<i64>>,
@@ -102,7 +104,8 @@ impl PostgresLog {
     pub(crate) fn of(hub: Arc<Hub>, options: PostgresOptions) -> PostgresLog {
         PostgresLog {
             sql: Box::new(SettleSql::new(&options.schema)),
-            held_sql: Box::new(HeldSql::new(&options.schema)),
+            held_sql: Box::new(HeldSql::new(&options.schema, UNLIMITED)),
+            event_bytes_max: UNLIMITED,
             options: Arc::new(options),
             hub,
             tenure: Mutex::default(),
@@ -112,6 +115,11 @@ impl PostgresLog {
             mute: AtomicBool::new(false),
             meter: Arc::default(),
         }
+    }
+
+    /// See `size_limit`.
+    pub(crate) fn limited(self, event_bytes_max: i64) -> PostgresLog {
+        PostgresLog { held_sql: Box::new(HeldSql::new(&self.options.schema, event_bytes_max)), event_bytes_max, ..self }
     }
 
     fn current(&self) -> Result<Arc<Tenure>, SourceError> {
@@ -201,13 +209,17 @@ impl PostgresLog {
         coming: Coming,
     ) -> Result<Tenure, SourceError> {
         let o = &self.options;
+        let layout = layout::pin(&settler, &o.schema).await?;
+        if layout.generation != identity.generation {
+            return Err(unavailable("PostgreSQL: the outbox was rebased while this relay stood by"));
+        }
         let statements = self.prepare(&settler).await?;
         clock::learn(&settler, &self.meter).await?;
         let (mark, max_id) = match self.stored(&settler).await? {
             Some(position) => position,
             None => (self.first(&settler, identity, epoch).await?, 0),
         };
-        let reads = ReadSql::new(&o.schema, identity.generation, o.shards, o.poll_events_max, o.page_events_max);
+        let reads = ReadSql::new(o, &layout, self.event_bytes_max);
         if self.mute.load(Relaxed) {
             self.writes_again(&settler, &reads.barrier, epoch, mark.drawn).await?;
         }
@@ -225,6 +237,7 @@ impl PostgresLog {
         let connected = async move || hub.beside(Role::Retention, backend, &options, epoch).await;
         let tasks = vec![
             tokio::spawn(reader.run()),
+            tokio::spawn(orphans::run(keeper.clone(), o.clone(), layout)),
             tokio::spawn(retention::keep(o.clone(), identity.generation, self.meter.clone(), connected)),
         ];
         let max_id = AtomicI64::new(max_id);
@@ -407,6 +420,10 @@ impl Log for PostgresLog {
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<Mark>, SourceError> {
         let tenure = self.current()?;
         let page = tenure.pages.lock().await.recv().await;
+        if let Some(Err(SourceError { kind: SourceErrorKind::Refused, message, .. })) = &page {
+            self.trouble(Some(message));
+            let _ = self.prolong().await; // stores the message for `postbox status`, if the database allows
+        }
         page.unwrap_or_else(|| Err(unavailable("PostgreSQL: reading has ended with an error before")))
     }
 

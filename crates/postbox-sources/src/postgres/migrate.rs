@@ -3,17 +3,18 @@
 //! It never drops anything, and never touches a schema that it does not know. It also writes the configured retention
 //! there, by which the ring of bins turns.
 
-use super::retention;
+use super::{objects, retention};
 use crate::admin::Migrated;
+use crate::ledger::{self, Applied};
 use postbox::schema::{Migration, POSTGRES, Part, quote};
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::time::Duration;
-use tokio_postgres::{Client, IsolationLevel, Transaction, error::SqlState, types::Type};
+use tokio_postgres::{Client, IsolationLevel, error::SqlState, types::Type};
 use xxhash_rust::xxh3::xxh3_64;
 
 const OUTBOX: &Part = &POSTGRES[0];
 
-/// The version of the outbox that this program needs.
+/// The newest version of the outbox that this program knows. It also runs on every older version.
 pub const NEWEST: i32 = OUTBOX.steps.len() as i32;
 
 /// Waiting behind a long transaction would hold up everyone who comes after; failing does not.
@@ -25,7 +26,7 @@ const LOCK_CLASS: i32 = 0x7062_6d69;
 /// Applies what is missing of the outbox, and has events kept for `retention`. Safe to repeat, and safe when several start at once.
 ///
 /// # Errors
-/// `Refused`: the schema is newer than this program, a recorded step has another text, the role lacks rights, the
+/// `Refused`: the schema is newer and incompatible, or has lost tables, a recorded step has another text, the role lacks rights, the
 /// server is no PostgreSQL 14 or later. `Unavailable`: the connection broke or a lock was not to be had; try again.
 pub async fn migrate(client: &mut Client, schema: &str, retention: Duration) -> Result<Migrated, SourceError> {
     install(client, schema, OUTBOX, retention).await
@@ -47,10 +48,10 @@ pub async fn install(
     let tx = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).read_only(false);
     let tx = tx.start().await.map_err(failed)?;
     tx.batch_execute(&prelude(schema)).await.map_err(failed)?;
-    let from = recorded(&tx, schema, part).await?;
-    for step in &part.steps[from as usize..] {
-        tx.batch_execute(&step.sql(schema)).await.map_err(failed)?;
-        tx.batch_execute(&record(part, step, schema)).await.map_err(failed)?;
+    let from = verified(tx.client(), schema, part).await?;
+    for step in part.steps.iter().filter(|step| step.version > from) {
+        let sql = [extend_ledger(step, schema), step.sql(schema), record(part, step, schema)].concat();
+        tx.batch_execute(&sql).await.map_err(failed)?;
     }
     let mut differs = false;
     if part.name == OUTBOX.name {
@@ -61,7 +62,7 @@ pub async fn install(
         tx.batch_execute(&retention::install(schema, retention)).await.map_err(failed)?;
     }
     tx.commit().await.map_err(failed)?;
-    Ok(Migrated { from, to: part.steps.len() as i32, retention_changed: differs && from > 0 })
+    Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: differs && from > 0 })
 }
 
 /// All of a part as SQL, for those who run DDL themselves: `psql -v ON_ERROR_STOP=1`. Safe to run again.
@@ -79,9 +80,10 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
     for step in part.steps {
         text += &format!(
             "DO $postbox$ BEGIN\nIF NOT EXISTS (SELECT FROM {}.migration WHERE part = '{name}' AND version = {}) THEN\n\
-             EXECUTE $step$\n{}$step$;\n{}END IF;\nEND $postbox$;\n",
+             {}EXECUTE $step$\n{}$step$;\n{}END IF;\nEND $postbox$;\n",
             quote(schema),
             step.version,
+            extend_ledger(step, schema),
             step.sql(schema),
             record(part, step, schema),
         );
@@ -110,21 +112,31 @@ pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> 
 /// Whether this program can work with the schema as it is; for a relay, which migrates nothing.
 ///
 /// # Errors
-/// `Refused` when the schema is missing, older or newer, with the command that mends it.
+/// `Refused`, with a hint, when the schema is missing, has other checksums, is newer and incompatible, or is subject to
+/// row-level security.
 pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
-    match version(client, schema).await? {
-        NEWEST => Ok(()),
-        0 => Err(refused(format!("schema {} has no outbox: run `postbox migrate`", quote(schema)))),
-        older if older < NEWEST => Err(refused(format!(
-            "schema {} has version {older}, this program needs {NEWEST}: run `postbox migrate`",
-            quote(schema)
-        ))),
-        newer => Err(too_new(schema, newer)),
+    require_all_rows_visible(client, schema).await?;
+    if version(client, schema).await? == 0 {
+        return Err(refused(format!("schema {} has no outbox: run `postbox migrate`", quote(schema))));
     }
+    recorded(client, schema, OUTBOX).await.map(drop)
+}
+
+/// Our sessions fail on such tables anyway (`row_security = off`). This check names the tables and the fix.
+async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), SourceError> {
+    let sql = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.relname), quote_ident(current_user) \
+               FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = $1 AND c.relrowsecurity \
+               AND c.relname ~ '^(outbox(_[0-9]+|_kept)?|cursor|lease|held|relay|act|migration)$' AND row_security_active(c.oid)";
+    let row = client.query_typed_one(sql, &[(&checked(schema)?, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let (Some(tables), role) = (row.get::<_, Option<&str>>(0), row.get::<_, &str>(1)) else { return Ok(()) };
+    Err(refused(format!(
+        "row-level security on {tables} could hide events from role {role}; \
+         hint: ALTER ROLE {role} BYPASSRLS, or ALTER TABLE .. DISABLE ROW LEVEL SECURITY"
+    )))
 }
 
 /// Everything before the steps. The session's settings must not change what the text means.
-fn prelude(schema: &str) -> String {
+pub(super) fn prelude(schema: &str) -> String {
     let (name, literal) = (quote(schema), literal(schema));
     format!(
         "SET LOCAL standard_conforming_strings = on;\n\
@@ -140,9 +152,21 @@ fn prelude(schema: &str) -> String {
     )
 }
 
+/// The `migration` table of a version 1 schema has no column for compatibility.
+fn extend_ledger(step: &Migration, schema: &str) -> String {
+    match step.version {
+        2 => format!("ALTER TABLE {}.migration ADD COLUMN IF NOT EXISTS compatible_from integer;\n", quote(schema)),
+        _ => String::new(),
+    }
+}
+
 fn record(part: &Part, step: &Migration, schema: &str) -> String {
+    let (column, value) = match step.version {
+        1 => ("", String::new()),
+        _ => (", compatible_from", format!(", {}", step.compatible_from())),
+    };
     format!(
-        "INSERT INTO {}.migration (part, version, checksum) VALUES ('{}', {}, '{}');\n",
+        "INSERT INTO {}.migration (part, version, checksum{column}) VALUES ('{}', {}, '{}'{value});\n",
         quote(schema),
         part.name,
         step.version,
@@ -155,32 +179,28 @@ fn checksum(step: &Migration) -> String {
     format!("{:016x}", xxh3_64(step.template.as_bytes()))
 }
 
-/// The version as the record tells it, if the record is one that this program could have written.
-async fn recorded(tx: &Transaction<'_>, schema: &str, part: &Part) -> Result<i32, SourceError> {
-    let (name, schema_name) = (part.name, quote(schema));
-    let rows = format!("SELECT version, checksum FROM {schema_name}.migration WHERE part = '{name}' ORDER BY version");
-    let rows = tx.query_typed(&rows, &[]).await.map_err(|e| failed(e, schema))?;
-    let applied: Vec<(i32, String)> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-    compare(&applied, schema, part)
+/// The recorded version of a part, if this program can work with it; 0 when the part is not installed.
+pub(super) async fn recorded(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
+    let sql = format!(
+        "SELECT version, checksum, (to_jsonb(m) ->> 'compatible_from')::integer FROM {}.migration m WHERE part = $1 ORDER BY version",
+        quote(schema)
+    );
+    let rows = client.query_typed(&sql, &[(&part.name, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let applied =
+        rows.iter().map(|row| Applied { version: row.get(0), checksum: row.get(1), compatible_from: row.get(2) });
+    ledger::verify(&Vec::from_iter(applied), part, checksum)
+        .map_err(|why| refused(format!("schema {}: {why}", quote(schema))))
 }
 
-fn compare(applied: &[(i32, String)], schema: &str, part: &Part) -> Result<i32, SourceError> {
-    if let Some((newest, _)) = applied.last().filter(|(newest, _)| *newest > part.steps.len() as i32) {
-        return Err(too_new(schema, *newest));
+/// As [`recorded`], and the part's tables, views and functions must still exist.
+pub(super) async fn verified(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
+    let version = recorded(client, schema, part).await?;
+    let missing = objects::missing(client, schema, part, version).await?;
+    let missing: Vec<String> = missing.iter().filter(|object| object.is_required()).map(ToString::to_string).collect();
+    if !missing.is_empty() {
+        return Err(refused(format!("schema {}: {}", quote(schema), ledger::damaged(&missing))));
     }
-    for (step, (version, sum)) in part.steps.iter().zip(applied) {
-        if (step.version, &checksum(step)) != (*version, sum) {
-            return Err(refused(format!(
-                "schema {}: the record in its table migration says version {version}, checksum {sum}; this program has \
-                 version {}, checksum {}. The schema was made by another build of postbox: migrate with that build, or \
-                 into a new schema",
-                quote(schema),
-                step.version,
-                checksum(step),
-            )));
-        }
-    }
-    Ok(applied.len() as i32)
+    Ok(version)
 }
 
 /// Refuses what cannot be a schema's name, or would end the quoted bodies of our functions.
@@ -222,13 +242,6 @@ async fn check_server(client: &Client) -> Result<(), SourceError> {
     Ok(())
 }
 
-fn too_new(schema: &str, version: i32) -> SourceError {
-    refused(format!(
-        "schema {} has version {version}, which this program does not know: use a newer postbox",
-        quote(schema)
-    ))
-}
-
 fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
 }
@@ -239,9 +252,7 @@ fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
         None => (SourceErrorKind::Unavailable, "the connection to PostgreSQL broke: try again".to_owned()),
         Some(db) if *db.code() == SqlState::LOCK_NOT_AVAILABLE => (
             SourceErrorKind::Unavailable,
-            format!(
-                "schema {name}: another transaction held a lock for {LOCK_TIMEOUT}, nothing was changed: try again"
-            ),
+            format!("schema {name}: another transaction held a lock for too long, nothing was changed: try again"),
         ),
         Some(db) if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE => (
             SourceErrorKind::Refused,
@@ -279,15 +290,15 @@ mod tests {
 
     #[test]
     fn a_record_of_another_build_is_refused() {
-        let ours: Vec<_> = OUTBOX.steps.iter().map(|m| (m.version, checksum(m))).collect();
-        assert_eq!(compare(&[], "s", OUTBOX).expect("nothing there"), 0);
-        assert_eq!(compare(&ours, "s", OUTBOX).expect("our own"), NEWEST);
-        let error = compare(&[(1, "0".into())], "s", OUTBOX).expect_err("another text");
-        assert!(error.message.contains("another build"), "{error}");
-        let mut newer = ours;
-        newer.push((NEWEST + 1, "0".into()));
-        let error = compare(&newer, "s", OUTBOX).expect_err("newer");
-        assert!(error.message.contains("use a newer postbox"), "{error}");
+        let row = |version, checksum| Applied { version, checksum, compatible_from: None };
+        let compare = |applied: &[Applied]| ledger::verify(applied, OUTBOX, checksum);
+        let mut ours: Vec<_> = OUTBOX.steps.iter().map(|m| row(m.version, checksum(m))).collect();
+        assert_eq!([compare(&[]), compare(&ours[..1]), compare(&ours)], [Ok(0), Ok(1), Ok(NEWEST)]);
+        assert!(compare(&[row(1, "0".into())]).expect_err("another text").contains("another build"));
+        ours.push(Applied { compatible_from: Some(NEWEST), ..row(NEWEST + 1, "0".into()) });
+        assert_eq!(compare(&ours), Ok(NEWEST + 1));
+        ours.push(row(NEWEST + 2, "0".into()));
+        assert!(compare(&ours).expect_err("newer").contains("use a newer postbox"));
     }
 
     #[test]

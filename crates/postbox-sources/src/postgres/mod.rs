@@ -3,14 +3,15 @@
 //!
 //! Follow an event: `reader` asks for it, `wire` receives it, `row` copies it into a page, the engine publishes it, `record`
 //! settles it.
-//! A relay of one stream holds five connections to the database (see `hub`), and a sixth only while one is being made (see
-//! `connect`).
+//! A relay of one stream holds five connections to the database (see `hub`), and a sixth while it probes a pooler
+//! (see `connect`).
 
 pub mod acts;
 pub mod admin;
 mod archive;
 mod clock;
 mod connect;
+mod conninfo;
 mod dial;
 mod error;
 pub mod events;
@@ -18,14 +19,20 @@ mod group;
 mod held;
 mod hub;
 mod identity;
+mod ids;
 mod kept;
+mod layout;
 mod lease;
 mod log;
 pub mod migrate;
+mod objects;
+mod orphans;
 mod reader;
 pub mod rebase;
 mod recall;
 mod record;
+mod renumber;
+pub(crate) mod repair;
 pub mod reshard;
 mod retention;
 pub mod roles;

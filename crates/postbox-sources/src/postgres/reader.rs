@@ -2,9 +2,12 @@
 //! A window is what became visible between two snapshots, `since` and `until`; within it ids are in lock order.
 //! It never holds a statement open for longer than `OPEN_MAX` while nobody takes its pages: that would hold vacuum back.
 
+mod window;
+
 use crate::postgres::PostgresOptions;
 use crate::postgres::connect::{Role, Session, connect};
 use crate::postgres::error::{STATEMENT_TIMEOUT, unavailable, within};
+use crate::postgres::ids::{self, Bounds};
 use crate::postgres::lease;
 use crate::postgres::log::{Mark, NOTHING};
 use crate::postgres::sql::{ReadSql, quoted};
@@ -13,17 +16,12 @@ use crate::postgres::wake::{Chore, HOLD, Pace, Wake};
 use crate::postgres::wire::{Columns, Wire};
 use postbox_engine::{LogPage, SourceError, SourceMeter};
 use std::cmp::Reverse;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_postgres::Statement;
 
-/// Pages of each shard in one request: with one, a drain takes 8 % longer, and with 16 as long.
-const PAGES_ASKED: usize = 4;
-/// Page requests sent ahead of the one being read: a backend answers one at a time, so this only hides the way there.
-const REQUESTS_AHEAD: usize = 3;
 /// How long a half-read answer may wait for the relay to take a page.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 /// How long one whose pages are taken slowly may take: the server ends a statement after a minute.
@@ -38,8 +36,6 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const FETCH_MAX: i64 = 100_000;
 /// How long a shard without events may keep its cursor where it is.
 const MOVES_WITHIN: Duration = Duration::from_secs(600);
-/// Ids in one page request at most, where few of them belong to the window.
-const WIDTH_MAX: i64 = 1 << 18;
 
 /// What the reading task sends.
 pub(crate) type Pages = mpsc::Receiver<Result<LogPage<Mark>, SourceError>>;
@@ -62,8 +58,10 @@ impl Tenant {
         let session = connect(&self.options.url, Role::Reader, |_| ()).await?;
         lease::same_server(&session, self.settler, &self.options, &self.owner, self.epoch).await?;
         let mut wire = session.into_wire().await?;
-        let ReadSql { poll, open, floor, late, page, .. } = &self.reads;
-        for (name, sql) in [("poll", poll), ("open", open), ("floor", floor), ("late", late), ("page", page)] {
+        let ReadSql { poll, open, ids, next_id, late, page, .. } = &self.reads;
+        for (name, sql) in
+            [("poll", poll), ("open", open), ("ids", ids), ("next_id", next_id), ("late", late), ("page", page)]
+        {
             wire.prepare(name, sql).await?;
         }
         Ok(wire)
@@ -89,6 +87,8 @@ pub(crate) struct Reader {
     full: bool,
     /// Ids in one page request.
     width: i64,
+    /// The `since` and `until` of the last large window, and its bounds: paging may be parked and resumed often.
+    bounds: Option<([Arc<str>; 2], Bounds)>,
     meeting: Arc<Meeting>,
     /// Until it is settled who reads.
     coming: Option<Coming>,
@@ -141,6 +141,7 @@ impl Reader {
             at,
             feeds: vec![Lent::own(feed)],
             full: false,
+            bounds: None,
             meeting: coming.meeting(),
             coming: Some(coming),
             lead: None,
@@ -170,6 +171,10 @@ impl Reader {
     }
 
     async fn work(&mut self) -> Result<std::convert::Infallible, SourceError> {
+        // The sequence may have been restarted while no relay watched it.
+        let mut wire = self.reading().await?;
+        ids::bounds(&mut wire, &self.tenant.options.stream, &self.at.since, None).await?;
+        self.wire = Some(wire);
         loop {
             self.deliver().await?;
             if self.at.until.is_none() {
@@ -346,6 +351,12 @@ impl Reader {
         let now: Arc<str> = first.text().expect("a snapshot is not null").into();
         let (drawn, found) = (first.i64().unwrap_or_default(), first.i64().unwrap_or_default());
         let (xmin, nth) = (xmin(&now), first.i64());
+        if drawn < self.at.drawn {
+            return Err(unavailable("PostgreSQL: the sequence outbox_id_seq moved backwards; reloading the cursor"));
+        }
+        if nth.is_some() && self.id_of(first) < 1 {
+            return Err(ids::reused());
+        }
         if until.is_empty() {
             self.took(&now, asked_us);
         }
@@ -364,10 +375,10 @@ impl Reader {
         self.at = Mark { until: Some(now.clone()), last_id: 0, drawn, ..self.at.clone() };
         self.take(first);
         while let Some(mut row) = wire.row().await? {
-            if self.full && !self.goes_on(asked).await? {
+            row.nth(HEAD_COLUMNS - 1);
+            if self.page_ends_before(row) && !self.goes_on(asked).await? {
                 return Ok((events, xmin, took)); // the rest is paged, once the relay takes pages again
             }
-            row.nth(HEAD_COLUMNS - 1);
             self.take(row);
         }
         self.wire = Some(wire);
@@ -410,96 +421,6 @@ impl Reader {
         Ok(())
     }
 
-    /// Pages through the open window, from wherever it was left.
-    async fn window(&mut self) -> Result<(), SourceError> {
-        let mut wire = self.reading().await?;
-        let until = self.at.until.clone().expect("a window is open");
-        let since = self.at.since.clone();
-        self.unseen = self.taken_at(&since);
-        let floor = [&*self.tenant.options.stream, &since];
-        let floor = wire.one("floor", &floor, |mut row| row.i64()).await?.unwrap_or_default();
-        if !self.late(&mut wire, &since, &until, floor).await? || !self.young(&mut wire, &since, &until, floor).await? {
-            return Ok(()); // parked
-        }
-        self.wire = Some(wire);
-        self.at = Mark { since: until, until: None, last_id: 0, drawn: self.at.drawn };
-        self.offer(true).await?;
-        Ok(())
-    }
-
-    /// The window's events below its floor: of transactions that were running at `since`. False: parked.
-    async fn late(&mut self, wire: &mut Wire, since: &str, until: &str, floor: i64) -> Result<bool, SourceError> {
-        while self.at.last_id < floor && !since.ends_with(':') {
-            let (from, to, whose) = (self.at.last_id.to_string(), floor.to_string(), self.whose());
-            wire.ask("late", &with(&[since, until, &from, &to], &whose)).await?;
-            let (asked, mut events) = (Instant::now(), 0);
-            while let Some(row) = wire.row().await? {
-                if self.full && !self.goes_on(asked).await? {
-                    return Ok(false);
-                }
-                self.take(row);
-                events += 1;
-            }
-            if events < self.tenant.options.page_events_max {
-                break;
-            }
-            if !self.offer(false).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// The window's events above its floor, by ranges of ids: the next request is known before the answer. All that `until` sees had
-    /// its id drawn before it was taken, so before `drawn` was read, which comes with it. False: parked.
-    async fn young(&mut self, wire: &mut Wire, since: &str, until: &str, floor: i64) -> Result<bool, SourceError> {
-        let (mut next, upper) = (floor.max(self.at.last_id), self.at.drawn);
-        let mut under_way = VecDeque::new();
-        loop {
-            while under_way.len() < REQUESTS_AHEAD && next < upper {
-                let (from, to) = (next, upper.min(next + self.width));
-                let whose = self.whose();
-                wire.ask("page", &with(&[&from.to_string(), &to.to_string(), since, until], &whose)).await?;
-                under_way.push_back((to - from, to));
-                next = to;
-            }
-            let Some((width, to)) = under_way.pop_front() else { return Ok(true) };
-            let (asked, mut events, mut bytes) = (Instant::now(), 0, 0);
-            while let Some(row) = wire.row().await? {
-                if self.full {
-                    bytes += self.bytes();
-                    if !self.goes_on(asked).await? {
-                        self.width = (width / 2).max(1);
-                        return Ok(false);
-                    }
-                }
-                self.take(row);
-                events += 1;
-            }
-            self.adapt(width, events, bytes + self.bytes());
-            self.at.last_id = to;
-            if !self.offer(false).await? {
-                return Ok(false);
-            }
-            let chore = self.pace.busy(Instant::now());
-            self.chore(chore).await?;
-        }
-    }
-
-    /// Fits the next page requests to what this one of `width` ids returned.
-    fn adapt(&mut self, width: i64, events: usize, bytes: usize) {
-        let (pages, options) = (PAGES_ASKED * self.feeds.len(), &self.tenant.options);
-        let (events_max, bytes_max) = (pages * options.page_events_max, pages * options.page_bytes_max);
-        if width != self.width {
-            return; // asked for before the last change, or cut off by the window's end
-        }
-        if events > events_max || bytes > bytes_max {
-            self.width = (self.width / 2).max(1);
-        } else if events * 2 <= events_max && bytes * 2 <= bytes_max {
-            self.width = (self.width * 2).min(WIDTH_MAX);
-        }
-    }
-
     /// Which shards' events to ask for, as the statements of a divided stream want it: all, or these.
     fn whose(&self) -> Option<(String, &'static str)> {
         let divided = self.tenant.options.shards.unsigned_abs();
@@ -514,12 +435,23 @@ impl Reader {
         self.feeds.iter().map(|feed| feed.bytes()).sum()
     }
 
+    fn id_of(&self, mut event: Columns<'_>) -> i64 {
+        if self.tenant.options.shards > 1 {
+            event.next();
+        }
+        event.i64().expect("id is not null")
+    }
+
+    /// A cursor cannot stand between two rows with the same id, which a writer can put into different partitions.
+    fn page_ends_before(&self, event: Columns<'_>) -> bool {
+        self.full && self.id_of(event) != self.at.last_id
+    }
+
     /// Takes an event in, which comes with its shard where the stream is divided.
     fn take(&mut self, mut event: Columns<'_>) {
+        self.at.last_id = self.id_of(event);
         let options = &self.tenant.options;
         let shard = if options.shards > 1 { event.i64() } else { None };
-        let mut head = event;
-        self.at.last_id = head.i64().expect("id is not null");
         let mut all = self.feeds.iter_mut();
         let feed = all.find(|feed| shard.is_none_or(|shard| shard == i64::from(feed.shard)));
         let Some(feed) = feed else { return }; // it went back, and is read for from where it stands

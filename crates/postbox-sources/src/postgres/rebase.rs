@@ -9,8 +9,8 @@ use crate::postgres::admin::{Session, open};
 use crate::postgres::error::{STATEMENT_TIMEOUT, failed, refused, within};
 use crate::postgres::identity::{Identity, REMEDY, examine, generation, here};
 use crate::postgres::reshard::{Missed, hold};
-use crate::postgres::retention;
 use crate::postgres::sql::quoted;
+use crate::postgres::{migrate, retention};
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::time::{Duration, Instant};
@@ -181,7 +181,10 @@ impl Outbox<'_> {
             name.replace('\'', "''").replace('%', "%%"),
             last = first + 5
         );
-        let sql = bins + &rights + &retention::install(self.schema, keep);
+        let mut sql = bins + &rights + &retention::install(self.schema, keep);
+        if migrate::version(self.tx.client(), self.schema).await? >= 2 {
+            sql += &format!("SELECT {name}.install_guard()");
+        }
         self.tx.batch_execute(&sql).await.map_err(|e| failed("make the next bins", e))
     }
 

@@ -2,16 +2,18 @@
 //! and nothing was written.
 
 use crate::postgres::connect::Session;
+use crate::postgres::error::{sqlstate, within};
 use crate::postgres::identity::Identity;
 use crate::postgres::log::{Mark, Tenure};
 use crate::postgres::row::SnapshotText;
-use crate::postgres::{PostgresOptions, error::within};
+use crate::postgres::{PostgresOptions, ids};
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{Changes, HeldChange, SourceError};
 use std::borrow::Cow;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
@@ -60,7 +62,10 @@ pub(crate) async fn record(
         all.extend(held.parameters());
         all.push(&moves);
         all.extend([&held.replays as &(dyn ToSql + Sync), &held.acts, &held.failing]);
-        within(options.ttl, "settle", tenure.settler.query_opt(&tenure.statements.record_held, &all)).await?
+        match within(options.ttl, "settle", tenure.settler.query_opt(&tenure.statements.record_held, &all)).await {
+            Err(error) if sqlstate(&error) == Some(&SqlState::NOT_NULL_VIOLATION) => return Err(ids::reused()),
+            settled => settled?,
+        }
     };
     row.map(|_| ()).ok_or_else(SourceError::lease_lost)
 }

@@ -6,7 +6,7 @@
 
 use crate::postgres::admin::open;
 use crate::postgres::connect::Session;
-use crate::postgres::error::{STATEMENT_TIMEOUT, failed, refused, unavailable, within};
+use crate::postgres::error::{STATEMENT_TIMEOUT, failed, refused, sqlstate, unavailable, within};
 use crate::postgres::identity::{Identity, examine};
 use crate::postgres::row::text;
 use crate::postgres::sql::{drawn, quoted};
@@ -79,8 +79,7 @@ pub async fn reshard(
 }
 
 fn interfered(error: &SourceError) -> bool {
-    let cause = error.source.as_ref().and_then(|e| e.downcast_ref::<tokio_postgres::Error>());
-    cause.and_then(|e| e.code()) == Some(&SqlState::T_R_SERIALIZATION_FAILURE)
+    sqlstate(error) == Some(&SqlState::T_R_SERIALIZATION_FAILURE)
 }
 
 /// Nobody may take a lease any more; waits until the last one is handed over or has ended.

@@ -7,7 +7,7 @@ use crate::postgres::PostgresOptions;
 use crate::postgres::acts;
 use crate::postgres::archive::Archivist;
 use crate::postgres::connect::Session;
-use crate::postgres::error::{STATEMENT_TIMEOUT, within};
+use crate::postgres::error::{STATEMENT_TIMEOUT, sqlstate, within};
 use crate::postgres::migrate::literal;
 use crate::postgres::sql::quoted;
 use postbox_engine::failpoint::{self, Failpoint};
@@ -300,10 +300,7 @@ impl Keeper {
     pub(super) async fn unless_busy(&self, doing: &str, sql: &str) -> Result<Option<Vec<Row>>, SourceError> {
         const BUSY: [SqlState; 3] =
             [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
-        let busy = |error: &SourceError| {
-            let cause = error.source.as_ref().and_then(|e| e.downcast_ref::<tokio_postgres::Error>());
-            cause.and_then(|e| e.code()).is_some_and(|code| BUSY.contains(code))
-        };
+        let busy = |error: &SourceError| sqlstate(error).is_some_and(|code| BUSY.contains(code));
         match within(STATEMENT_TIMEOUT, doing, self.session.query(sql, &[])).await {
             Err(error) if busy(&error) => Ok(None),
             done => done.map(Some),

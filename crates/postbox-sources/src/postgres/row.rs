@@ -1,6 +1,7 @@
 //! From a row of the outbox to the page's buffer, without a string or an object between: columns are slices of the
 //! connection's read buffer in PostgreSQL's binary format, in the order of `sql.rs`'s column list.
 
+use crate::size_limit;
 use bytes::BytesMut;
 use postbox_engine::{EventParts, PageBuilder};
 use std::borrow::Cow;
@@ -133,7 +134,9 @@ pub(crate) fn push<'a>(
     let destination = fields.text();
     let created_at = fields.i64().unwrap_or_default().saturating_add(EPOCH_MICROS);
     let available_at = fields.i64().map(|micros| micros.saturating_add(EPOCH_MICROS));
-    let unreadable = fields.wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let oversize = fields.i64();
+    let undecodable = fields.wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let unreadable = oversize.map(size_limit::reason).or(undecodable);
     page.push(&EventParts {
         id,
         event_id,
@@ -142,7 +145,7 @@ pub(crate) fn push<'a>(
         aggregate_seq,
         event_type: &event_type,
         schema_version,
-        payload: json.or(binary),
+        payload: json.or(binary).or(oversize.map(|_| &[][..])), // its dead letter must not look like a tombstone
         content_type: &content_type,
         headers: &headers,
         destination: destination.as_deref(),

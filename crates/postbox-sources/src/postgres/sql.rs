@@ -2,13 +2,43 @@
 //! that it must get is said beside it, and the plan tests hold it.
 
 use super::clock::NOW_US;
+use super::layout::Layout;
 use super::log::NOTHING;
+use super::{PostgresOptions, ids};
 use crate::crashes::{counted, suspected};
+use crate::size_limit::{content_sql, name_sql};
 pub(crate) use postbox::schema::quote as quoted;
 
-/// What an event is read by, in the order that `row.rs` expects. `available_at` is null where it has passed.
-const EVENT: &str = "id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary, \
-    content_type, headers, destination, created_at, CASE WHEN available_at > now() THEN available_at END AS available_at";
+/// The columns to read from the table. `available_at` is null where it has passed. `oversize` is the event's size where
+/// that exceeds `bytes_max`.
+fn stored(bytes_max: i64) -> String {
+    // For text and bytea, octet_length reads only the value's header.
+    let plain = "octet_length(aggregate_type)::bigint + octet_length(aggregate_id) + octet_length(event_type) \
+                 + octet_length(content_type) + coalesce(octet_length(destination), 0) + coalesce(octet_length(payload_binary), 0)";
+    // JSON has to be decompressed to be measured. Its stored size usually decides: compression gains less than 256 times,
+    // and jsonb is up to six times as long as text.
+    let at_most = "coalesce(pg_column_size(payload), 0) * 256::bigint + pg_column_size(headers) * 1536::bigint";
+    let json = format!(
+        "CASE WHEN pg_column_size(payload) - 4 > {bytes_max} THEN pg_column_size(payload) - 4 \
+         ELSE coalesce(octet_length(payload::text), 0) END + octet_length(headers::text)"
+    );
+    format!(
+        "id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary, \
+         content_type, headers, destination, created_at, CASE WHEN available_at > now() THEN available_at END AS available_at, \
+         CASE WHEN {plain} + {at_most} > {bytes_max} THEN nullif(greatest({plain} + {json}, {bytes_max}), {bytes_max}) END AS oversize"
+    )
+}
+
+/// The columns of [`stored`] to send, in the order that `row.rs` expects.
+fn sent() -> String {
+    let [aggregate_type, aggregate_id, event_type, destination] =
+        ["aggregate_type", "aggregate_id", "event_type", "destination"].map(name_sql);
+    let content = ["payload", "payload_binary", "content_type", "headers"].map(content_sql).join(", ");
+    format!(
+        "id, event_id, {aggregate_type}, {aggregate_id}, aggregate_seq, {event_type}, schema_version, {content}, {destination}, \
+         created_at, available_at, oversize"
+    )
+}
 
 /// The id sequence's last value; every id that any statement has drawn is at most that.
 pub(crate) fn drawn(schema: &str) -> String {
@@ -19,7 +49,8 @@ pub(crate) fn drawn(schema: &str) -> String {
 pub(crate) struct ReadSql {
     pub(crate) poll: String,
     pub(crate) open: String,
-    pub(crate) floor: String,
+    pub(crate) ids: String,
+    pub(crate) next_id: String,
     pub(crate) late: String,
     pub(crate) page: String,
     pub(crate) barrier: String,
@@ -29,9 +60,10 @@ pub(crate) struct ReadSql {
 }
 
 impl ReadSql {
-    /// `poll_max` events at most are returned by a poll; above, the window is large.
-    pub(crate) fn new(schema: &str, generation: i16, shards: i16, poll_max: usize, page_max: usize) -> ReadSql {
-        let schema = quoted(schema);
+    /// A poll returns `poll_events_max` events at most; above that, the window is large.
+    pub(super) fn new(options: &PostgresOptions, layout: &Layout, event_bytes_max: i64) -> ReadSql {
+        let PostgresOptions { shard, shards, poll_events_max: poll_max, page_events_max: page_max, .. } = *options;
+        let (schema, generation, guard) = (quoted(&options.schema), layout.generation, &layout.guard);
         let drawn = drawn(&schema);
         // Older generations hold transaction ids of another cluster, and what is kept below them was passed by all.
         let live = format!("bin >= {} AND ", 6 * generation);
@@ -41,13 +73,16 @@ impl ReadSql {
             let whose = format!("(${n}::boolean OR {slot} = ANY (${}::integer[])) AND ", n + 1);
             format!("FROM {schema}.outbox WHERE {live}{}", if shards > 1 { &whose } else { "" })
         };
-        let event = if shards > 1 { format!("({slot})::bigint AS shard, {EVENT}") } else { EVENT.into() };
+        let (mut event, mut sent) = (stored(event_bytes_max), sent());
+        if shards > 1 {
+            (event, sent) = (format!("({slot})::bigint AS shard, {event}"), format!("shard, {sent}"));
+        }
         let (n, from_poll, from_page) = (poll_max + 1, from(3), from(5));
         ReadSql {
             // Index ranges on (txid, id) only. A running transaction that s2 does not see either is not walked, nor is one
             // that began after s2: a bulk writer's rows may be millions. OFFSET 0: s2 is computed once. It is now, or what $2 names.
             poll: format!(
-                "SELECT s.s2::text, s.drawn, o.* FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, {drawn} AS drawn OFFSET 0) s \
+                "SELECT s.s2::text, s.drawn, found, k, {sent} FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, {drawn} AS drawn {guard}) s \
                  LEFT JOIN LATERAL (SELECT * FROM (SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.* FROM (\
                  (SELECT {event} {from_poll} txid >= pg_snapshot_xmax($1::pg_snapshot) AND txid < pg_snapshot_xmax(s.s2) \
                  AND pg_visible_in_snapshot(txid, s.s2) ORDER BY txid, id LIMIT {n}) \
@@ -58,24 +93,20 @@ impl ReadSql {
             ),
             // After the snapshot is taken, so that all it sees have their ids drawn.
             open: format!("SELECT s.s2::text, {drawn} FROM (SELECT pg_current_snapshot() AS s2 OFFSET 0) s"),
-            // A row with txid >= xmax(since) has txid > xid, so its id was drawn after id_floor was read. Where no cursor
-            // row says so (a stream's first window), the least id there is. Each shard's rows say it of all events.
-            floor: format!(
-                "SELECT coalesce((SELECT max(f.id_floor) FROM generate_series(0, {shards} - 1) s CROSS JOIN LATERAL \
-                 (SELECT id_floor FROM {schema}.cursor WHERE stream = $1 AND shard = s AND generation = {generation} \
-                 AND xid < pg_snapshot_xmax($2::pg_snapshot) ORDER BY xid DESC LIMIT 1) f), \
-                 (SELECT id - 1 FROM {schema}.outbox WHERE {live} true ORDER BY id LIMIT 1), 0)"
+            ids: format!("{} {guard}", ids::statement(&options.schema, generation, shard, shards)),
+            next_id: format!(
+                "SELECT (SELECT id FROM {schema}.outbox WHERE {live} id > $1 ORDER BY id LIMIT 1) {guard}"
             ),
             // The part of a large window below its floor: transactions that were running at `since`.
             late: format!(
-                "SELECT r.* FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, $2::pg_snapshot) OFFSET 0) t \
+                "SELECT {sent} FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, $2::pg_snapshot) OFFSET 0) t \
                  CROSS JOIN LATERAL (SELECT {event} {from_page} txid >= t.x AND txid <= t.x AND id > $3 AND id <= $4 ORDER BY txid, id LIMIT {page_max}) r \
-                 ORDER BY id LIMIT {page_max}"
+                 ORDER BY id LIMIT {page_max} {guard}"
             ),
             // The primary key alone: with a range on txid the planner takes (txid, id) and sorts.
             page: format!(
-                "SELECT {event} {from_page} id > $1 AND id <= $2 AND NOT pg_visible_in_snapshot(txid, $3::pg_snapshot) \
-                 AND pg_visible_in_snapshot(txid, $4::pg_snapshot) ORDER BY id"
+                "SELECT {sent} FROM (SELECT {event} {from_page} id > $1 AND id <= $2 AND NOT pg_visible_in_snapshot(txid, $3::pg_snapshot) \
+                 AND pg_visible_in_snapshot(txid, $4::pg_snapshot) ORDER BY id {guard}) o ORDER BY id"
             ),
             // The stored position again with a new floor and a new transaction id, before a large window is opened.
             barrier: format!(
@@ -174,6 +205,7 @@ impl SettleSql {
 
 /// Held rows and, where the mark moves ($27), the cursor's row; both or neither. What an operator has done with a row since
 /// its event was taken stands, unless that was published. `replay` is said of new letters only, and their event has died again.
+/// A row that belongs to another event with the same id must not be overwritten: `event_id` becomes null, which fails the statement.
 fn record_held(schema: &str, fence: &str, cursor: &str) -> String {
     format!(
         "{fence}, held AS (INSERT INTO {schema}.held AS h (stream, shard, relay, id, key, aggregate_type, aggregate_id, event_id, event_type, \
@@ -187,7 +219,8 @@ fn record_held(schema: &str, fence: &str, cursor: &str) -> String {
          AS u (id, key, at, ai, eid, et, made, state, attempts, due, error, sent, replay, act, failing) \
          ON CONFLICT (stream, id, replay) DO UPDATE SET shard = excluded.shard, state = excluded.state, attempts = excluded.attempts, failing = excluded.failing, due_at = excluded.due_at, \
          error = coalesce(excluded.error, h.error), sent_at = coalesce(excluded.sent_at, h.sent_at), relay = excluded.relay, \
-         changed_at = clock_timestamp() WHERE h.act = excluded.act OR excluded.state IN ('done', 'replay')), moved AS ({cursor} WHERE $27::boolean) SELECT 1 FROM fence"
+         event_id = CASE WHEN h.event_id = excluded.event_id THEN h.event_id END, \
+         changed_at = clock_timestamp() WHERE h.event_id <> excluded.event_id OR h.act = excluded.act OR excluded.state IN ('done', 'replay')), moved AS ({cursor} WHERE $27::boolean) SELECT 1 FROM fence"
     )
 }
 
@@ -221,6 +254,11 @@ impl GroupSql {
     }
 }
 
+/// Whether the event of the held row `h` is still in the outbox. A writer may have given its id to another event.
+pub(super) fn event_exists(schema: &str) -> String {
+    format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id AND o.event_id = h.event_id OFFSET 0)")
+}
+
 /// The statements on held events.
 pub(crate) struct HeldSql {
     pub(crate) load: String,
@@ -232,14 +270,15 @@ pub(crate) struct HeldSql {
 }
 
 impl HeldSql {
-    pub(crate) fn new(schema: &str) -> HeldSql {
+    pub(crate) fn new(schema: &str, event_bytes_max: i64) -> HeldSql {
         let schema = quoted(schema);
         const DUE: &str = "state IN ('retry', 'delayed', 'replay')";
-        // A row whose event was taken from the outbox by hand would be due for ever: it is left to the operator.
+        // A row whose event was taken from the outbox by hand would be due for ever: `orphans` closes it.
         // OFFSET 0 has it looked up for each row that is taken, and never joined, by a planner that knows nothing of the outbox yet.
-        let exists = format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id OFFSET 0)");
+        let exists = event_exists(&schema);
+        let id_exists = format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id OFFSET 0)"); // keeps `load` index-only
         let held = format!(
-            "SELECT id, attempts, state, replay, act, (extract(epoch FROM failing) * 1000000)::bigint, (extract(epoch FROM greatest(due_at, 'epoch')) * 1000000)::bigint \
+            "SELECT id, attempts, state, replay, act, (extract(epoch FROM failing) * 1000000)::bigint, (extract(epoch FROM greatest(due_at, 'epoch')) * 1000000)::bigint, event_id::text, key \
              FROM {schema}.held h WHERE stream = $1 AND shard = $2"
         );
         // Each row of two arrays: a set that is hashed once.
@@ -253,7 +292,7 @@ impl HeldSql {
             // event holds up nobody: its key is open.
             load: format!(
                 "SELECT key, count(*), bool_or(state <> 'waiting') FROM {schema}.held h \
-                 WHERE stream = $1 AND shard = $2 AND {BEHIND} AND (state <> 'dead' OR $3) AND {} AND (state = 'waiting' OR {exists}) GROUP BY key",
+                 WHERE stream = $1 AND shard = $2 AND {BEHIND} AND (state <> 'dead' OR $3) AND {} AND (state = 'waiting' OR {id_exists}) GROUP BY key",
                 not_in("$4", "$5")
             ),
             next_due: format!(
@@ -276,10 +315,12 @@ impl HeldSql {
                 "SELECT h.id, h.replay, h.error, h.attempts FROM unnest($2::bigint[], $3::bigint[]) d (id, replay) \
                  JOIN {schema}.held h ON h.stream = $1 AND h.id = d.id AND h.replay = d.replay"
             ),
-            // An id alone finds its event, whatever its bin.
+            // The two ids find an event, whatever its bin.
             events: format!(
-                "SELECT o.* FROM unnest($1::bigint[]) h CROSS JOIN LATERAL (SELECT {EVENT} FROM {schema}.outbox WHERE id = h ORDER BY id LIMIT 1) o \
-                 ORDER BY o.id"
+                "SELECT {} FROM unnest($1::bigint[], $2::text[]::uuid[]) h (held_id, held_event) CROSS JOIN LATERAL \
+                 (SELECT {} FROM {schema}.outbox WHERE id = held_id AND event_id = held_event ORDER BY id LIMIT 1) o ORDER BY o.id",
+                sent(),
+                stored(event_bytes_max)
             ),
         }
     }

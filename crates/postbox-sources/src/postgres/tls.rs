@@ -2,6 +2,7 @@
 //! never a quiet step down to plain text: `allow` and `prefer` are refused by name. No error shows more of the URL
 //! than host and port.
 
+use crate::postgres::conninfo::ConnInfo;
 use crate::postgres::error::refused;
 use postbox_engine::SourceError;
 use rustls::client::WebPkiServerVerifier;
@@ -40,24 +41,24 @@ impl Target {
     /// # Errors
     /// `Refused` when the URL cannot be read. The message never holds a part of it but the names of options.
     pub(crate) fn parse(url: &str) -> Result<Target, SourceError> {
-        let (rest, Own { mode, root, password_file }) = take_own_options(url);
         let unreadable = || {
             refused(
                 "the database URL cannot be read; it is postgres://USER:PASSWORD@HOST:PORT/DATABASE, and characters such as \
                  @ : / % in the password must be percent-encoded",
             )
         };
-        // A password with a bare @ and / would leave its rest to be taken for a host and a database.
-        if rest.contains("://") && rest.split('?').next().is_some_and(|base| base.matches('@').count() > 1) {
-            return Err(unreadable());
-        }
-        let mut config = Config::from_str(&rest).map_err(|error| match error.source() {
+        let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
+        // The driver knows neither `verify-full`, nor `sslrootcert`, nor a password file.
+        let (mode, root, password_file) = (info.take("sslmode"), info.take("sslrootcert"), info.take("password_file"));
+        let password = info.take_bytes("password");
+        let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
             // Names an option, which is no part of a password unless that has an @ in it.
-            Some(option) if rest.contains("://") && rest.matches('@').count() <= 1 => {
+            Some(option) if url.contains("://") && url.matches('@').count() <= 1 => {
                 refused(format!("the database URL: {option}; it is postgres://USER:PASSWORD@HOST:PORT/DATABASE"))
             }
             _ => unreadable(),
         })?;
+        password.map(|password| config.password(password));
         if let Some(file) = password_file {
             let password = std::fs::read_to_string(&file);
             let password = password.map_err(|e| refused(format!("the database's password file {file}: {e}")))?;
@@ -207,62 +208,6 @@ fn is_local(host: &Host) -> bool {
         #[cfg(unix)]
         Host::Unix(_) => true,
     }
-}
-
-/// What the driver does not know: `verify-full`, `sslrootcert`, and a password that is read anew for each connection.
-#[derive(Default)]
-struct Own {
-    mode: Option<String>,
-    root: Option<String>,
-    password_file: Option<String>,
-}
-
-/// They are taken out before the driver reads the rest.
-fn take_own_options(url: &str) -> (String, Own) {
-    let mut own = Own::default();
-    let mut keep = |pair: &str| match pair.split_once('=') {
-        Some(("sslmode", value)) => {
-            own.mode = Some(value.trim_matches('\'').to_string());
-            false
-        }
-        Some(("sslrootcert", value)) => {
-            own.root = Some(percent_decoded(value.trim_matches('\'')));
-            false
-        }
-        Some(("password_file", value)) => {
-            own.password_file = Some(percent_decoded(value));
-            false
-        }
-        _ => true,
-    };
-    let rest = if !url.contains("://") {
-        url.split(' ').filter(|pair| keep(pair)).collect::<Vec<_>>().join(" ")
-    } else if let Some((base, query)) = url.rsplit_once('?') {
-        let query = query.split('&').filter(|pair| keep(pair)).collect::<Vec<_>>().join("&");
-        if query.is_empty() { base.to_string() } else { format!("{base}?{query}") }
-    } else {
-        url.to_string()
-    };
-    (rest, own)
-}
-
-fn percent_decoded(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let hex = tail.get(..2).and_then(|h| std::str::from_utf8(h).ok()).and_then(|h| u8::from_str_radix(h, 16).ok());
-        match (first, hex) {
-            (b'%', Some(byte)) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-            }
-            _ => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Checks signatures always, the chain where there is one to check against, and the host's name never.

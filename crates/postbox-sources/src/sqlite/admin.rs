@@ -2,8 +2,9 @@
 
 use super::connection::Database;
 use super::error::{Failure, refused};
-use super::schema;
+use super::repair::require_intact;
 use crate::admin::{Finding, StreamStatus, Trace};
+use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{Closed, SourceError, View};
 use rusqlite::{Connection, OpenFlags, Row, Transaction, TransactionBehavior, params};
@@ -96,10 +97,9 @@ fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
     let shown = path.display();
     let mut findings = vec![good(format!("{shown}: opened, SQLite {}", rusqlite::version()))];
     let looked = database.attempt("check it", |c| {
-        let found = schema::version_of(c, schema)?;
-        if found != schema::VERSION {
-            let remedy = if found > schema::VERSION { None } else { Some("postbox migrate") };
-            findings.push(bad(schema::version_message(path, found), remedy));
+        let found = require_intact(&database, &SQLITE[0])?;
+        if found == 0 {
+            findings.push(bad(format!("{shown}: there is no outbox"), Some("postbox migrate")));
             return Ok(());
         }
         findings.push(good(format!("tables {schema}_*: version {found}")));
@@ -120,7 +120,7 @@ fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
                 ),
             });
         }
-        Ok(())
+        SQLITE[1..].iter().try_for_each(|part| require_intact(&database, part).map(drop))
     });
     if let Err(e) = looked {
         findings.push(bad(e.to_string(), None));

@@ -8,6 +8,7 @@ use super::recall::place;
 use super::retention::{free, passed};
 use crate::archive::Portion;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use postbox::schema::quote;
 use postbox_engine::SourceError;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row, params};
@@ -22,6 +23,11 @@ const BYTES_MAX: usize = 1 << 20;
 const EVENTS_MAX: i64 = 1_000_000;
 /// Bytes in one portion, before they are compressed: the relay waits until it is on the disk.
 const PORTION_MAX: usize = 64 << 20;
+
+/// A longer value is streamed into the archive as base64 instead of being loaded.
+const VALUE_BYTES_MAX: usize = 16 << 20;
+/// Bytes streamed at once. A multiple of three, so that the pieces encode without padding.
+const PIECE_BYTES: usize = 3 << 18;
 
 /// The event `o` is archived.
 pub(super) const LISTED: &str = "o.id IN (SELECT id FROM temp.postbox_archived)";
@@ -75,28 +81,36 @@ impl Archive {
             self.at = first - 1;
         }
         let portion = self.portion.as_mut().expect("begun above");
+        let all = c.prepare(&database.sql("SELECT * FROM \"postbox_outbox\""))?;
+        let names = Vec::from_iter(all.column_names());
+        // Two columns for each: the value, or the type of a value that is too long to load.
+        let columns = names.iter().map(|name| quote(name)).map(|name| {
+            let long = format!("octet_length(o.{name}) > {VALUE_BYTES_MAX}");
+            format!(", CASE WHEN {long} THEN NULL ELSE o.{name} END, CASE WHEN {long} THEN typeof(o.{name}) END")
+        });
+        let columns: String = columns.collect();
         let sql = format!(
-            "SELECT strftime('%Y-%m', o.created_at / 1000.0, 'unixepoch'), o.*, (SELECT json_group_array(h.stream)
+            "SELECT strftime('%Y-%m', o.created_at / 1000.0, 'unixepoch'), o.id, (SELECT json_group_array(h.stream)
              FROM \"postbox_lease\" l JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id
-             WHERE h.replay = 0 AND h.state = 'discarded') AS discarded FROM \"postbox_outbox\" o
+             WHERE h.replay = 0 AND h.state = 'discarded') AS discarded{columns} FROM \"postbox_outbox\" o
              WHERE id > ?1 AND id <= ?2 AND {} ORDER BY id LIMIT {PAGE}",
             free(keep)
         );
         let mut statement = c.prepare(&database.sql(&sql))?;
-        let names: Vec<String> = statement.column_names().skip(1).map(Into::into).collect();
-        let id = names.iter().position(|name| name == "id").expect("the table has an id") + 1;
         let mut rows = statement.query(params![self.at, passed(database, c, keep)?])?;
         let mut list = c.prepare("INSERT INTO temp.postbox_archived VALUES (?1)")?;
         let (mut events, mut bytes) = (0, 0);
         while bytes < BYTES_MAX
             && let Some(row) = rows.next()?
         {
-            let line = line(row, &names)?;
-            portion.line(&row.get::<_, String>(0)?, &line)?;
-            self.at = row.get(id)?;
+            let month: String = row.get(0)?;
+            self.at = row.get(1)?;
+            write_line(database, row, &names, |piece| {
+                bytes += piece.len();
+                portion.append(&month, piece.as_bytes())
+            })?;
             list.execute([self.at])?;
             events += 1;
-            bytes += line.len();
         }
         (self.events, self.bytes) = (self.events + events, self.bytes + bytes);
         if events > 0 && self.events < EVENTS_MAX && self.bytes < PORTION_MAX {
@@ -109,24 +123,43 @@ impl Archive {
     }
 }
 
-/// All columns but the first, under their names; bytes as base64.
-fn line(row: &Row<'_>, names: &[String]) -> Result<Vec<u8>, Failure> {
-    let mut line = Vec::new();
-    for (n, name) in names.iter().enumerate() {
-        let value = match row.get_ref(n + 1)? {
-            ValueRef::Null => json!(null),
-            ValueRef::Integer(number) => json!(number),
-            ValueRef::Real(number) => json!(number),
-            ValueRef::Blob(bytes) => json!(BASE64_STANDARD.encode(bytes)),
-            ValueRef::Text(streams) if name == "discarded" => serde_json::from_slice(streams).unwrap_or_default(),
-            ValueRef::Text(bytes) => match std::str::from_utf8(bytes) {
-                Ok(text) => json!(text),
-                Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }), // no text, whatever the column says
-            },
+/// Writes an event as one line of JSON: all columns under their names, bytes as base64.
+fn write_line(
+    database: &Database,
+    row: &Row<'_>,
+    names: &[&str],
+    mut write: impl FnMut(&str) -> Result<(), SourceError>,
+) -> Result<(), Failure> {
+    let mut line = String::from("{");
+    for (name, column) in names.iter().zip((3..).step_by(2)) {
+        line += &format!("{}:", json!(name));
+        let Some(long) = row.get::<_, Option<String>>(column + 1)? else {
+            line += &format!("{},", to_json(row.get_ref(column)?));
+            continue;
         };
-        let before = if n == 0 { '{' } else { ',' };
-        line.extend(format!("{before}{}:{value}", json!(name)).into_bytes());
+        let (open, close) = if long == "blob" { ("\"", "\",") } else { ("{\"base64\":\"", "\"},") };
+        write(&(line + open))?;
+        let table = format!("{}_outbox", database.schema);
+        let value = database.connection.blob_open("main", &*table, *name, row.get(1)?, true)?;
+        for at in (0..value.len()).step_by(PIECE_BYTES) {
+            let mut piece = vec![0; PIECE_BYTES.min(value.len() - at)];
+            value.read_at_exact(&mut piece, at)?;
+            write(&BASE64_STANDARD.encode(piece))?;
+        }
+        line = close.into();
     }
-    line.push(b'}');
-    Ok(line)
+    Ok(write(&format!("{line}\"discarded\":{}}}\n", row.get::<_, String>(2)?))?)
+}
+
+fn to_json(value: ValueRef<'_>) -> serde_json::Value {
+    match value {
+        ValueRef::Null => json!(null),
+        ValueRef::Integer(number) => json!(number),
+        ValueRef::Real(number) => json!(number),
+        ValueRef::Blob(bytes) => json!(BASE64_STANDARD.encode(bytes)),
+        ValueRef::Text(bytes) => match std::str::from_utf8(bytes) {
+            Ok(text) => json!(text),
+            Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }), // no text, whatever the column says
+        },
+    }
 }

@@ -1,7 +1,8 @@
 //! One connection to the file, and the proof that the path still leads to that file.
 
 use super::error::{Failure, failed, refused, unavailable};
-use super::schema;
+use super::repair::require_intact;
+use postbox::schema::SQLITE;
 use postbox_engine::SourceError;
 use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 use std::borrow::Cow;
@@ -29,16 +30,15 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens a file that is there already, and checks that its tables are of this version.
+    /// Opens a file that is there already, and checks that this build can work with its tables.
     pub(super) fn open(path: &Path, schema: &str) -> Result<Database, SourceError> {
         let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
-        match database.attempt("read its version", |c| Ok(schema::version_of(c, schema)?))? {
-            schema::VERSION => Ok(database),
+        match database.attempt("read its version", |_| require_intact(&database, &SQLITE[0]))? {
             0 => Err(refused(format!(
                 "{}: there are no tables of postbox with the prefix {schema:?}. Run `postbox migrate`",
                 path.display()
             ))),
-            found => Err(refused(schema::version_message(path, found))),
+            _ => Ok(database),
         }
     }
 

@@ -11,14 +11,16 @@ mod archive;
 mod connection;
 mod error;
 pub mod events;
+mod orphans;
 mod page;
 mod recall;
+pub(crate) mod repair;
 mod retention;
 mod schema;
 mod tenure;
 mod worker;
 
-pub use schema::{VERSION, install, migrate, script, version};
+pub use schema::{VERSION, install, install_warning, migrate, script, version};
 
 use crate::Told;
 use postbox_engine::{
@@ -98,9 +100,14 @@ pub struct SqliteLog {
 impl SqliteLog {
     /// Starts the thread that owns the connection. The file is opened by `acquire`.
     pub fn new(options: Options) -> SqliteLog {
+        SqliteLog::limited(options, crate::size_limit::UNLIMITED)
+    }
+
+    /// See `size_limit`.
+    pub(crate) fn limited(options: Options, event_bytes_max: i64) -> SqliteLog {
         let (requests, inbox) = std::sync::mpsc::channel();
         let meter = Arc::<SourceMeter>::default();
-        let worker = Worker::new(Arc::new(options), meter.clone());
+        let worker = Worker::new(Arc::new(options), meter.clone(), event_bytes_max);
         std::thread::Builder::new()
             .name("postbox-sqlite".into())
             .spawn(move || worker.run(&inbox))
@@ -178,7 +185,7 @@ impl Log for SqliteLog {
     }
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let query = query.clone();
-        self.call(move |worker| worker.tenure()?.held(&query)).await
+        self.call(move |worker| worker.held(&query)).await
     }
     async fn record(&self, changes: &Changes<i64>) -> Result<(), SourceError> {
         let changes = changes.clone();

@@ -5,6 +5,7 @@ use super::Options;
 use super::connection::Database;
 use super::error::Failure;
 use super::tenure::{clock, millis};
+use crate::size_limit::{self, content_sql, name_sql};
 use postbox_engine::{
     ClaimLimit, DeadPolicy, EventParts, HeldEvent, HeldId, HeldPage, HeldQuery, Letter, Loaded, LogPage, PageBuilder,
 };
@@ -12,16 +13,28 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::borrow::Cow;
 
-/// The columns of `push`, of the table alias `o`.
-const COLUMNS: &str =
-    "o.id, o.event_id, o.aggregate_type, o.aggregate_id, o.aggregate_seq, o.event_type, o.schema_version,
-    o.payload, o.payload_binary, o.content_type, o.headers, o.destination, o.created_at";
-/// The first column behind them.
-const NEXT: usize = 13;
+/// The first column behind those of [`select`].
+const NEXT: usize = 14;
 /// Held rows as `json_ids` has them.
 const SKIP: &str = "SELECT value ->> 0 AS id, value ->> 1 AS replay FROM json_each";
 /// The event of the held row `h` is still there.
-const EXISTS: &str = "EXISTS (SELECT 1 FROM \"postbox_outbox\" e WHERE e.id = h.id)";
+pub(super) const EXISTS: &str = "EXISTS (SELECT 1 FROM \"postbox_outbox\" e WHERE e.id = h.id)";
+
+/// Selects the columns of `push`, then when a delayed event is due. `octet_length` does not load a column's content.
+fn select(bytes_max: i64) -> String {
+    let names = ["aggregate_type", "aggregate_id", "event_type", "destination"];
+    let content = ["payload", "payload_binary", "content_type", "headers"];
+    let size: Vec<_> =
+        names.iter().chain(&content).map(|column| format!("coalesce(octet_length({column}), 0)")).collect();
+    let [aggregate_type, aggregate_id, event_type, destination] = names.map(name_sql);
+    format!(
+        "SELECT id, event_id, {aggregate_type}, {aggregate_id}, aggregate_seq, {event_type}, schema_version, {}, {destination},
+           created_at, oversize, CASE WHEN available_at > {{now}} THEN available_at END
+         FROM (SELECT *, nullif(max({}, {bytes_max}), {bytes_max}) AS oversize FROM \"postbox_outbox\") o",
+        content.map(content_sql).join(", "),
+        size.join(" + ")
+    )
+}
 
 /// The events behind `position`, at most `limit`, at least one where there is one.
 pub(super) fn read(
@@ -29,10 +42,9 @@ pub(super) fn read(
     c: &Connection,
     position: i64,
     limit: ClaimLimit,
+    bytes_max: i64,
 ) -> Result<LogPage<i64>, Failure> {
-    let sql = format!(
-        "SELECT {COLUMNS}, CASE WHEN o.available_at > {{now}} THEN o.available_at END FROM \"postbox_outbox\" o WHERE o.id > ?1 ORDER BY o.id LIMIT ?2"
-    );
+    let sql = format!("{} WHERE o.id > ?1 ORDER BY o.id LIMIT ?2", select(bytes_max));
     let mut statement = c.prepare(&database.sql(&sql))?;
     let mut rows = statement.query(params![position, limit.events_max as i64])?;
     let (mut page, mut delays, mut mark) = (PageBuilder::default(), Vec::new(), position);
@@ -63,7 +75,7 @@ fn ready() -> String {
              SELECT h.id FROM \"postbox_held\" h WHERE h.stream = ?1 AND h.state = 'waiting' AND h.key = k.value
                AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EXISTS} ORDER BY h.id LIMIT ?2)
              AND (r.id, r.replay) NOT IN (SELECT id, replay FROM skip))
-         SELECT h.id, h.attempts, h.state, h.replay, h.act, h.failing, coalesce(h.due_at, 0) FROM (SELECT id, replay FROM ready ORDER BY id LIMIT ?2) r
+         SELECT h.id, h.attempts, h.state, h.replay, h.act, h.failing, coalesce(h.due_at, 0), h.key FROM (SELECT id, replay FROM ready ORDER BY id LIMIT ?2) r
          CROSS JOIN \"postbox_held\" h ON h.stream = ?1 AND h.id = r.id AND h.replay = r.replay ORDER BY r.id"
     )
 }
@@ -78,9 +90,15 @@ fn due() -> String {
 
 /// Held events that may be sent now, at most `query.limit`. Their ids first: to sort whole events, SQLite
 /// would keep all of them in memory.
-pub(super) fn held(database: &Database, c: &Connection, stream: &str, query: &HeldQuery) -> Result<HeldPage, Failure> {
+pub(super) fn held(
+    database: &Database,
+    c: &Connection,
+    stream: &str,
+    query: &HeldQuery,
+    bytes_max: i64,
+) -> Result<HeldPage, Failure> {
     let now = clock(database, c)?;
-    let event = format!("SELECT {COLUMNS} FROM \"postbox_outbox\" o WHERE o.id = ?1");
+    let event = format!("{} WHERE o.id = ?1", select(bytes_max));
     let mut event = c.prepare(&database.sql(&event))?;
     let mut statement = c.prepare(&database.sql(&ready()))?;
     let limit = query.limit.events_max as i64;
@@ -89,6 +107,7 @@ pub(super) fn held(database: &Database, c: &Connection, stream: &str, query: &He
     while let Some(row) = rows.next()? {
         let replay = row.get(3)?;
         event.query_row([row.get::<_, i64>(0)?], |o| Ok(push(&mut one, o, replay)))??;
+        one.set_last_key(row.get::<_, i64>(7)?.cast_unsigned());
         let (attempts, state) = (row.get(1)?, row.get_ref(2)?.as_str().unwrap_or_default().parse()?);
         let (act, failing) = (row.get(4)?, millis(row.get(5)?));
         bytes += one.bytes();
@@ -172,10 +191,12 @@ fn push(page: &mut PageBuilder, row: &Row<'_>, replay: i64) -> Result<i64, Failu
     let content_type = text(9, "content_type")?;
     let headers = text(10, "headers")?;
     let destination = text(11, "destination")?;
-    let unreadable = wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let oversize: Option<i64> = row.get(13)?;
+    let undecodable = wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let unreadable = oversize.map(size_limit::reason).or(undecodable);
     let payload = match (row.get_ref(7)?, row.get_ref(8)?) {
         (ValueRef::Text(bytes), _) | (_, ValueRef::Blob(bytes)) => Some(bytes),
-        _ => None,
+        _ => oversize.map(|_| &[][..]), // its dead letter must not look like a tombstone
     };
     page.push(&EventParts {
         id,

@@ -2,6 +2,8 @@
 
 use super::connection::{Database, NOW, prefixed};
 use super::error::{Failure, failed, refused};
+use super::repair::require_intact;
+use crate::ledger::{self, Applied};
 use postbox::schema::{Migration, Part, SQLITE};
 use postbox_engine::{SourceError, key_of};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior};
@@ -10,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const OUTBOX: &Part = &SQLITE[0];
 
-/// The version of the outbox that this build works with.
+/// The newest version of the outbox that this build knows.
 pub const VERSION: i64 = OUTBOX.steps.len() as i64;
 
 const LEDGER: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
@@ -22,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Makes the file where there is none, and brings its outbox to [`VERSION`], all or none. Returns the version found.
 ///
 /// # Errors
-/// Newer tables, tables that another script made, and everything SQLite has to say about the file.
+/// Newer and incompatible tables, missing tables, tables that another script made, and everything SQLite has to say about the file.
 pub fn migrate(path: &Path, schema: &str) -> Result<i64, SourceError> {
     install(path, schema, OUTBOX)
 }
@@ -36,14 +38,11 @@ pub fn install(path: &Path, schema: &str, part: &Part) -> Result<i64, SourceErro
     let database = Database::open_unchecked(path, schema, OpenFlags::SQLITE_OPEN_CREATE)?;
     let current = |c: &Connection| {
         let journal: String = c.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
-        let found = part_version(c, schema, part)?;
-        if found == newest {
-            check_ledger(c, path, schema, part, found)?
-        }
-        Ok(found == newest && journal == "wal")
+        let found = require_intact(&database, part)?;
+        Ok((found >= newest && journal == "wal").then_some(found))
     };
-    if database.attempt("read its version", current)? {
-        return Ok(newest); // without the lock, which a writer may have for long
+    if let Some(found) = database.attempt("read its version", current)? {
+        return Ok(found); // without the lock, which a writer may have for long
     }
     enter_wal(&database)?;
     // What a migration changes is on the disk when it returns.
@@ -54,8 +53,7 @@ pub fn install(path: &Path, schema: &str, part: &Part) -> Result<i64, SourceErro
 fn apply(database: &Database, schema: &str, part: &Part) -> Result<i64, SourceError> {
     database.transact("migrate", TransactionBehavior::Immediate, |c| {
         c.execute_batch(&prefixed(LEDGER, schema))?;
-        let found = part_version(c, schema, part)?;
-        check_ledger(c, &database.path, schema, part, found)?;
+        let found = recorded(database, part)?;
         for migration in part.steps.iter().filter(|step| i64::from(step.version) > found) {
             c.execute_batch(&step(part, migration, schema))?;
         }
@@ -77,11 +75,23 @@ pub fn script(schema: &str, part: &Part) -> String {
 /// No such file, and everything SQLite has to say about it.
 pub fn version(path: &Path, schema: &str) -> Result<i64, SourceError> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
-    database.attempt("read its version", |c| Ok(version_of(c, schema)?))
+    database.attempt("read its version", |c| Ok(part_version(c, schema, OUTBOX)?))
 }
 
-pub(super) fn version_of(c: &Connection, schema: &str) -> rusqlite::Result<i64> {
-    part_version(c, schema, OUTBOX)
+/// What to tell the operator before the first migration of a file that already has an application's tables. SQLite parses
+/// the whole schema, so a library that cannot parse our tables cannot read the application's tables either.
+/// `None` for any other file, including one that cannot be opened.
+pub fn install_warning(path: &Path, schema: &str) -> Option<String> {
+    let database = Database::open_unchecked(path, schema, OpenFlags::empty()).ok()?;
+    let sql = "SELECT count(*) > 0 AND NOT max(name = ?1) FROM sqlite_schema";
+    let is_first: bool = database.connection.query_row(sql, [format!("{schema}_migration")], |row| row.get(0)).ok()?;
+    is_first.then(|| {
+        format!(
+            "{} has tables of its own. After this migration, every program that opens the file needs SQLite 3.38 or later, \
+             or 3.42 or later with trusted_schema=off; older versions may be unable to read any table in it",
+            path.display()
+        )
+    })
 }
 
 fn part_version(c: &Connection, schema: &str, part: &Part) -> rusqlite::Result<i64> {
@@ -95,39 +105,30 @@ fn part_version(c: &Connection, schema: &str, part: &Part) -> rusqlite::Result<i
     c.query_row(&prefixed(newest, schema), [part.name], |r| r.get(0))
 }
 
-pub(super) fn version_message(path: &Path, found: i64) -> String {
-    let remedy = if found > VERSION { "Upgrade postbox" } else { "Run `postbox migrate`" };
-    format!("{}: its tables have version {found}, this build needs {VERSION}. {remedy}", path.display())
-}
-
-/// That the scripts applied before are the ones of this build.
-fn check_ledger(c: &Connection, path: &Path, schema: &str, part: &Part, found: i64) -> Result<(), Failure> {
-    if found > part.steps.len() as i64 {
-        return Err(refused(version_message(path, found)).into());
+/// The recorded version of a part, if this build can work with it; 0 when the part is not installed.
+pub(super) fn recorded(database: &Database, part: &Part) -> Result<i64, Failure> {
+    if part_version(&database.connection, &database.schema, part)? == 0 {
+        return Ok(0);
     }
-    let sql = prefixed("SELECT version, checksum FROM \"postbox_migration\" WHERE part = ?1 ORDER BY version", schema);
-    let mut ledger = c.prepare(&sql)?;
-    let mut rows = ledger.query([part.name])?;
-    for step in part.steps {
-        let Some(row) = rows.next()? else { break };
-        let (version, stored): (i64, String) = (row.get(0)?, row.get(1)?);
-        if (version, &stored) != (step.version.into(), &checksum(step)) {
-            return Err(refused(format!(
-                "{}: its tables were made by another script of version {version} (checksum {stored}, here {}). \
-                 Use the build of postbox that made them, or choose another schema name",
-                path.display(),
-                checksum(step)
-            ))
-            .into());
-        }
-    }
-    Ok(())
+    let sql = database.sql("SELECT * FROM \"postbox_migration\" WHERE part = ?1 ORDER BY version");
+    let mut rows = database.connection.prepare(&sql)?;
+    let applied = rows.query_map([part.name], |row| {
+        Ok(Applied {
+            version: row.get("version")?,
+            checksum: row.get("checksum")?,
+            compatible_from: row.get("compatible_from").ok(),
+        })
+    })?;
+    let version = ledger::verify(&applied.collect::<Result<Vec<_>, _>>()?, part, checksum);
+    Ok(version.map_err(|why| refused(format!("{}: {why}", database.path.display())))?.into())
 }
 
 /// One version's script and its line in the ledger.
 fn step(part: &Part, step: &Migration, schema: &str) -> String {
     let (name, version, checksum) = (part.name, step.version, checksum(step));
-    let line = format!("\nINSERT INTO \"postbox_migration\" VALUES ('{name}', {version}, '{checksum}', {NOW});\n");
+    let line = format!(
+        "\nINSERT INTO \"postbox_migration\" (part, version, checksum, at) VALUES ('{name}', {version}, '{checksum}', {NOW});\n"
+    );
     prefixed(&(step.template.to_owned() + &line), schema).into_owned()
 }
 

@@ -4,13 +4,15 @@
 use super::connection::Database;
 use super::error::{Failure, is_busy, refused, unavailable};
 use super::retention::Retention;
-use super::{Options, admin, page};
+use super::{Options, admin, page, repair};
 use crate::{Told, crashes};
+use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, HeldState, Loaded, LogPage, SourceError,
 };
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior::Immediate, params};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,6 +30,8 @@ pub(super) struct Tenure {
     recorded: i64,
     /// `PRAGMA data_version` when nothing was left to read; while it stays the same nobody else has committed.
     pub(super) drained_at: Option<i64>,
+    /// `PRAGMA schema_version` when the tables were last found intact.
+    verified_at: Cell<Option<i64>>,
     pub(super) retention: Retention,
 }
 
@@ -107,6 +111,7 @@ impl Tenure {
             newest,
             recorded: position,
             drained_at: None,
+            verified_at: Cell::new(None),
             retention: Retention::default(),
         }))
     }
@@ -221,12 +226,13 @@ impl Tenure {
         self.database.attempt("read the held events", |c| page::load(&self.database, c, &self.options, known))
     }
 
-    pub(super) fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        self.database.attempt("read the held events", |c| page::held(&self.database, c, &self.options.stream, query))
+    pub(super) fn held(&self, query: &HeldQuery, bytes_max: i64) -> Result<HeldPage, SourceError> {
+        self.database
+            .attempt("read the held events", |c| page::held(&self.database, c, &self.options.stream, query, bytes_max))
     }
 
     /// The next page; `None` when there is none yet.
-    pub(super) fn read(&mut self, limit: ClaimLimit) -> Result<Option<LogPage<i64>>, SourceError> {
+    pub(super) fn read(&mut self, limit: ClaimLimit, bytes_max: i64) -> Result<Option<LogPage<i64>>, SourceError> {
         let read = "read new events";
         let version = self
             .database
@@ -236,8 +242,13 @@ impl Tenure {
             return Ok(None);
         }
         let page = self.database.transact(read, rusqlite::TransactionBehavior::Deferred, |c| {
+            let schema_version = c.prepare("PRAGMA schema_version")?.query_row([], |r| r.get(0))?;
+            if self.verified_at.get() != Some(schema_version) {
+                repair::require_intact(&self.database, &SQLITE[0])?;
+                self.verified_at.set(Some(schema_version));
+            }
             self.fence(c)?;
-            page::read(&self.database, c, self.position, limit)
+            page::read(&self.database, c, self.position, limit, bytes_max)
         })?;
         if let Some(event) = page.events.last() {
             (self.position, self.newest) = (page.mark, Some(event.event_id()));

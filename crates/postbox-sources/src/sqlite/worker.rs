@@ -2,8 +2,9 @@
 //! It never waits for anything but the next request and SQLite.
 
 use super::Options;
+use super::orphans::Orphans;
 use super::tenure::Tenure;
-use postbox_engine::{ClaimLimit, Crashes, LogPage, SourceError, SourceMeter};
+use postbox_engine::{ClaimLimit, Crashes, HeldPage, HeldQuery, LogPage, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -35,12 +36,24 @@ pub(super) struct Worker {
     poll_at: Instant,
     pause: Duration,
     meter: Arc<SourceMeter>,
+    event_bytes_max: i64,
+    orphans: Orphans,
 }
 
 impl Worker {
-    pub(super) fn new(options: Arc<Options>, meter: Arc<SourceMeter>) -> Worker {
+    pub(super) fn new(options: Arc<Options>, meter: Arc<SourceMeter>, event_bytes_max: i64) -> Worker {
         let (tenure, epoch, reading) = (None, None, None);
-        Worker { options, meter, tenure, epoch, reading, poll_at: Instant::now(), pause: POLL_MIN }
+        Worker {
+            options,
+            meter,
+            tenure,
+            epoch,
+            reading,
+            poll_at: Instant::now(),
+            pause: POLL_MIN,
+            event_bytes_max,
+            orphans: Orphans::new(),
+        }
     }
 
     /// Until the last handle is dropped.
@@ -74,8 +87,8 @@ impl Worker {
     /// Answers the waiting read if there is something to read.
     fn poll(&mut self) {
         let Some((limit, answer)) = self.reading.take().filter(|(_, answer)| !answer.is_closed()) else { return };
-        let asked = Instant::now();
-        let read = self.tenure().and_then(|tenure| tenure.read(limit));
+        let (asked, bytes_max) = (Instant::now(), self.event_bytes_max);
+        let read = self.tenure().and_then(|tenure| tenure.read(limit, bytes_max));
         self.meter.polls.observe([asked.elapsed().as_micros() as u64]);
         match read.transpose() {
             None => {
@@ -91,8 +104,14 @@ impl Worker {
         }
     }
 
+    pub(super) fn held(&mut self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        let bytes_max = self.event_bytes_max;
+        self.tenure()?.held(query, bytes_max)
+    }
+
     fn tidy(&mut self) {
         let Some(tenure) = &mut self.tenure else { return };
+        self.orphans.sweep(&tenure.database, &self.options);
         if tenure.retention.due().is_none_or(|due| due <= Instant::now()) {
             tenure.retention.piece(&tenure.database, &self.options, &self.meter);
         }

@@ -5,7 +5,7 @@ use crate::commands::{ask, print, print_json, table, trace};
 use crate::config::Config;
 use crate::database::{self, Database};
 use crate::failure::Failure;
-use crate::screen;
+use crate::{escape, screen};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use postbox_sources::acts::{Listed, Payload, Record, Shown};
@@ -81,7 +81,7 @@ pub(super) async fn show(config: &Config, args: &ShowArgs) -> Result<(), Failure
         ("content type", format!("{}, schema version {}", event.content_type, event.schema_version)),
         ("headers", event.headers.clone()),
     ];
-    let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {value}\n")).collect();
+    let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
     print(&format!("{fields}\n{}\n{}\n", trace::shown(&traces), payload(&event, std::io::stdout().is_terminal())))
 }
 
@@ -90,8 +90,10 @@ fn payload(event: &Shown, cut: bool) -> String {
         None => "no payload: a tombstone".into(),
         Some(Payload::Binary(bytes)) => format!("{} bytes that are no JSON; --json has them as base64", bytes.len()),
         Some(Payload::Json(text)) => match text.char_indices().nth(SHOWN_MAX).filter(|_| cut) {
-            None => text.clone(),
-            Some((end, _)) => format!("{}\n.. and {} bytes more; `| cat` shows all", &text[..end], text.len() - end),
+            None => escape::json(text),
+            Some((end, _)) => {
+                format!("{}\n.. and {} bytes more; `| cat` shows all", escape::json(&text[..end]), text.len() - end)
+            }
         },
     }
 }

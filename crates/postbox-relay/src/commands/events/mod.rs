@@ -177,9 +177,8 @@ pub(crate) async fn run(config: &Config, command: EventsCommand) -> Result<(), F
 fn moment(text: &str) -> Result<Moment, String> {
     let ago = duration(IntoDeserializer::<Error>::into_deserializer(text));
     let at = || text.parse::<jiff::Timestamp>().map(|time| Moment::At(time.as_microsecond()));
-    ago.map(Moment::Ago)
-        .or_else(|_| at())
-        .map_err(|_| "write how long ago, as in 2h, or a time, as in 2026-12-17T09:00:00Z".into())
+    let hint = "write how long ago, as in 2h, or a time, as in 2026-12-17T09:00:00Z";
+    ago.map(Moment::Ago).or_else(|error| at().map_err(|_| format!("{hint} ({error})")))
 }
 
 fn rate(text: &str) -> Result<f64, String> {

@@ -181,7 +181,7 @@ async fn text_that_is_no_utf8_comes_back_from_the_archive(version: PgVersion) {
 async fn what_was_held_goes_into_the_archive_together(version: PgVersion) {
     let (server, folder) = (Postgres::start(version).unwrap(), tempfile::tempdir().unwrap());
     let db = Db::keeping(&server, "postbox", 16 * SECOND).await;
-    db.sql("INSERT INTO postbox.outbox (bin, aggregate_type, aggregate_id, event_type) SELECT -1, 'order', g::text, 't' FROM generate_series(1, 6) g").await;
+    db.sql("SET LOCAL session_replication_role = replica; INSERT INTO postbox.outbox (bin, aggregate_type, aggregate_id, event_type) SELECT -1, 'order', g::text, 't' FROM generate_series(1, 6) g").await;
     let (stream, archive) = ("main".into(), Some(folder.path().into()));
     let log = PostgresLog::new(PostgresOptions { stream, archive, retention: 16 * SECOND, ..db.options() });
     acquire(&log).await;

@@ -13,7 +13,6 @@ on_15_and_18! {
     a_window_half_way_is_divided_where_it_stands
     two_that_begin_a_stream_at_once_agree
     a_new_stream_begins_where_it_is_told
-    shards_read_what_piled_up_while_no_relay_worked_together
 }
 
 fn group(db: &Db, relay: &str, shards: Option<u16>) -> PostgresGroup {
@@ -184,7 +183,14 @@ async fn two_that_begin_a_stream_at_once_agree(version: PgVersion) {
 }
 
 /// Each of them stands where it was served last.
-async fn shards_read_what_piled_up_while_no_relay_worked_together(version: PgVersion) {
+#[tokio::test]
+async fn shards_read_what_piled_up_while_no_relay_worked_together() {
+    for version in PgVersion::tested().filter(|version| *version != PgVersion::V14) {
+        Box::pin(read_a_backlog_together(version)).await;
+    }
+}
+
+async fn read_a_backlog_together(version: PgVersion) {
     const EVENTS: u32 = 120_000;
     let db = Db::new(version).await;
     let group = group(&db, "one", Some(4));
@@ -206,23 +212,20 @@ async fn shards_read_what_piled_up_while_no_relay_worked_together(version: PgVer
     let later = format!("SELECT 'order', g::text, 'placed' FROM generate_series(1, {EVENTS}) g");
     let reads = "SELECT sum(idx_tup_fetch)::bigint FROM pg_stat_user_tables WHERE relname LIKE 'outbox%'";
     let readers = "SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'postbox reader'";
-    let mut read = i64::MAX;
-    // The others wait a second for one that is on its way. Where the machine has no time for it, it reads alone, and that says nothing.
-    for _ in 0..4 {
-        db.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) {later}")).await;
-        let all = db.one::<Vec<i64>>(written).await;
-        let left: Vec<usize> =
-            all.iter().zip(&served).map(|(all, served)| usize::try_from(all - served).unwrap()).collect();
-        db.sql("SELECT pg_stat_force_next_flush()").await; // of what this connection has read itself
-        let before: i64 = db.one(reads).await;
-        Box::pin(async { tokio::join!(serve(0, left[0]), serve(1, left[1]), serve(2, left[2]), serve(3, left[3])) })
-            .await;
-        until("the readers have ended, and told what they read", async || db.one::<bool>(readers).await).await;
-        read = db.one::<i64>(reads).await - before;
-        if read < 2 * i64::from(EVENTS) {
-            break;
-        }
-        served.copy_from_slice(&all);
-    }
+    db.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) {later}")).await;
+    let all = db.one::<Vec<i64>>(written).await;
+    let left: Vec<usize> =
+        all.iter().zip(&served).map(|(all, served)| usize::try_from(all - served).unwrap()).collect();
+    db.sql("SELECT pg_stat_force_next_flush()").await; // of what this connection has read itself
+    let before: i64 = db.one(reads).await;
+    // Readers wait only a second for each other, so the clock is frozen. A running blocking task keeps tokio from advancing it.
+    let (frozen, thaw) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || thaw.recv_timeout(super::DEADLINE));
+    tokio::time::pause();
+    Box::pin(async { tokio::join!(serve(0, left[0]), serve(1, left[1]), serve(2, left[2]), serve(3, left[3])) }).await;
+    tokio::time::resume();
+    drop(frozen);
+    until("the readers have ended, and told what they read", async || db.one::<bool>(readers).await).await;
+    let read = db.one::<i64>(reads).await - before;
     assert!(read < 2 * i64::from(EVENTS), "{read} rows were read for {EVENTS} events");
 }

@@ -144,6 +144,7 @@ async fn case_r5_a_cursor_ahead_of_the_server_is_refused_and_mended(version: PgV
 
 async fn case_r5_rows_of_another_cluster_are_refused_and_mended(version: PgVersion) {
     let db = used(version).await;
+    db.sql("SET session_replication_role = replica").await; // as logical replication writes
     db.sql("INSERT INTO postbox.outbox (txid, aggregate_type, aggregate_id, event_type) VALUES ('900000000', 'a', '1', 't')").await;
     refused(&db.url, &["900000000", REMEDY]).await;
     mend(&db.url).await;

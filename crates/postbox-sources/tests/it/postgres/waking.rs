@@ -28,49 +28,35 @@ async fn rests(db: &Db) {
     until("the log is asleep", async || db.one::<bool>(sql).await).await;
 }
 
+/// Asleep, the reader's timer polls once a second; awake, about four times.
 async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
-    let db = notifying(version).await;
+    // On a server of its own, no other transaction can delay the sleep.
+    let extra =
+        [("autovacuum", "off"), ("max_prepared_transactions", "0")].map(|(name, value)| (name.into(), value.into()));
+    let server = Postgres::start_with(version, &PgOptions { extra: extra.into(), ..PgOptions::default() }).unwrap();
+    let db = Db::on(&server, "postbox").await;
     let log = db.log();
     acquire(&log).await;
-    rests(&db).await;
-    let sql = "SELECT (SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()), \
-               (SELECT sum(n_tup_ins + n_tup_upd + n_tup_del)::bigint FROM pg_stat_user_tables), \
-               (SELECT sum(autovacuum_count + autoanalyze_count)::bigint FROM pg_stat_all_tables)";
-    let counts = async || {
-        db.sql("SELECT pg_stat_force_next_flush()").await;
-        let row = db.client.query_one(sql, &[]).await.unwrap();
-        [0, 1, 2].map(|n| row.get::<_, i64>(n))
-    };
-    // The server cleans up in transactions, too, and a slow machine lets the reader rest before it sleeps: then the next five
-    // seconds count. Awake it polls four times a second, without end.
-    let (before, after) = in_time("five quiet seconds", async {
-        loop {
-            let before = counts().await;
-            let quiet = tokio::time::timeout(Duration::from_secs(5), log.read(LIMIT)).await;
-            assert!(quiet.is_err(), "nothing to read: {quiet:?}");
-            let after = counts().await;
-            let statements = after[0] - before[0] - 2; // ours
-            println!("five seconds: {statements} statements");
-            if before[2] == after[2] && statements <= 25 {
-                break (before, after);
-            }
-        }
-    })
-    .await;
-    assert_eq!(after[1], before[1], "an idle relay writes nothing");
+    let polls = || log.meter().polls.buckets().iter().map(|(_, polls)| polls).sum::<u64>();
+    let polled = async |count: u64| until("the reader polls", async || polls() >= count).await;
+    until("the wake lease has ended", async || db.one("SELECT is_called AND last_value = 1 FROM postbox.wake").await)
+        .await;
+    polled(polls() + 2).await;
 
-    // By polling alone one in four comes as soon, and five in a row never. Again, since the machine may be busy beside.
-    in_time("five in a row are woken for", async {
-        let mut woken = 0;
-        while woken < 5 {
-            rests(&db).await;
-            db.insert(1, 1).await;
-            let committed = Instant::now();
-            drain(&log, 1).await;
-            woken = if committed.elapsed() < Duration::from_millis(250) { woken + 1 } else { 0 };
-        }
-    })
-    .await;
+    let next_transaction = async || db.one::<String>("SELECT pg_snapshot_xmax(pg_current_snapshot())::text").await;
+    let (transaction, begun, before) = (next_transaction().await, Instant::now(), polls());
+    polled(before + 5).await;
+    assert!(polls() - before <= begun.elapsed().as_secs() + 2, "the reader is awake");
+    assert_eq!(next_transaction().await, transaction, "an idle relay writes nothing");
+
+    // An INSERT without rows notifies too, and lets the reader sleep on.
+    let (begun, before) = (Instant::now(), polls());
+    for n in 1..=20 {
+        db.sql("SELECT setval('postbox.wake', 1)").await;
+        db.insert(0, 1).await;
+        polled(before + n).await;
+    }
+    assert!(polls() - before > begun.elapsed().as_secs() + 2, "the timer alone explains the polls");
 }
 
 /// A transaction that looked at the wake lease while it held will not notify; sleep has to wait for it.

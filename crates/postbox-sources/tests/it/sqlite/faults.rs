@@ -40,7 +40,7 @@ async fn wrong_files_are_named_with_their_remedy() {
 
     migrate(&file.path, "postbox").unwrap();
     file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
-    assert_says(&acquire_error(file.options("r")).await, Refused, &["version 99", "Upgrade postbox"]);
+    assert_says(&acquire_error(file.options("r")).await, Refused, &["version 99", "use a newer postbox"]);
 }
 
 #[tokio::test]
@@ -195,6 +195,8 @@ async fn put_back(lease: Lease, recorded: bool, new: i64) {
     } else {
         assert_eq!(soon(source.claim(LIMIT)).await.unwrap().events.len(), 4);
     }
+    let trigger = "SELECT sql FROM sqlite_schema WHERE name = 'postbox_outbox_append'";
+    let trigger: String = db.query_row(trigger, [], |row| row.get(0)).unwrap();
     db.execute("ATTACH ?1 AS b", [backup.to_str().unwrap()]).unwrap();
     db.execute_batch(
         "BEGIN; DROP TRIGGER postbox_outbox_append;
@@ -204,6 +206,7 @@ async fn put_back(lease: Lease, recorded: bool, new: i64) {
          UPDATE sqlite_sequence SET seq = (SELECT seq FROM b.sqlite_sequence WHERE name = 'postbox_outbox') WHERE name = 'postbox_outbox';",
     )
     .unwrap();
+    db.execute_batch(&trigger).unwrap();
     (2..2 + new).for_each(|n| insert(&db, "new", n));
     db.execute_batch("COMMIT").unwrap();
     let error = soon(source.claim(LIMIT)).await.unwrap_err();

@@ -66,10 +66,10 @@ fn newer_and_foreign_tables_are_refused() {
     file.connect().execute("UPDATE postbox_migration SET checksum = 'other'", []).unwrap();
     let error = migrate(&file.path, "postbox").unwrap_err();
     assert_eq!(error.kind, SourceErrorKind::Refused);
-    assert!(error.to_string().contains("shop.db") && error.to_string().contains("another script"), "{error}");
+    assert!(error.to_string().contains("shop.db") && error.to_string().contains("checksum mismatch"), "{error}");
     file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
     let error = migrate(&file.path, "postbox").unwrap_err();
-    assert!(error.to_string().contains("version 99") && error.to_string().contains("Upgrade postbox"), "{error}");
+    assert!(error.to_string().contains("version 99") && error.to_string().contains("use a newer postbox"), "{error}");
 }
 
 #[test]

@@ -1,0 +1,75 @@
+//! Deleted rows and dropped tables never leave a stream stuck without a remedy.
+
+use crate::outbox::{Outbox, on_both_databases};
+
+on_both_databases! {
+    a_deleted_held_event_frees_its_aggregate
+    a_dropped_outbox_is_repaired
+    every_dropped_table_is_recreated
+}
+
+fn drop_table(outbox: &Outbox, table: &str) {
+    outbox.sql(&format!("DROP TABLE postbox.{table} {}", if outbox.database.is_some() { "CASCADE" } else { "" }));
+}
+
+fn a_deleted_held_event_frees_its_aggregate(outbox: &Outbox) {
+    outbox.configure("[stream.main]\ndead = \"block\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n");
+    let relay = outbox.folder.leading_relay();
+    let never = if outbox.database.is_some() { "'2200-01-01'" } else { "7000000000000" };
+    for state in ["'dead'".to_owned(), format!("'retry', due_at = {never}")] {
+        outbox.publish("bad");
+        let behind = outbox.publish("good");
+        outbox.wait_for("waiting", 1);
+        outbox.sql(&format!("UPDATE postbox.held SET state = {state} WHERE state = 'dead'"));
+        outbox.sql("DELETE FROM postbox.outbox WHERE event_type = 'bad'");
+        relay.stdout.wait_for(&behind);
+        ["waiting", "dead", "retry"].into_iter().for_each(|count| outbox.wait_for(count, 0));
+    }
+    relay.stderr.wait_for("held events were deleted from the outbox");
+    assert_eq!(outbox.folder.ok(&["events", "log"]).stdout.matches("deleted from the outbox").count(), 2);
+}
+
+fn a_dropped_outbox_is_repaired(outbox: &Outbox) {
+    let relay = outbox.folder.leading_relay();
+    relay.stdout.wait_for(&outbox.publish("before"));
+    outbox.wait_for("pending", 0);
+    drop_table(outbox, "outbox");
+    relay.stderr.wait_for("postbox repair");
+    outbox.check_reports(&["postbox repair"]);
+    for command in ["migrate", "status"] {
+        outbox.folder.run(&[command]).failed_with(1, &["postbox repair"]);
+    }
+    outbox.folder.run(&["repair"]).failed_with(2, &["--yes"]);
+    outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["recreated table"]);
+    relay.stdout.wait_for(&outbox.publish("after"));
+    outbox.folder.ok(&["check"]);
+}
+
+fn every_dropped_table_is_recreated(outbox: &Outbox) {
+    const ALL_PARTS: [&str; 5] = ["migrate", "outbox", "inbox", "requests", "audit"];
+    let objects = match outbox.database {
+        Some(_) => {
+            "SELECT count(*) FROM (SELECT FROM pg_class UNION ALL SELECT FROM pg_proc UNION ALL SELECT FROM pg_trigger) o"
+        }
+        None => "SELECT count(*) FROM sqlite_schema",
+    };
+    outbox.folder.ok(&ALL_PARTS);
+    let before = outbox.number(objects);
+    for table in ["outbox", "cursor", "lease", "act", "held", "sequence", "inbox", "inbox_position", "request", "audit"]
+    {
+        drop_table(outbox, table);
+        outbox.folder.run(&ALL_PARTS).failed_with(1, &[table, "postbox repair"]);
+        outbox.folder.ok(&["repair", "--yes"]);
+        assert_eq!(outbox.number(objects), before, "{table}");
+    }
+}
+
+#[test]
+fn sqlite_needs_the_trigger_that_rejects_passed_ids() {
+    let outbox = Outbox::sqlite();
+    let relay = outbox.folder.leading_relay();
+    outbox.sql("DROP TRIGGER postbox.outbox_append");
+    relay.stderr.wait_for("missing: postbox_outbox_append");
+    outbox.folder.ok(&["repair", "--yes"]);
+    relay.stdout.wait_for(&outbox.publish("after"));
+}

@@ -1,0 +1,56 @@
+//! Compares a database's `migration` table with the migrations of this build. The rule is the same on every database:
+//! the steps that both know must have equal checksums, and every newer step must declare itself compatible.
+
+use postbox::schema::{Migration, Part};
+
+/// One row of the `migration` table.
+pub(crate) struct Applied {
+    pub(crate) version: i32,
+    pub(crate) checksum: String,
+    /// See [`Migration::compatible_from`]. Version 1 schemas lack the column.
+    pub(crate) compatible_from: Option<i32>,
+}
+
+/// Returns the installed version of the part, or 0 if it is not installed. `applied` is in version order.
+///
+/// # Errors
+/// Why this build cannot work with the schema, with a hint.
+pub(crate) fn verify(applied: &[Applied], part: &Part, checksum: fn(&Migration) -> String) -> Result<i32, String> {
+    let (name, known) = (part.name, part.steps.len() as i32);
+    if let Some(newer) = applied.iter().find(|row| row.compatible_from.unwrap_or(row.version) > known) {
+        return Err(format!(
+            "the {name} has version {}, which is not compatible with this build (version {known}); hint: use a newer postbox",
+            newer.version
+        ));
+    }
+    for (step, row) in part.steps.iter().zip(applied) {
+        let expected = checksum(step);
+        if (step.version, &expected) != (row.version, &row.checksum) {
+            return Err(format!(
+                "checksum mismatch in the {name}: the migration table has {} for version {}, and this build has {expected} \
+                 for version {}; hint: another build of postbox created the schema, so use that build or migrate into a new schema",
+                row.checksum, row.version, step.version,
+            ));
+        }
+    }
+    Ok(applied.last().map_or(0, |row| row.version))
+}
+
+/// The error for an installed part that has lost some of its objects.
+pub(crate) fn damaged(missing: &[String]) -> String {
+    format!(
+        "missing: {}; hint: rename back what was renamed, or run `postbox repair` to recreate it",
+        missing.join(", ")
+    )
+}
+
+/// A build can run on a newer schema, but would recreate its objects in their old form.
+pub(crate) fn require_known(part: &Part, version: i32) -> Result<(), String> {
+    if version > part.steps.len() as i32 {
+        return Err(format!(
+            "this build cannot repair version {version} of the {}; hint: use a newer postbox",
+            part.name
+        ));
+    }
+    Ok(())
+}

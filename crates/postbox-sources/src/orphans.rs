@@ -1,0 +1,19 @@
+//! An orphan is a held row whose event was deleted from the outbox. It would block its aggregate for ever, so the relay
+//! discards it and records that like an operator's `discard`. This module has what the databases share.
+
+use std::time::Duration;
+
+/// Between two searches.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+
+/// One search checks so many due rows, and so many of the others in rotation. That takes a few milliseconds.
+pub(crate) const ROWS_MAX: i64 = 1_000;
+
+/// The reason in the held row and in `postbox events log`.
+pub(crate) const REASON: &str = "the event was deleted from the outbox";
+
+pub(crate) fn log(stream: &str, ids: &[i64]) {
+    if let Some(first_id) = ids.first() {
+        tracing::warn!(%stream, events = ids.len(), first_id, "held events were deleted from the outbox; their aggregates continue");
+    }
+}
