@@ -54,3 +54,12 @@ pub(crate) fn require_known(part: &Part, version: i32) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// The hint for a migration that finds one of its objects already there.
+pub(crate) const NAME_TAKEN: &str =
+    "if postbox's migration table was dropped, run `postbox repair`; otherwise choose another source.schema";
+
+/// `repair` would put an empty table in place of one that still has its rows under another name.
+pub(crate) fn renamed(table: &str, object: &str) -> String {
+    format!("table {table} was renamed, and {object} refers to it; hint: rename the table back, or drop both")
+}

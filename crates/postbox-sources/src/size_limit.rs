@@ -26,7 +26,7 @@ pub(crate) fn content_sql(column: &str) -> String {
 pub(crate) fn reason(bytes: i64) -> String {
     format!(
         "the event has at least {bytes} bytes, which exceeds the stream's event_bytes_max; \
-         hint: raise the limit or shrink the row, then run `postbox events retry`"
+         hint: shrink the row, or raise the limit and restart the relay, then run `postbox events retry`"
     )
 }
 

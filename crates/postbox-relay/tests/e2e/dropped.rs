@@ -6,6 +6,9 @@ on_both_databases! {
     a_deleted_held_event_frees_its_aggregate
     a_dropped_outbox_is_repaired
     every_dropped_table_is_recreated
+    held_events_are_sent_after_the_cursor_is_recreated
+    pending_events_are_sent_after_the_lease_is_recreated
+    a_renamed_table_is_not_replaced
 }
 
 fn drop_table(outbox: &Outbox, table: &str) {
@@ -55,13 +58,63 @@ fn every_dropped_table_is_recreated(outbox: &Outbox) {
     };
     outbox.folder.ok(&ALL_PARTS);
     let before = outbox.number(objects);
-    for table in ["outbox", "cursor", "lease", "act", "held", "sequence", "inbox", "inbox_position", "request", "audit"]
-    {
+    for table in [
+        "migration",
+        "outbox",
+        "cursor",
+        "lease",
+        "act",
+        "held",
+        "sequence",
+        "inbox",
+        "inbox_position",
+        "request",
+        "audit",
+    ] {
         drop_table(outbox, table);
         outbox.folder.run(&ALL_PARTS).failed_with(1, &[table, "postbox repair"]);
         outbox.folder.ok(&["repair", "--yes"]);
         assert_eq!(outbox.number(objects), before, "{table}");
     }
+}
+
+fn held_events_are_sent_after_the_cursor_is_recreated(outbox: &Outbox) {
+    outbox.configure("[stream.main]\ndead = \"block\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n");
+    let relay = outbox.folder.leading_relay();
+    let held = ["bad", "good"].map(|event_type| outbox.publish(event_type));
+    outbox.wait_for("waiting", 1);
+    relay.stop();
+    drop_table(outbox, "cursor");
+    outbox.folder.ok(&["repair", "--yes"]);
+    outbox.configure("[stream.main]\ndead = \"block\"\n");
+    let relay = outbox.folder.leading_relay();
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 2);
+    assert!(lines.iter().zip(&held).all(|(line, event)| line.contains(event)), "{lines:?}");
+    ["waiting", "dead"].into_iter().for_each(|count| outbox.wait_for(count, 0));
+}
+
+fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
+    outbox.configure("[stream.main]\nbegin = \"now\"\n");
+    let relay = outbox.folder.leading_relay();
+    relay.stdout.wait_for(&outbox.publish("sent"));
+    relay.stop();
+    let pending = outbox.publish("pending");
+    drop_table(outbox, "lease");
+    outbox.folder.ok(&["repair", "--yes"]);
+    let relay = outbox.folder.leading_relay();
+    assert!(relay.stdout.wait_until(|lines| !lines.is_empty())[0].contains(&pending));
+}
+
+fn a_renamed_table_is_not_replaced(outbox: &Outbox) {
+    let prefix = if outbox.database.is_some() { "" } else { "postbox_" };
+    let pending = outbox.publish("pending");
+    for table in ["outbox", "held", "cursor"] {
+        outbox.sql(&format!("ALTER TABLE postbox.{table} RENAME TO {prefix}old"));
+        outbox.folder.run(&["repair", "--yes"]).failed_with(1, &[&format!("{table} was renamed")]);
+        outbox.sql(&format!("ALTER TABLE postbox.old RENAME TO {prefix}{table}"));
+        outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["nothing to repair"]);
+    }
+    outbox.folder.leading_relay().stdout.wait_for(&pending);
 }
 
 #[test]

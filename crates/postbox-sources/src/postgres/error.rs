@@ -12,6 +12,9 @@ use tokio_postgres::error::SqlState;
 /// walk over a bulk writer's uncommitted rows), since TCP's own time-outs notice a dead peer earlier.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// What a read fails with after a change to the outbox's definition.
+pub(super) const ALTERED: &str = "the outbox table may have been altered";
+
 pub(crate) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
 }
@@ -83,6 +86,9 @@ fn by_state(doing: &str, code: &SqlState, message: &str) -> (SourceErrorKind, St
         }
         c if *c == SqlState::INVALID_SQL_STATEMENT_NAME || *c == SqlState::DUPLICATE_PSTATEMENT => {
             return (SourceErrorKind::Refused, format!("{plain}: another's session answered, as where {POOLED}"));
+        }
+        c if *c == SqlState::INVALID_TEXT_REPRESENTATION && message.contains(ALTERED) => {
+            return (SourceErrorKind::Unavailable, format!("PostgreSQL: {ALTERED}; the relay verifies it again"));
         }
         c if *c == SqlState::INVALID_CATALOG_NAME => "create the database, or correct the URL",
         _ => {

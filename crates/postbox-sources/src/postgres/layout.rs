@@ -2,7 +2,7 @@
 //! settings. A lease term begins by verifying them. Every read then compares a fingerprint of their catalog rows, in the
 //! same statement, so a later change fails the read before the cursor can pass an event.
 
-use super::error::{STATEMENT_TIMEOUT, refused, within};
+use super::error::{ALTERED, STATEMENT_TIMEOUT, refused, within};
 use super::migrate::literal;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
@@ -138,8 +138,7 @@ pub(super) async fn pin(client: &Client, schema: &str) -> Result<Layout, SourceE
     let now: i64 =
         within(STATEMENT_TIMEOUT, "inspect the outbox table", client.query_typed_one(&sql, &[])).await?.get(0);
     // Plain SQL cannot raise an error, but a failed cast quotes its input.
-    let guard =
-        format!("OFFSET (CASE WHEN {fingerprint} = {now} THEN '0' ELSE 'the outbox table was altered' END)::bigint");
+    let guard = format!("OFFSET (CASE WHEN {fingerprint} = {now} THEN '0' ELSE '{ALTERED}' END)::bigint");
     Ok(Layout { generation: verify(client, schema).await?, guard })
 }
 

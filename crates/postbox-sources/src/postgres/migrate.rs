@@ -153,14 +153,14 @@ pub(super) fn prelude(schema: &str) -> String {
 }
 
 /// The `migration` table of a version 1 schema has no column for compatibility.
-fn extend_ledger(step: &Migration, schema: &str) -> String {
+pub(super) fn extend_ledger(step: &Migration, schema: &str) -> String {
     match step.version {
         2 => format!("ALTER TABLE {}.migration ADD COLUMN IF NOT EXISTS compatible_from integer;\n", quote(schema)),
         _ => String::new(),
     }
 }
 
-fn record(part: &Part, step: &Migration, schema: &str) -> String {
+pub(super) fn record(part: &Part, step: &Migration, schema: &str) -> String {
     let (column, value) = match step.version {
         1 => ("", String::new()),
         _ => (", compatible_from", format!(", {}", step.compatible_from())),
@@ -261,6 +261,10 @@ fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
                  rights with that of `postbox migrate --print --roles WRITER,RELAY`",
                 db.message()
             ),
+        ),
+        Some(db) if [SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_FUNCTION].contains(db.code()) => (
+            SourceErrorKind::Refused,
+            format!("schema {name}: {} ({}); hint: {}", db.message(), db.code().code(), ledger::NAME_TAKEN),
         ),
         Some(db) => (SourceErrorKind::Refused, format!("schema {name}: {} ({})", db.message(), db.code().code())),
     };

@@ -28,6 +28,10 @@ impl Object {
         self.template.starts_with("CREATE ")
     }
 
+    pub(super) fn is_table(&self) -> bool {
+        self.is_definition() && self.kind == "TABLE"
+    }
+
     /// An operator may have dropped an index or a trigger on purpose.
     pub(super) fn is_required(&self) -> bool {
         self.is_definition() && !matches!(self.kind, "INDEX" | "TRIGGER")

@@ -7,6 +7,7 @@ use super::identity::{foreign_cursor, here};
 use super::layout::{self, Defect};
 use super::migrate::{self, literal};
 use super::{objects, renumber, retention};
+use crate::ledger;
 use postbox::schema::{POSTGRES, quote};
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -69,15 +70,14 @@ impl Repair<'_> {
     }
 
     /// Works as the owner of the other tables, whose `SECURITY DEFINER` functions must be able to use what is recreated.
-    async fn begin(&self) -> Result<(), SourceError> {
-        if !self.exists("migration").await? {
-            return Err(refused(format!("schema {} is not installed; hint: run `postbox migrate`", self.name)));
-        }
-        let ledger = layout::regclass(self.schema, "migration");
+    async fn begin(&mut self) -> Result<(), SourceError> {
         let sql = format!(
-            "SELECT relowner::regrole::text, pg_has_role(relowner, 'MEMBER') FROM pg_class WHERE oid = {ledger}"
+            "SELECT relowner::regrole::text, pg_has_role(relowner, 'MEMBER'), relname = 'migration' FROM pg_class \
+             WHERE relnamespace = to_regnamespace({}) AND relname IN ('migration', 'outbox', 'inbox', 'request', 'audit') \
+             ORDER BY 3 DESC LIMIT 1",
+            literal(&self.name)
         );
-        let row = self.query(&sql).await?.remove(0);
+        let row = self.query(&sql).await?.pop().ok_or_else(|| self.not_installed())?;
         let owner: &str = row.get(0);
         if !row.get::<_, bool>(1) {
             return Err(refused(format!("only the tables' owner can repair them; hint: connect as role {owner}")));
@@ -86,17 +86,73 @@ impl Repair<'_> {
         self.run(&format!(
             "BEGIN; SET LOCAL ROLE {owner}; SET LOCAL statement_timeout = 0; {prelude} SET LOCAL lock_timeout = '3s'"
         ))
-        .await
+        .await?;
+        if !row.get::<_, bool>(2) {
+            self.restore_versions().await?;
+        }
+        Ok(())
+    }
+
+    fn not_installed(&self) -> SourceError {
+        refused(format!("schema {} is not installed; hint: run `postbox migrate`", self.name))
+    }
+
+    /// Fills a new `migration` table with each version whose tables, views and functions all exist.
+    async fn restore_versions(&mut self) -> Result<(), SourceError> {
+        let mut sql = String::new();
+        for part in POSTGRES {
+            for step in part.steps {
+                let missing = objects::missing(self.session, self.schema, part, step.version).await?;
+                if !missing.iter().any(objects::Object::is_required) {
+                    sql += &(migrate::extend_ledger(step, self.schema) + &migrate::record(part, step, self.schema));
+                }
+            }
+        }
+        if sql.is_empty() {
+            return Err(self.not_installed());
+        }
+        self.change("recreated table migration", &sql).await
     }
 
     async fn recreate_objects(&mut self) -> Result<(), SourceError> {
+        let mut recreated = Vec::new();
         for part in POSTGRES {
             let version = migrate::recorded(self.session, self.schema, part).await?;
-            crate::ledger::require_known(part, version).map_err(refused)?;
+            ledger::require_known(part, version).map_err(refused)?;
             for object in objects::missing(self.session, self.schema, part, version).await? {
+                // A renamed table keeps the name of its primary key.
+                let key = format!("{}_pkey", object.name);
+                if object.is_table() && self.exists(&key).await? {
+                    return Err(refused(ledger::renamed(object.name, &key)));
+                }
                 self.run(&object.sql(self.schema)).await?;
                 self.changes.extend(object.is_definition().then(|| format!("recreated {object}")));
+                recreated.extend(object.is_table().then_some(object.name));
             }
+        }
+        self.restore_streams(&recreated).await
+    }
+
+    /// Makes the streams' remaining state agree with the `recreated` tables.
+    async fn restore_streams(&self, recreated: &[&str]) -> Result<(), SourceError> {
+        let name = &self.name;
+        if recreated.contains(&"lease") {
+            // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
+            self.run(&format!(
+                "INSERT INTO {name}.lease (stream, shard, shards, epoch) SELECT stream, generate_series(0, shards - 1), shards, epoch \
+                 FROM (SELECT DISTINCT ON (stream) stream, shards, max(epoch) OVER (PARTITION BY stream) + 1 AS epoch \
+                 FROM (SELECT stream, seq, shards, epoch FROM {name}.cursor \
+                 UNION ALL SELECT stream, 0, max(shard) + 1, 0 FROM {name}.held GROUP BY stream) known ORDER BY stream, seq DESC) newest"
+            ))
+            .await?;
+        }
+        if recreated.contains(&"cursor") {
+            // These events are read again, and would wait behind their own held rows. Replay -1 is the dead letter.
+            self.run(&format!(
+                "DELETE FROM {name}.held h USING {name}.outbox o \
+                 WHERE h.replay IN (0, -1) AND o.id = h.id AND o.event_id = h.event_id AND o.bin >= {name}.bin() / 6 * 6"
+            ))
+            .await?;
         }
         Ok(())
     }

@@ -39,6 +39,12 @@ pub(super) fn is_busy(error: &SourceError) -> bool {
 /// `doing` completes "could not ..".
 pub(super) fn failed(path: &Path, doing: &str, cause: Error) -> SourceError {
     use SourceErrorKind::{Refused, Unavailable};
+    // This error's own text quotes the whole migration.
+    if let Error::SqlInputError { msg, .. } = &cause
+        && msg.ends_with("already exists")
+    {
+        return refused(format!("{}: could not {doing}: {msg}; hint: {}", path.display(), crate::ledger::NAME_TAKEN));
+    }
     let (kind, remedy) = match cause.sqlite_error_code() {
         // Without room for the file beside it that its users share.
         _ if cause.sqlite_error().is_some_and(|e| e.extended_code == rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => {

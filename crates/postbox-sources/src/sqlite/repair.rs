@@ -2,11 +2,11 @@
 
 use super::connection::{Database, prefixed};
 use super::error::{Failure, refused};
-use super::schema::recorded;
+use super::schema::{LEDGER, record, recorded};
 use crate::ledger;
-use postbox::schema::{Part, SQLITE};
+use postbox::schema::{Part, SQLITE, quote};
 use postbox_engine::SourceError;
-use rusqlite::{Connection, OpenFlags, TransactionBehavior};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, TransactionBehavior};
 use std::path::Path;
 
 /// The trigger that rejects ids which the cursor has passed.
@@ -22,55 +22,119 @@ fn exists(c: &Connection, name: &str) -> rusqlite::Result<bool> {
 /// This build cannot work with that version, or a table, a view or [`APPEND_TRIGGER`] is missing.
 pub(super) fn require_intact(database: &Database, part: &Part) -> Result<i64, Failure> {
     let version = recorded(database, part)?;
-    let lines = part.steps.iter().take(version as usize).flat_map(|step| step.template.lines());
-    let required =
-        |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
-    let mut missing = Vec::new();
-    for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
-        let name = name.replacen("postbox", &database.schema, 1);
-        if !exists(&database.connection, &name)? {
-            missing.push(name);
-        }
-    }
+    let missing = missing(database, part, version)?;
     if !missing.is_empty() {
         return Err(refused(format!("{}: {}", database.path.display(), ledger::damaged(&missing))).into());
     }
     Ok(version)
 }
 
+/// The names of the required objects up to `version` that do not exist.
+fn missing(database: &Database, part: &Part, version: i64) -> rusqlite::Result<Vec<String>> {
+    let lines = part.steps.iter().take(version as usize).flat_map(|step| step.template.lines());
+    let required =
+        |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
+    // The trigger follows a renamed table, and then protects nothing.
+    let sql = "SELECT 1 FROM sqlite_schema WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
+    let (mut present, mut missing) = (database.connection.prepare(sql)?, Vec::new());
+    for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
+        let name = name.replacen("postbox", &database.schema, 1);
+        if !present.exists([&name, &database.schema])? {
+            missing.push(name);
+        }
+    }
+    Ok(missing)
+}
+
+/// A row of `sqlite_schema`.
+struct Object {
+    kind: String,
+    name: String,
+    sql: String,
+}
+
 /// See [`crate::AnyAdmin::repair`].
 pub(crate) fn repair(path: &Path, schema: &str) -> Result<Vec<String>, SourceError> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
     database.transact("repair the tables", TransactionBehavior::Immediate, |c| {
+        let (mut changes, mut recreated) = (Vec::new(), Vec::new());
         if !exists(c, &format!("{schema}_migration"))? {
-            return Err(
-                refused(format!("{}: postbox is not installed; hint: run `postbox migrate`", path.display())).into()
-            );
+            restore_versions(&database)?;
+            changes.push(format!("recreated table {schema}_migration"));
         }
-        let (reference, mut changes) = (reference(&database)?, Vec::new());
-        let mut objects =
-            reference.prepare("SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid")?;
-        for object in objects.query_map([], |row| <(String, String, String)>::try_from(row))? {
-            let (kind, name, sql) = object?;
-            if exists(c, &name)? {
-                continue;
+        let objects = expected(&database)?;
+        refuse_renamed(c, &objects)?;
+        for Object { kind, name, sql } in &objects {
+            if !exists(c, name)? {
+                c.execute_batch(sql)?;
+                changes.push(format!("recreated {kind} {name}"));
+                recreated.extend(name.strip_prefix(&format!("{schema}_")));
             }
-            c.execute_batch(&sql)?;
-            if name == format!("{schema}_outbox") {
-                // New ids must continue after those that the streams have passed.
-                let sql = "INSERT INTO sqlite_sequence SELECT ?1, coalesce(max(last_id), 0) FROM \"postbox_cursor\"";
-                if exists(c, &format!("{schema}_cursor"))? {
-                    c.execute(&database.sql(sql), [&name])?;
-                }
-            }
-            changes.push(format!("recreated {kind} {name}"));
         }
+        restore_streams(&database, &recreated)?;
         Ok(changes)
     })
 }
 
-/// An in-memory database with the same parts and versions as the file.
-fn reference(database: &Database) -> Result<Connection, Failure> {
+/// Creates the migration table with each version whose required objects all exist.
+fn restore_versions(database: &Database) -> Result<(), Failure> {
+    let mut records = String::new();
+    for part in SQLITE {
+        for step in part.steps {
+            if missing(database, part, step.version.into())?.is_empty() {
+                records += &record(part, step);
+            }
+        }
+    }
+    if records.is_empty() {
+        let path = database.path.display();
+        return Err(refused(format!("{path}: postbox is not installed; hint: run `postbox migrate`")).into());
+    }
+    Ok(database.connection.execute_batch(&prefixed(&(LEDGER.to_owned() + &records), &database.schema))?)
+}
+
+/// Renaming a table rewrites its indexes, triggers and views, which then no longer name the expected table.
+fn refuse_renamed(c: &Connection, objects: &[Object]) -> Result<(), Failure> {
+    let mut stored = c.prepare("SELECT sql FROM sqlite_schema WHERE name = ?1")?;
+    for object in objects.iter().filter(|object| object.kind != "table") {
+        let Some(sql) = stored.query_row([&object.name], |row| row.get::<_, String>(0)).optional()? else { continue };
+        for table in objects.iter().filter(|table| table.kind == "table") {
+            let name = quote(&table.name);
+            if object.sql.contains(&name) && !sql.contains(&name) {
+                return Err(refused(ledger::renamed(&table.name, &object.name)).into());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes the streams' remaining state agree with the `recreated` tables.
+fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<()> {
+    let c = &database.connection;
+    if recreated.contains(&"outbox") {
+        // New ids must continue after those that the streams have passed.
+        let sql =
+            "INSERT INTO sqlite_sequence SELECT ?1 || '_outbox', coalesce(max(last_id), 0) FROM \"postbox_cursor\"";
+        c.execute(&database.sql(sql), [&database.schema])?;
+    }
+    if recreated.contains(&"lease") {
+        // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
+        let sql = "INSERT INTO \"postbox_lease\" (stream, epoch, lasts) SELECT stream, max(epoch) + 1, 0
+            FROM (SELECT stream, epoch FROM \"postbox_cursor\" UNION ALL SELECT stream, 0 FROM \"postbox_held\") GROUP BY stream";
+        c.execute_batch(&database.sql(sql))?;
+    }
+    if recreated.contains(&"cursor") {
+        // All events are read again, and would wait behind their own held rows. Replay -1 is the dead letter.
+        // The new epoch keeps a running relay from recording its old position.
+        let sql =
+            "DELETE FROM \"postbox_held\" WHERE replay IN (0, -1); UPDATE \"postbox_lease\" SET epoch = epoch + 1";
+        c.execute_batch(&database.sql(sql))?;
+    }
+    Ok(())
+}
+
+/// The objects of a new database with the same parts and versions as the file, in the order of their creation.
+fn expected(database: &Database) -> Result<Vec<Object>, Failure> {
     let reference = Connection::open_in_memory()?;
     for part in SQLITE {
         let version = recorded(database, part)?;
@@ -79,5 +143,8 @@ fn reference(database: &Database) -> Result<Connection, Failure> {
             reference.execute_batch(&prefixed(step.template, &database.schema))?;
         }
     }
-    Ok(reference)
+    let mut rows =
+        reference.prepare("SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid")?;
+    let objects = rows.query_map([], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? }))?;
+    Ok(objects.collect::<Result<_, _>>()?)
 }

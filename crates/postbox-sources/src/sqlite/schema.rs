@@ -15,7 +15,7 @@ const OUTBOX: &Part = &SQLITE[0];
 /// The newest version of the outbox that this build knows.
 pub const VERSION: i64 = OUTBOX.steps.len() as i64;
 
-const LEDGER: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
+pub(super) const LEDGER: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
     part TEXT NOT NULL, version INTEGER NOT NULL, checksum TEXT NOT NULL, at INTEGER NOT NULL, PRIMARY KEY (part, version)) STRICT;";
 
 /// How long a migration waits for the others that start at the same time.
@@ -125,11 +125,14 @@ pub(super) fn recorded(database: &Database, part: &Part) -> Result<i64, Failure>
 
 /// One version's script and its line in the ledger.
 fn step(part: &Part, step: &Migration, schema: &str) -> String {
+    prefixed(&(step.template.to_owned() + &record(part, step)), schema).into_owned()
+}
+
+pub(super) fn record(part: &Part, step: &Migration) -> String {
     let (name, version, checksum) = (part.name, step.version, checksum(step));
-    let line = format!(
+    format!(
         "\nINSERT INTO \"postbox_migration\" (part, version, checksum, at) VALUES ('{name}', {version}, '{checksum}', {NOW});\n"
-    );
-    prefixed(&(step.template.to_owned() + &line), schema).into_owned()
+    )
 }
 
 fn checksum(step: &Migration) -> String {
