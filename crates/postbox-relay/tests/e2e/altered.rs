@@ -40,7 +40,9 @@ fn assert_delivered(relay: &Running, first: usize, last: usize) {
 /// `change` also writes events 101 to `last`. The relay stops and names `cause`; after a repair, all arrive in order.
 fn stops_until_repaired(outbox: &Outbox, change: &str, last: usize, cause: &str) {
     let relay = relay_after_100(outbox);
-    outbox.sql(change);
+    // The lock keeps polls from seeing the transaction in progress. The relay would then read all its rows by txid,
+    // whatever their ids, and have no reason to stop.
+    outbox.sql(&format!("LOCK TABLE postbox.outbox; {change}"));
     relay.stderr.wait_until(|lines| lines.iter().any(|line| line.contains(cause) && line.contains("postbox repair")));
     outbox.check_reports(&[cause, "postbox repair"]);
     until("status names the cause", || outbox.folder.ok(&["status"]).stdout.contains(cause));
