@@ -4,7 +4,7 @@ use super::{Db, acquire, client, on_15_and_18, until};
 use crate::acts;
 use postbox_sources::acts::{PIECE, Selection, Verb};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
-use postbox_testkit::services::PgVersion;
+use postbox_testkit::services::{PgVersion, Postgres};
 
 on_15_and_18! {
     case_o3_dead_events_go_again_in_order_with_no_attempt_spent
@@ -37,7 +37,9 @@ async fn what_is_brought_back_keeps_its_time(version: PgVersion) {
 
 /// No transaction writes more rows than a piece has, so that no lock is held for long.
 async fn a_large_act_is_done_in_pieces(version: PgVersion) {
-    let db = Db::new(version).await;
+    // On the shared server, its long writing transaction would hold up the retention of other tests.
+    let server = Postgres::start(version).unwrap();
+    let db = Db::on(&server, "postbox").await;
     acts::a_large_act_is_done_in_pieces(&db, &acts::desk(&db.url)).await;
     let most = "SELECT max(rows) FROM (SELECT count(*) AS rows FROM postbox.held GROUP BY xmin) t";
     assert_eq!(db.one::<i64>(most).await, PIECE as i64);

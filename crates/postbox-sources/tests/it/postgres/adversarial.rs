@@ -5,7 +5,7 @@ use super::{Db, LIMIT, acquire, client, on_15_and_18, published, relayed_until};
 use postbox_engine::{Log, Rng};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog, PostgresOptions};
 use postbox_testkit::adversary::{Adversary, Judgement, Seen, transactions};
-use postbox_testkit::services::PgVersion;
+use postbox_testkit::services::{PgVersion, Postgres};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -75,7 +75,9 @@ fn options(db: &Db) -> PostgresOptions {
 }
 
 async fn nothing_is_lost_doubled_or_misordered(version: PgVersion) {
-    let db = Db::new(version).await;
+    // Retention waits for every open transaction of the server, so the test has its own.
+    let server = Postgres::start(version).unwrap();
+    let db = Db::on(&server, "postbox").await;
     let adversary = Adversary::new(&db.url).await;
     let written = Arc::new(AtomicBool::new(false));
     let new = || PostgresLog::new(options(&db));
@@ -87,7 +89,9 @@ async fn nothing_is_lost_doubled_or_misordered(version: PgVersion) {
 
 /// One reads for all that stand where it stands; each of them ends, stops taking pages and begins again when it likes.
 async fn shards_that_read_together_lose_double_and_misorder_nothing(version: PgVersion) {
-    let db = Db::new(version).await;
+    // Retention waits for every open transaction of the server, so the test has its own.
+    let server = Postgres::start(version).unwrap();
+    let db = Db::on(&server, "postbox").await;
     let adversary = Adversary::new(&db.url).await;
     let written = Arc::new(AtomicBool::new(false));
     let group = PostgresGroup::new(options(&db), Some(SHARDS as u16));

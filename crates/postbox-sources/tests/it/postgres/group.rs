@@ -124,7 +124,9 @@ async fn case_l6_another_number_of_shards_than_configured_is_refused(version: Pg
 
 /// One aggregate writes, so one of the shards gets nothing: retention waits for its word all the same.
 async fn case_d1_a_shard_without_events_keeps_no_bin(version: PgVersion) {
-    let db = Db::keeping(Postgres::shared(version), "postbox", SECOND).await;
+    // Retention waits for every open transaction of the server, so the test has its own.
+    let server = Postgres::start(version).unwrap();
+    let db = Db::keeping(&server, "postbox", SECOND).await;
     let options = PostgresOptions { retention: SECOND, ..db.options() };
     let group = PostgresGroup::new(options, Some(4));
     group.look().await.unwrap();
