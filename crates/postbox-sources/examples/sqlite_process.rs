@@ -1,8 +1,8 @@
-//! A writer or a relay on a SQLite file in a process of its own: for tests that kill it, and to read.
+//! Runs a writer or a relay on a SQLite file. The crash tests start and kill it as a separate process.
 //!
-//!     sqlite_process write FILE KEYS COUNT     orders with their events, one transaction each; resumes where it stopped
-//!     sqlite_process relay FILE NAME           prints each event as `key n`, then settles it; a lease of two seconds
-//!     sqlite_process full FILE FILLER          fills the disk with FILLER, and tells what a relay says of it
+//!     sqlite_process write FILE KEYS COUNT   writes one order and its event per transaction; resumes after a restart
+//!     sqlite_process relay FILE NAME         prints each event as `key n`, then settles it, under a 2 s lease
+//!     sqlite_process full FILE FILLER        fills the disk with the file FILLER and prints the relay's error
 
 use postbox_engine::{ClaimLimit, DeadPolicy, LogSource, Settlement, Source, SourceErrorKind, Verdict};
 use postbox_sources::sqlite::{Options, SqliteLog};
@@ -42,9 +42,9 @@ fn write(file: &Path, keys: &str, count: i64) -> Result<(), Box<dyn Error>> {
             params![key, n.to_string()],
         )?;
         tx.commit()?;
-        say(format_args!("{n}"));
-        // As a service does that has other things to do. Without it, writers take the lock from each other's hands: whoever
-        // sleeps until it is free hardly ever finds it so, and on a slow disk one may wait for minutes.
+        print_line(format_args!("{n}"));
+        // Simulate a service's other work. Continuous writers hold the lock almost all the time, so on a slow disk a
+        // waiting process could starve for minutes.
         std::thread::sleep(began.elapsed());
     }
     Ok(())
@@ -66,7 +66,7 @@ async fn relay(file: &Path, name: &str) -> Result<(), Box<dyn Error>> {
         };
         for claimed in &claim.events {
             let n = String::from_utf8_lossy(claimed.event.payload().unwrap_or_default()).into_owned();
-            say(format_args!("{} {n}", claimed.event.aggregate_id()));
+            print_line(format_args!("{} {n}", claimed.event.aggregate_id()));
         }
         let published = |c: &postbox_engine::Claimed| Settlement { ticket: c.ticket, verdict: Verdict::Published };
         source.settle(&claim.events.iter().map(published).collect::<Vec<_>>(), Instant::now()).await?;
@@ -91,7 +91,7 @@ async fn full(file: &Path, filler: &Path) -> Result<(), Box<dyn Error>> {
         match step.await {
             Ok(()) => {}
             Err(error) if error.kind == SourceErrorKind::Unavailable && failures == 0 => {
-                say(format_args!("{error}"));
+                print_line(format_args!("{error}"));
                 failures += 1;
                 std::fs::remove_file(filler)?;
                 source.acquire().await?;
@@ -100,14 +100,14 @@ async fn full(file: &Path, filler: &Path) -> Result<(), Box<dyn Error>> {
         }
         let status = postbox_sources::sqlite::admin::status(file, "postbox").await?;
         if status.iter().any(|stream| stream.pending == 0) {
-            say(format_args!("all sent after {failures} failure"));
+            print_line(format_args!("all sent after {failures} failure"));
             return Ok(());
         }
     }
 }
 
-/// One line at once: the process may be killed any moment.
-fn say(line: std::fmt::Arguments<'_>) {
+/// Prints and flushes one line, because the process may be killed at any time.
+fn print_line(line: std::fmt::Arguments<'_>) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{line}").and_then(|()| out.flush()).expect("the reader of stdout outlives this process");
 }

@@ -1,43 +1,46 @@
-//! What people do with single events: look at them, send them again, give them up. For the command line and the dashboard
-//! only. Each database does it in its `events.rs` and `acts.rs`, beside running relays and without any.
+//! Types for inspecting events and for admin operations ("acts"): retry, discard and replay.
+//!
+//! Operator tools such as `postbox events` use them, and the engine does not. Each database implements the operations,
+//! which work with or without running relays.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Rows that one transaction looks at and changes at most: its locks are held for a fraction of a second.
+/// The batch size: the most rows that one transaction examines and changes, so that it holds its locks for only a
+/// fraction of a second.
 pub const PIECE: usize = 10_000;
 
-/// Which events are meant: those for which all that is given holds.
+/// An event filter. An event must match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Selection {
     /// Any of these event ids.
     pub events: Vec<uuid::Uuid>,
-    /// `*` stands for any text.
+    /// A pattern for the event type, in which `*` matches any text.
     pub event_type: Option<String>,
-    /// `TYPE`, or `TYPE/ID`.
+    /// The aggregate, as `TYPE` or `TYPE/ID`.
     pub aggregate: Option<String>,
-    /// Written then or later.
+    /// Events written at or after this time.
     pub since: Option<Moment>,
-    /// Written before.
+    /// Events written before this time.
     pub until: Option<Moment>,
     /// Any of these states.
     pub states: Vec<String>,
-    /// Without it, all streams.
+    /// The stream. `None` selects all streams.
     pub stream: Option<String>,
 }
 
 /// A point in time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Moment {
-    /// So long ago by the database's clock.
+    /// This long ago, by the database's clock.
     Ago(Duration),
     /// Microseconds since 1970-01-01 UTC.
     At(i64),
 }
 
 impl Moment {
-    /// In microseconds since 1970-01-01 UTC, when it is `now`.
+    /// Converts to an absolute time. Both `now` and the result are microseconds since the Unix epoch.
     pub fn micros(self, now: i64) -> i64 {
         match self {
             Moment::Ago(ago) => now.saturating_sub(i64::try_from(ago.as_micros()).unwrap_or(i64::MAX)),
@@ -46,19 +49,20 @@ impl Moment {
     }
 }
 
-/// What is to become of events.
+/// The kind of an admin operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Dead and failed events go again, with all such of their aggregate, in order, with no attempt spent.
+    /// Sends dead and failed events again, in order, with their attempt counts reset. Retrying a dead event includes
+    /// all dead and failed events of its aggregate.
     Retry,
-    /// Held events are never sent; what waits behind them goes on.
+    /// Drops held events without sending them, which unblocks the events that wait behind them.
     Discard,
-    /// Published events are sent once more, or for the first time those that a stream was to begin after.
+    /// Sends published events again, or sends events that a stream skipped because it started after them.
     Replay,
 }
 
 impl Verb {
-    /// As the records have it.
+    /// The name stored in the audit log.
     pub fn name(self) -> &'static str {
         match self {
             Verb::Retry => "retry",
@@ -66,7 +70,7 @@ impl Verb {
             Verb::Replay => "replay",
         }
     }
-    /// The states of events that it can be done with; the first `usual` are meant where none is named.
+    /// The event states that this operation accepts. The defaults come first; see [`Act::states`].
     pub fn states(self) -> &'static [&'static str] {
         match self {
             Verb::Retry => &["dead", "retry", "discarded"],
@@ -74,36 +78,36 @@ impl Verb {
             Verb::Replay => &["published", "skipped"],
         }
     }
-    fn usual(self) -> usize {
+    fn default_state_count(self) -> usize {
         if self == Verb::Replay { 1 } else { 2 }
     }
 }
 
-/// What an operator wants.
+/// A request for an admin operation.
 #[derive(Clone, Debug)]
 pub struct Act {
-    /// What is to become of them.
+    /// The operation.
     pub verb: Verb,
-    /// Of these events.
+    /// The events to apply it to.
     pub selection: Selection,
-    /// The same in words, for the record.
+    /// The selection as text, for the audit log.
     pub words: String,
-    /// Replay: into this stream instead of the one that they were published in.
+    /// Replay only: the target stream. Defaults to the stream that published the events.
     pub to: Option<String>,
-    /// Replay: so many a second at most.
+    /// Replay only: the maximum number of events per second.
     pub rate: Option<f64>,
-    /// Replay: from the archive in this folder, where retention has put them.
+    /// Replay only: reads the events from the archive in this directory.
     pub archive: Option<PathBuf>,
-    /// Discard: only what has been as it is for so long.
+    /// Discard only: restricts the operation to held events that have not changed for this long.
     pub unchanged: Option<Duration>,
-    /// Who wants it.
+    /// The operator's name, for the audit log.
     pub who: String,
-    /// And why.
+    /// The reason, for the audit log.
     pub why: Option<String>,
 }
 
 impl Act {
-    /// What a relay does by itself: dead events that nobody decided on in this time are given up.
+    /// The operation with which a relay discards events that have been dead for `after`.
     pub(crate) fn forsake(stream: &str, relay: &str, after: Duration) -> Act {
         Act {
             verb: Verb::Discard,
@@ -114,11 +118,11 @@ impl Act {
             archive: None,
             unchanged: Some(after),
             who: format!("relay {relay}"),
-            why: Some("dead for as long as source.dead_retention says".into()),
+            why: Some("dead for longer than source.dead_retention".into()),
         }
     }
 
-    /// Says in the log what a relay has done by itself.
+    /// Logs the result of [`Act::forsake`].
     pub(crate) fn tell(&self, done: Done) {
         if done.events > 0 {
             let (events, record) = (done.events, done.record);
@@ -126,25 +130,25 @@ impl Act {
             tracing::warn!(
                 events,
                 record,
-                "gave dead events up: {why}; to send one after all: postbox events retry EVENT_ID --state discarded"
+                "discarded dead events: {why}; hint: to send one, run `postbox events retry EVENT_ID --state discarded`"
             );
         }
     }
 
-    /// The states of those that it changes.
+    /// The states of the events that this operation changes: the selected states, or else the verb's defaults.
     pub fn states(&self) -> Vec<String> {
         match &self.selection.states[..] {
-            // A stream that is to get what was before it: what it had by itself does not come twice.
+            // A backfill sends only the events that the stream skipped, so that it duplicates none.
             [] if self.to.is_some() && self.selection.stream.is_none() && self.archive.is_none() => {
                 vec!["skipped".into()]
             }
-            [] => self.verb.states()[..self.verb.usual()].iter().map(ToString::to_string).collect(),
+            [] => self.verb.states()[..self.verb.default_state_count()].iter().map(ToString::to_string).collect(),
             named => named.to_vec(),
         }
     }
 
-    /// What a held row `h` counts as. Who gives replays up means all that are not through, also what failed or waits behind such,
-    /// and no dead letter: these have numbers below zero.
+    /// SQL for the state under which this operation selects held row `h`. Discarding `replay` covers all unfinished
+    /// replays, including failed and waiting ones. It excludes dead letters, whose replay numbers are negative.
     pub(crate) fn state(&self) -> &'static str {
         if self.verb == Verb::Discard && self.selection.states.iter().any(|state| state == "replay") {
             "CASE WHEN h.replay > 0 AND h.state IN ('retry', 'waiting', 'dead') THEN 'replay' WHEN h.replay < 0 AND h.state = 'replay' THEN 'letter' ELSE h.state END"
@@ -154,133 +158,137 @@ impl Act {
     }
 }
 
-/// How many events a selection has, by state.
+/// The number of selected events in each state.
 pub type Counts = BTreeMap<String, u64>;
 
-/// One event in one stream.
+/// A summary of one event and its state in one stream.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Listed {
-    /// Empty while no relay has ever run.
+    /// The stream's name. Empty if no relay has run yet.
     pub stream: String,
-    /// Its id.
+    /// The event's UUID.
     pub event_id: String,
-    /// Its type.
+    /// The event type.
     pub event_type: String,
     /// The type of its aggregate.
     pub aggregate_type: String,
     /// The id of its aggregate.
     pub aggregate_id: String,
-    /// As [`Trace::state`](crate::admin::Trace::state).
+    /// The delivery state; see [`Trace::state`](crate::admin::Trace::state).
     pub state: String,
-    /// Answers about it that were no success.
+    /// The number of failed delivery attempts.
     pub attempts: u32,
-    /// RFC 3339.
+    /// When the event was written, in RFC 3339 format.
     pub written_at: String,
-    /// What the destination said last, if it is held.
+    /// The last delivery error, if the event is held.
     pub error: Option<String>,
 }
 
-/// All that was written of one event.
+/// A complete event as the application wrote it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shown {
-    /// Its id.
+    /// The event's UUID.
     pub event_id: String,
-    /// Its type.
+    /// The event type.
     pub event_type: String,
     /// The type of its aggregate.
     pub aggregate_type: String,
     /// The id of its aggregate.
     pub aggregate_id: String,
-    /// The aggregate's version, where the service has one.
+    /// The aggregate's version, if the application supplied one.
     pub aggregate_seq: Option<i64>,
-    /// Of its schema.
+    /// The version of the payload's schema.
     pub schema_version: i32,
-    /// Of its payload.
+    /// The payload's media type.
     pub content_type: String,
-    /// A JSON object, as it stands in the row.
+    /// The headers as stored: a JSON object.
     pub headers: String,
-    /// Where it goes, instead of where the routes say.
+    /// A destination that overrides the configured routes.
     pub destination: Option<String>,
-    /// RFC 3339.
+    /// When the event was written, in RFC 3339 format.
     pub written_at: String,
-    /// `None`: a tombstone.
+    /// The payload, or `None` for a tombstone.
     pub payload: Option<Payload>,
 }
 
 /// An event's content.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Payload {
-    /// Byte for byte as it was written.
+    /// JSON text, exactly as written.
     Json(String),
-    /// Anything else.
+    /// A payload in any other format.
     Binary(Vec<u8>),
 }
 
-/// What an act has done.
+/// The result of an admin operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Done {
-    /// The number of its record; zero when nothing was changed.
+    /// The id of the audit record, or 0 if nothing changed.
     pub record: i64,
-    /// Events changed.
+    /// The number of events changed.
     pub events: u64,
 }
 
-/// One command of an operator, as recorded.
+/// One admin operation in the audit log.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Record {
-    /// Its number.
+    /// The record's id.
     pub id: i64,
-    /// RFC 3339.
+    /// When the operation ran, in RFC 3339 format.
     pub at: String,
-    /// retry, discard, replay.
+    /// `retry`, `discard` or `replay`.
     pub verb: String,
-    /// Whose events.
+    /// The affected stream.
     pub stream: String,
-    /// Which events, as it was asked for.
+    /// The selection as the operator gave it.
     pub selection: String,
-    /// How many it changed.
+    /// The number of events changed.
     pub events: i64,
-    /// Who it was.
+    /// The operator or relay that ran the operation.
     pub who: String,
-    /// And why.
+    /// The reason given.
     pub why: Option<String>,
 }
 
-/// When the n-th event of a replay at this rate is due, in microseconds from its begin. They go out ten times a second, so that
-/// a high rate costs the relay few questions.
+/// When the `n`th event of a replay is due, in microseconds from the replay's start. Due times are rounded down to 100
+/// ms, so that a high rate needs few queries.
 pub(crate) fn due(n: u64, rate: Option<f64>) -> i64 {
     const SLOT: i64 = 100_000;
     rate.map_or(0, |rate| (n as f64 * 1e6 / rate) as i64 / SLOT * SLOT)
 }
 
-/// A stream is through with an event in this state, and holds nothing of it.
+/// The states in which a stream has finished with an event and does not hold it.
 pub(crate) const THROUGH: [&str; 2] = ["published", "skipped"];
 
-/// The streams that are meant, of all there are.
+/// Returns the named stream, or `all` without a name.
 ///
 /// # Errors
-/// There is none of that name.
+/// The named stream does not exist.
 pub(crate) fn named(all: Vec<String>, name: Option<&str>) -> Result<Vec<String>, String> {
     match name {
         None => Ok(all),
         Some(name) if all.iter().any(|stream| stream == name) => Ok(vec![name.into()]),
-        Some(name) if all.is_empty() => Err(format!("there is no stream {name:?}: no relay has run on this database")),
-        Some(name) => Err(format!("there is no stream {name:?}; there are: {}", all.join(", "))),
+        Some(name) if all.is_empty() => {
+            Err(format!("stream {name:?} does not exist: no relay has run on this database"))
+        }
+        Some(name) => Err(format!("stream {name:?} does not exist; hint: use one of: {}", all.join(", "))),
     }
 }
 
-/// The stream that a replay's events were published in, and the one that they go to, of all there are.
+/// Resolves the origin and target streams of a replay among `all` streams.
 ///
 /// # Errors
-/// It is not said, or there is none of that name.
+/// A stream does not exist, or there are several and the operation names none.
 pub(crate) fn way(all: &[String], act: &Act) -> Result<(String, String), String> {
     let one = |name: &str| named(all.to_vec(), Some(name)).map(|mut found| found.remove(0));
     match (&act.selection.stream, &act.to, all) {
         (Some(from), to, _) => Ok((one(from)?, one(to.as_ref().unwrap_or(from))?)),
         (None, Some(to), _) => Ok((one(to)?, one(to)?)),
         (None, None, [only]) => Ok((only.clone(), only.clone())),
-        (None, None, []) => Err("nothing was published yet: no relay has run on this database".into()),
-        (None, None, _) => Err(format!("say in which stream: {}", all.join(", "))),
+        (None, None, []) => Err("nothing to replay: no relay has run on this database".into()),
+        (None, None, _) => {
+            Err(format!("the outbox has several streams; hint: pass --stream with one of: {}", all.join(", ")))
+        }
     }
 }
 

@@ -1,5 +1,7 @@
-//! The archive: events whose time is over, as lines of JSON, compressed, in a folder for each month. They are on the disk before
-//! anything is deleted: written under a temporary name, flushed, renamed. A file that is there is never changed.
+//! Reads and writes the archive of expired events: gzip-compressed JSON Lines files in one directory per month.
+//!
+//! Retention deletes events only after their file is durable: written under a temporary name, synced and renamed. A
+//! finished file never changes.
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -11,30 +13,30 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Files open at once: `created_at` is the writer's to choose, and may name a thousand months.
+/// The limit on open files. The application chooses `created_at`, so one batch can span a thousand months.
 const OPEN_MAX: usize = 8;
-/// Nobody writes to a file any more that has not changed for so long.
-const UNFINISHED: Duration = Duration::from_secs(3_600);
+/// A temporary file that has not changed for this long is considered abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 
-type Writing = GzEncoder<BufWriter<File>>;
+type Encoder = GzEncoder<BufWriter<File>>;
 
-/// Events that are to go together. Dropped before its end it leaves nothing.
+/// A batch of events that are archived together. Dropping it before [`Portion::end`] removes its files.
 pub(crate) struct Portion {
     folder: PathBuf,
-    /// What the names of its files begin with: the same for the same events, so that those archived twice are there once.
+    /// The file name prefix. The same events get the same prefix, so archiving them twice yields one file.
     name: String,
-    /// In temporary names: a writer whose time is over may still be at it when the next one begins.
+    /// Makes temporary names unique, because a writer that timed out may still be running when the next one starts.
     writer: String,
-    open: BTreeMap<String, Writing>,
+    open: BTreeMap<String, Encoder>,
     /// Temporary files and the month that each is for.
     files: Vec<(PathBuf, String)>,
 }
 
 impl Portion {
-    /// Writes nothing yet.
+    /// Starts a batch. Files are created on the first append.
     pub(crate) fn begin(folder: &Path, name: &str) -> Portion {
         let writer = uuid::Uuid::now_v7().simple().to_string();
-        Portion { folder: folder.into(), name: plain(name), writer, open: BTreeMap::new(), files: Vec::new() }
+        Portion { folder: folder.into(), name: sanitize(name), writer, open: BTreeMap::new(), files: Vec::new() }
     }
 
     /// Appends to the file of a month (`2026-12`). An event is one line, which may come in several pieces.
@@ -48,19 +50,19 @@ impl Portion {
                 self.close()?;
             }
             let folder = self.folder.join(month);
-            // Not the archive's own folder: it may be a disk that is not there now.
+            // Never create the archive's root directory: it may be on a disk that is not mounted.
             fs::create_dir(&folder).or_else(|e| if folder.is_dir() { Ok(()) } else { Err(e) })?;
-            forget_unfinished(&folder, &self.writer);
+            remove_abandoned(&folder, &self.writer);
             let file = folder.join(format!(".{}-{}-{}.part", self.name, self.files.len(), self.writer));
             self.files.push((file.clone(), month.into()));
-            // Retention is paced by the disk, not by this: fast is small enough.
+            // Fast compression is small enough, and keeps the CPU from becoming retention's bottleneck.
             self.open.insert(month.into(), GzEncoder::new(BufWriter::new(File::create(file)?), Compression::fast()));
         }
         let lines = self.open.get_mut(month).expect("opened above");
         lines.write_all(bytes)
     }
 
-    /// All that is written is on the disk.
+    /// Closes the open files and syncs them to disk.
     fn close(&mut self) -> io::Result<()> {
         for lines in std::mem::take(&mut self.open).into_values() {
             lines.finish()?.into_inner()?.sync_all()?;
@@ -68,11 +70,11 @@ impl Portion {
         Ok(())
     }
 
-    /// From here on they are archived, whatever crashes.
+    /// Commits the batch. After this returns, the archived events survive a crash.
     pub(crate) fn end(mut self) -> Result<(), SourceError> {
         let ended = self.close().and_then(|()| {
             while let Some((file, month)) = self.files.last() {
-                place(file, &self.folder.join(month), &self.name)?;
+                commit_file(file, &self.folder.join(month), &self.name)?;
                 self.files.pop();
             }
             Ok(())
@@ -85,30 +87,31 @@ impl Portion {
 impl Drop for Portion {
     fn drop(&mut self) {
         for (file, _) in &self.files {
-            let _ = fs::remove_file(file); // what is left of it has no name that anybody reads
+            let _ = fs::remove_file(file); // readers ignore leftover temporary files
         }
     }
 }
 
-/// What a writer that was killed has left, as far as it can be removed. Another one at work writes more often.
-fn forget_unfinished(folder: &Path, writer: &str) {
+/// Removes the temporary files of crashed writers, ignoring errors. An active writer's files are too recent to match.
+fn remove_abandoned(folder: &Path, writer: &str) {
     for file in fs::read_dir(folder).into_iter().flatten().flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
         let changed = file.metadata().and_then(|file| file.modified());
-        let old = changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > UNFINISHED));
+        let old = changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED_AFTER));
         if old && name.ends_with(".part") && !name.contains(writer) {
             let _ = fs::remove_file(file.path());
         }
     }
 }
 
-/// As a file may be called anywhere.
-fn plain(name: &str) -> String {
+/// Replaces characters that are not portable in file names.
+fn sanitize(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect()
 }
 
-/// Gives a written file its name, unless the same is there already, as after a crash before its events were deleted.
-fn place(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
+/// Gives a temporary file its final name, or removes it if an identical file exists. That happens after a crash between
+/// archiving and deleting.
+fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
     for n in 1.. {
         let number = if n == 1 { String::new() } else { format!("-{n}") };
         let target = folder.join(format!("{name}{number}.jsonl.gz"));
@@ -116,19 +119,19 @@ fn place(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
             fs::rename(file, &target)?;
             break;
         }
-        if same(file, &target)? {
+        if same_content(file, &target)? {
             fs::remove_file(file)?;
             break;
         }
     }
-    // Where folders can be flushed; those of remote disks often cannot.
+    // Best effort: network file systems often cannot sync directories.
     for folder in [Some(folder), folder.parent()].into_iter().flatten() {
         let _ = File::open(folder).and_then(|folder| folder.sync_all());
     }
     Ok(())
 }
 
-fn same(one: &Path, other: &Path) -> io::Result<bool> {
+fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
     if fs::metadata(one)?.len() != fs::metadata(other)?.len() {
         return Ok(false);
     }
@@ -142,20 +145,20 @@ fn same(one: &Path, other: &Path) -> io::Result<bool> {
     }
 }
 
-/// The files of an outbox in the order of their events, of the months from `since` to `until`.
+/// Lists the files of the months from `since` to `until`, in event order. `place` is the outbox's file name prefix.
 pub(crate) fn files(
     folder: &Path,
     place: &str,
     since: Option<&str>,
     until: Option<&str>,
 ) -> Result<Vec<PathBuf>, SourceError> {
-    let begin = format!("{}-", plain(place));
-    let meant = |month: &str| since.is_none_or(|since| month >= since) && until.is_none_or(|until| month <= until);
+    let begin = format!("{}-", sanitize(place));
+    let in_range = |month: &str| since.is_none_or(|since| month >= since) && until.is_none_or(|until| month <= until);
     let find = || -> io::Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for month in fs::read_dir(folder)? {
             let month = month?;
-            if month.file_type()?.is_dir() && meant(&month.file_name().to_string_lossy()) {
+            if month.file_type()?.is_dir() && in_range(&month.file_name().to_string_lossy()) {
                 for file in fs::read_dir(month.path())? {
                     files.push(file?.path());
                 }
@@ -168,11 +171,11 @@ pub(crate) fn files(
     files.retain(|file| name(file).ends_with(".jsonl.gz"));
     let (mut own, others): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| name(file).starts_with(&begin));
     match others.first() {
-        // A restored or renamed database has files of its earlier name.
+        // A restored or renamed database has files under its previous name.
         Some(other) => {
             let message = format!(
-                "not all files of these months are of {place}: one is {}. If that is this outbox under an earlier name, give it the \
-                 new one; another outbox needs a folder of its own",
+                "archive file {} does not belong to outbox {place}; hint: if this outbox was renamed, rename its files \
+                 to match; otherwise give each outbox its own archive directory",
                 name(other)
             );
             Err(SourceError::new(SourceErrorKind::Refused, message))
@@ -196,7 +199,8 @@ impl Lines {
         Ok(Lines { path: path.into(), lines: BufReader::new(flate2::read::GzDecoder::new(file)).split(b'\n') })
     }
 
-    /// The next lines, a megabyte and one at most; none at the end. As bytes: a database of encoding SQL_ASCII has any in its texts.
+    /// Reads the next lines, stopping once they reach 1 MiB. Returns none at the end of the file. Lines are bytes,
+    /// because a SQL_ASCII database can contain invalid UTF-8.
     pub(crate) fn some(mut self) -> Result<(Lines, Vec<Vec<u8>>), SourceError> {
         let (mut some, mut bytes) = (Vec::new(), 0);
         while bytes < 1 << 20
@@ -211,14 +215,15 @@ impl Lines {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> SourceError {
-    let message = format!("the archive's {} cannot be read: {error}", path.display());
+    let message = format!("the archive path {} cannot be read: {error}", path.display());
     SourceError::new(SourceErrorKind::Unavailable, message)
 }
 
-/// What keeps retention from going on.
+/// The error for a failed archive write, which stalls retention.
 pub(crate) fn failed(folder: &Path, error: io::Error) -> SourceError {
     let message = format!(
-        "the archive {} cannot be written: {error}. Events stay in the outbox until it can; see source.archive",
+        "the archive {} cannot be written: {error}; hint: check source.archive; events stay in the outbox until they \
+         are archived",
         folder.display()
     );
     SourceError::new(SourceErrorKind::Unavailable, message).caused_by(error)
@@ -237,7 +242,7 @@ mod tests {
         portion.end()
     }
 
-    /// Each file below, with its text.
+    /// The relative path and the text of each archive file.
     fn files(folder: &Path) -> Vec<(String, String)> {
         let mut all = Vec::new();
         for month in fs::read_dir(folder).unwrap() {
@@ -300,13 +305,13 @@ mod tests {
         drop(portion);
         assert_eq!(files(folder.path()), []);
         let left = |name: &str| File::create(folder.path().join("2026-11").join(name)).unwrap();
-        let old = std::time::SystemTime::now() - 2 * UNFINISHED;
+        let old = std::time::SystemTime::now() - 2 * ABANDONED_AFTER;
         left(".two-0-a.part").set_modified(old).unwrap();
         drop(left(".two-0-b.part"));
         written(folder.path(), &[("2026-11", "1")]).unwrap();
         let there = fs::read_dir(folder.path().join("2026-11")).unwrap().map(|file| file.unwrap().file_name());
         let there: Vec<String> =
             there.map(|name| name.into_string().unwrap()).filter(|name| name.ends_with("part")).collect();
-        assert_eq!(there, [".two-0-b.part"], "what a killed writer left goes when it is old");
+        assert_eq!(there, [".two-0-b.part"], "only abandoned temporary files are removed");
     }
 }

@@ -1,5 +1,5 @@
-//! Events from nowhere: as many as asked for, made up in memory. It shows what engine and sink take on their own,
-//! with no database in the way; nothing is recorded, and a restart begins anew.
+//! A source that generates events in memory, to measure the engine and a sink without a database. It records no
+//! progress, so a restart begins with the first event again.
 
 use postbox_engine::{
     Changes, ClaimLimit, EventParts, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, PageBuilder, SourceError,
@@ -7,21 +7,21 @@ use postbox_engine::{
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// `events` events of 500 bytes over 10,000 aggregates, then silence.
+/// Generates a fixed number of 500-byte events across 10,000 aggregates, then stays idle.
 pub struct MemoryLog {
     events: u64,
     made: AtomicU64,
 }
 
-/// As the log sources on databases.
+/// Events per page, as in the database sources.
 const PAGE: u64 = 2_000;
 const AGGREGATES: u64 = 10_000;
 const PAYLOAD: usize = 500;
-/// Nobody else can have it.
+/// The lease can be long, because no other relay competes for it.
 const LEASE: Duration = Duration::from_secs(3600);
 
 impl MemoryLog {
-    /// So many events.
+    /// Creates a log that generates `events` events.
     pub fn new(events: u64) -> MemoryLog {
         MemoryLog { events, made: AtomicU64::new(0) }
     }

@@ -1,12 +1,12 @@
-//! An orphan is a held row whose event was deleted from the outbox. It would block its aggregate for ever, so the relay
-//! discards it and records that like an operator's `discard`. This module has what the databases share.
+//! An orphan is a held row whose event was deleted from the outbox. It would block its aggregate forever, so the relay
+//! discards it and records that like an operator's `discard`. This module has the parts common to all databases.
 
 use std::time::Duration;
 
-/// Between two searches.
+/// The time between searches.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// One search checks so many due rows, and so many of the others in rotation. That takes a few milliseconds.
+/// One search checks this many due rows, and this many other rows in rotation. That takes a few milliseconds.
 pub(crate) const ROWS_MAX: i64 = 1_000;
 
 /// The reason in the held row and in `postbox events log`.

@@ -1,8 +1,12 @@
-//! What people ask of a SQLite outbox: see [`crate::admin`](mod@crate::admin). Works while no relay runs, and disturbs none that does.
+//! Status, checks and maintenance of a SQLite outbox. See [`crate::admin`](mod@crate::admin) for the types.
+//!
+//! Each function opens its own connection, and works with or without running relays. Each fails if the file or the
+//! outbox does not exist, if this build cannot use the schema, or if SQLite reports an error.
 
 use super::connection::Database;
 use super::error::{Failure, refused};
-use super::repair::require_intact;
+use super::lease::{HALT_DETECTION_TIME, HAS_DEAD_EVENT};
+use super::schema::{require_intact, with_outbox};
 use crate::admin::{Finding, StreamStatus, Trace};
 use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
@@ -11,12 +15,12 @@ use rusqlite::{Connection, OpenFlags, Row, Transaction, TransactionBehavior, par
 use std::path::Path;
 use std::time::Duration;
 
-/// Pending events are counted one by one up to here.
+/// Pending events are counted exactly up to this number, and estimated above it.
 const EXACT_MAX: i64 = 10_000;
 
-/// One row per stream that a relay ever worked for.
+/// Returns the status of every stream that a relay has served.
 pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, SourceError> {
-    ask(path, schema, "read the status", |database, c| {
+    with_outbox(path, schema, "read the status", |database, c| {
         let sql = "SELECT stream, owner, oldest_unpublished, pending, retry, waiting, delayed, dead, oldest_held, oldest_dead,
             last_settled, last_error, replay, oldest_pending FROM \"postbox_lag\" ORDER BY stream";
         let mut statement = c.prepare(&database.sql(sql))?;
@@ -27,10 +31,11 @@ pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, Sour
     .await
 }
 
-/// What became of an event, in each stream; empty when the log does not have it. Any spelling of the UUID will do.
+/// Returns an event's delivery state in each stream, or nothing if the event is not in the outbox. Accepts any UUID
+/// format.
 pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trace>, SourceError> {
     let event_id = uuid::Uuid::try_parse(event_id).map_or(event_id.to_owned(), |id| id.hyphenated().to_string());
-    ask(path, schema, "trace the event", move |database, c| {
+    with_outbox(path, schema, "trace the event", move |database, c| {
         let sql =
             "SELECT stream, state, written_at, sent_at, published_at, relay, attempts, error, operator FROM \"postbox_trace\"
             WHERE event_id = ?1 ORDER BY stream, replay";
@@ -60,7 +65,7 @@ pub(crate) async fn round_trips(
     event_id: &str,
 ) -> Result<Vec<(String, Duration)>, SourceError> {
     let event_id = event_id.to_owned();
-    ask(path, schema, "trace the event", move |database, c| {
+    with_outbox(path, schema, "trace the event", move |database, c| {
         let sql = "SELECT stream, max((julianday(published_at) - julianday(written_at)) * 86400.0, 0.0) FROM \"postbox_trace\"
             WHERE event_id = ?1 AND published_at IS NOT NULL";
         let mut statement = c.prepare(&database.sql(sql))?;
@@ -70,10 +75,10 @@ pub(crate) async fn round_trips(
     .await
 }
 
-/// Writes one event in a transaction of its own; when it returns, the event is on the disk.
+/// Writes one event in its own transaction. The event is durable when the call returns.
 pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
     let (outbox, event) = (postbox::rusqlite::Outbox::new(schema), event.clone());
-    ask(path, schema, "write the event", move |_, c| {
+    with_outbox(path, schema, "write the event", move |_, c| {
         c.pragma_update(None, "synchronous", "FULL")?;
         let tx = Transaction::new_unchecked(c, TransactionBehavior::Immediate)?;
         outbox.publish(&tx, &event).map_err(|e| refused(e.to_string()).caused_by(e))?;
@@ -82,7 +87,7 @@ pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Resul
     .await
 }
 
-/// Looks at all that a relay needs of the file; changes nothing.
+/// Checks that a relay can use the file, without changing it. Errors are returned as findings.
 pub async fn check(path: &Path, schema: &str) -> Vec<Finding> {
     let (file, prefix) = (path.to_owned(), schema.to_owned());
     let checked = tokio::task::spawn_blocking(move || check_file(&file, &prefix)).await;
@@ -92,14 +97,14 @@ pub async fn check(path: &Path, schema: &str) -> Vec<Finding> {
 fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
     let database = match Database::open_unchecked(path, schema, OpenFlags::empty()) {
         Ok(database) => database,
-        Err(e) => return vec![bad(e.to_string(), None)], // it names its remedy
+        Err(e) => return vec![bad(e.to_string(), None)], // the message includes the hint
     };
     let shown = path.display();
     let mut findings = vec![good(format!("{shown}: opened, SQLite {}", rusqlite::version()))];
-    let looked = database.attempt("check it", |c| {
+    let checked = database.run("check the database", |c| {
         let found = require_intact(&database, &SQLITE[0])?;
         if found == 0 {
-            findings.push(bad(format!("{shown}: there is no outbox"), Some("postbox migrate")));
+            findings.push(bad(format!("{shown}: the outbox does not exist"), Some("postbox migrate")));
             return Ok(());
         }
         findings.push(good(format!("tables {schema}_*: version {found}")));
@@ -110,53 +115,49 @@ fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
             bad(format!("journal_mode: {mode}; readers and writers block each other"), Some("postbox migrate"))
         });
         c.execute_batch("BEGIN IMMEDIATE; ROLLBACK")?;
-        findings.push(good(format!("{shown}: may be written")));
-        for (stream, wrong) in streams_ahead(&database, c, schema)? {
-            findings.push(match wrong {
-                None => good(format!("stream {stream}: its cursor lies within the outbox")),
+        findings.push(good(format!("{shown}: writable")));
+        for (stream, reset_sql) in streams_ahead(&database, c, schema)? {
+            findings.push(match reset_sql {
+                None => good(format!("stream {stream}: the cursor is valid")),
                 Some(_) => bad(
-                    format!("stream {stream}: its cursor is beyond the newest event; the outbox was made anew"),
+                    format!("stream {stream}: the cursor is beyond the newest event; the outbox was recreated"),
                     Some("postbox rebase"),
                 ),
             });
         }
         SQLITE[1..].iter().try_for_each(|part| require_intact(&database, part).map(drop))
     });
-    if let Err(e) = looked {
+    if let Err(e) = checked {
         findings.push(bad(e.to_string(), None));
     }
     findings
 }
 
-/// An event of stream ?1 is dead, and still there.
-pub(super) const DEAD: &str =
-    "EXISTS (SELECT 1 FROM \"postbox_held\" h WHERE stream = ?1 AND state = 'dead' AND replay = 0
-    AND EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = h.id))";
-
-/// Of a stream that halts: nobody may serve it while one of its events is dead. Its lease has no owner then, and tells by its end
-/// that a relay lives: see [`retire`].
+/// Polls a stream that halts on dead events. No relay may serve it while it has one. The lease then has no owner, and
+/// its `until` column serves as the halted relay's heartbeat for [`retire`].
 pub(crate) async fn look(path: &Path, schema: &str, stream: &str) -> Result<View, SourceError> {
     let stream = stream.to_owned();
-    let dead = ask(path, schema, "look for dead events", move |database, c| {
+    let dead = with_outbox(path, schema, "check for dead events", move |database, c| {
         let sql = format!(
-            "SELECT {DEAD}, EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND owner IS NULL AND coalesce(until, 0) < {{now}} + ?2 / 2)"
+            "SELECT {HAS_DEAD_EVENT}, EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND owner IS NULL AND coalesce(until, 0) < {{now}} + ?2 / 2)"
         );
-        let asked = (&stream, LIVES.as_millis() as i64);
-        let (dead, untold) = c.prepare(&database.sql(&sql))?.query_row(asked, |r| Ok((r.get(0)?, r.get(1)?)))?;
-        if dead && untold {
+        let parameters = (&stream, HEARTBEAT_TTL.as_millis() as i64);
+        let (dead, heartbeat_due) =
+            c.prepare(&database.sql(&sql))?.query_row(parameters, |r| Ok((r.get(0)?, r.get(1)?)))?;
+        if dead && heartbeat_due {
             let sql = "UPDATE \"postbox_lease\" SET until = {now} + ?2 WHERE stream = ?1 AND owner IS NULL";
-            c.prepare(&database.sql(sql))?.execute(asked)?;
+            c.prepare(&database.sql(sql))?.execute(parameters)?;
         }
         Ok(dead)
     });
-    let view = View { lives: HALTS_WITHIN, ..View::alone() };
+    let view = View { lives: HALT_DETECTION_TIME, ..View::alone() };
     Ok(if dead.await? { View { owners: vec![], closed: Some(Closed::Halted), ..view } } else { view })
 }
 
-/// A relay that halts lives no more.
+/// Clears the heartbeat of a halted relay that is shutting down.
 pub(crate) async fn leave(path: &Path, schema: &str, stream: &str) -> Result<(), SourceError> {
     let stream = stream.to_owned();
-    ask(path, schema, "leave the stream", move |database, c| {
+    with_outbox(path, schema, "leave the stream", move |database, c| {
         let sql = "UPDATE \"postbox_lease\" SET until = NULL WHERE stream = ?1 AND owner IS NULL";
         c.prepare(&database.sql(sql))?.execute([stream])?;
         Ok(())
@@ -164,21 +165,21 @@ pub(crate) async fn leave(path: &Path, schema: &str, stream: &str) -> Result<(),
     .await
 }
 
-/// How often it looks is half of that.
-pub(super) const HALTS_WITHIN: Duration = Duration::from_secs(1);
-/// How long a relay that halts counts as living without another look.
-const LIVES: Duration = Duration::from_secs(3);
+/// How long the heartbeat of a halted relay stays valid.
+const HEARTBEAT_TTL: Duration = Duration::from_secs(3);
 
-/// Forgets a stream that no living relay has in its configuration, whether it has the lease or halts: such a one would begin the
-/// stream anew.
+/// Deletes a stream's state and returns 0. If the stream has held events, deletes nothing and returns their number.
+///
+/// # Errors
+/// A running relay, active or halted, has the stream in its configuration and would recreate it.
 pub(crate) async fn retire(path: &Path, schema: &str, stream: &str) -> Result<u64, SourceError> {
     let stream = stream.to_owned();
-    tokio::time::sleep(HALTS_WITHIN).await; // one that has just halted says by then that it lives
-    ask(path, schema, "retire the stream", move |database, c| {
+    tokio::time::sleep(HALT_DETECTION_TIME).await; // lets a relay that has just halted write its heartbeat
+    with_outbox(path, schema, "retire the stream", move |database, c| {
         let tx = Transaction::new_unchecked(c, TransactionBehavior::Immediate)?;
         let lives = "SELECT EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND until > {now})";
         if tx.query_row(&database.sql(lives), [&stream], |r| r.get(0))? {
-            return Err(refused(format!("a relay lives and has stream {stream}")).into());
+            return Err(refused(format!("stream {stream} is in use by a running relay")).into());
         }
         let held = "SELECT count(*) FROM \"postbox_held\" WHERE stream = ?1 AND replay = 0 AND state IN ('retry', 'waiting', 'dead', 'delayed')
             AND EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id)";
@@ -195,10 +196,11 @@ pub(crate) async fn retire(path: &Path, schema: &str, stream: &str) -> Result<u6
     .await
 }
 
-/// Begins each stream anew whose cursor has passed events that this outbox never had; how many events wait for them then.
+/// Resets every stream whose cursor is ahead of the outbox, as happens when the outbox is recreated. Returns the
+/// pending events summed over those streams, or `None` if no stream needed a reset.
 pub async fn rebase(path: &Path, schema: &str) -> Result<Option<u64>, SourceError> {
     let name = schema.to_owned();
-    ask(path, schema, "mend the cursors", move |database, c| {
+    with_outbox(path, schema, "reset the cursors", move |database, c| {
         let ahead: Vec<String> = streams_ahead(database, c, &name)?.into_iter().filter_map(|(_, sql)| sql).collect();
         if ahead.is_empty() {
             return Ok(None);
@@ -213,7 +215,7 @@ pub async fn rebase(path: &Path, schema: &str) -> Result<Option<u64>, SourceErro
     .await
 }
 
-/// Each stream, and the statement that mends its cursor where that has passed events never written.
+/// Lists the streams, each with the SQL that resets it if its cursor is ahead of the outbox.
 fn streams_ahead(database: &Database, c: &Connection, schema: &str) -> Result<Vec<(String, Option<String>)>, Failure> {
     let sql = "SELECT stream, max(last_id) > (SELECT coalesce(max(seq), 0) FROM sqlite_sequence WHERE name = ?1)
         FROM \"postbox_cursor\" GROUP BY stream";
@@ -222,7 +224,7 @@ fn streams_ahead(database: &Database, c: &Connection, schema: &str) -> Result<Ve
     let mut streams = Vec::new();
     for row in rows {
         let (stream, ahead): (String, bool) = row?;
-        let remedy = database.restart_statement(&stream);
+        let remedy = database.reset_stream_sql(&stream);
         streams.push((stream, ahead.then_some(remedy)));
     }
     Ok(streams)
@@ -234,7 +236,7 @@ fn stream_status(r: &Row<'_>) -> rusqlite::Result<StreamStatus> {
     };
     Ok(StreamStatus {
         stream: r.get(0)?,
-        shard: 0, // one writer at a time needs no more
+        shard: 0, // SQLite has one writer, so a stream has one shard
         owner: r.get(1)?,
         oldest_unpublished: age(2)?,
         pending: r.get::<_, i64>(3)?.max(0) as u64,
@@ -253,7 +255,7 @@ fn stream_status(r: &Row<'_>) -> rusqlite::Result<StreamStatus> {
     })
 }
 
-/// The view estimates by ids; few events are counted.
+/// Replaces the view's estimate, which is based on ids, with an exact count if the backlog is small.
 fn count_pending(database: &Database, c: &Connection, stream: StreamStatus) -> Result<StreamStatus, Failure> {
     let sql = "SELECT count(*) FROM (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id > coalesce(
         (SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = ?1), 0) LIMIT ?2 + 1)";
@@ -263,21 +265,6 @@ fn count_pending(database: &Database, c: &Connection, stream: StreamStatus) -> R
     } else {
         StreamStatus { pending: counted as u64, pending_is_estimate: false, ..stream }
     })
-}
-
-/// One question, on a connection of its own, off the async threads.
-pub(super) async fn ask<T: Send + 'static>(
-    path: &Path,
-    schema: &str,
-    doing: &'static str,
-    question: impl FnOnce(&Database, &Connection) -> Result<T, Failure> + Send + 'static,
-) -> Result<T, SourceError> {
-    let (path, schema) = (path.to_owned(), schema.to_owned());
-    let answered = tokio::task::spawn_blocking(move || {
-        let database = Database::open(&path, &schema)?;
-        database.attempt(doing, |c| question(&database, c))
-    });
-    answered.await.expect("the question does not panic")
 }
 
 fn good(what: impl Into<String>) -> Finding {

@@ -1,11 +1,10 @@
-//! Archives events before retention deletes them: page by page, since the relay waits for this thread. When a portion is on the disk,
-//! those that it has are deleted, and no others.
+//! Archives expired events before retention deletes them. Each step writes one page, because the relay's requests wait
+//! for the same thread. Once a batch of pages is durable, retention deletes exactly the events in that batch.
 
-use super::Options;
 use super::connection::Database;
 use super::error::Failure;
-use super::recall::place;
-use super::retention::{free, passed};
+use super::expiry::{not_held_within, slowest_cursor};
+use super::options::Options;
 use crate::archive::Portion;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox::schema::quote;
@@ -15,40 +14,40 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde_json::json;
 use std::time::Duration;
 
-/// Events looked at in one page.
-const PAGE: i64 = 500;
-/// Bytes in one page, one event more at most.
-const BYTES_MAX: usize = 1 << 20;
-/// Events in one portion: the list of them is kept until they are deleted.
-const EVENTS_MAX: i64 = 1_000_000;
-/// Bytes in one portion, before they are compressed: the relay waits until it is on the disk.
-const PORTION_MAX: usize = 64 << 20;
+/// Events per page.
+const PAGE_EVENTS_MAX: i64 = 500;
+/// Bytes per page. The last event may exceed the limit.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Events per batch. Their ids are kept in a temporary table until the events are deleted.
+const BATCH_EVENTS_MAX: i64 = 1_000_000;
+/// Uncompressed bytes per batch. The relay waits while the batch is synced to disk.
+const BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// A longer value is streamed into the archive as base64 instead of being loaded.
 const VALUE_BYTES_MAX: usize = 16 << 20;
 /// Bytes streamed at once. A multiple of three, so that the pieces encode without padding.
 const PIECE_BYTES: usize = 3 << 18;
 
-/// The event `o` is archived.
-pub(super) const LISTED: &str = "o.id IN (SELECT id FROM temp.postbox_archived)";
+/// SQL condition: event `o` is in the archived batch.
+pub(super) const IS_ARCHIVED: &str = "o.id IN (SELECT id FROM temp.postbox_archived)";
 
 #[derive(Default)]
 pub(super) struct Archive {
-    portion: Option<Portion>,
-    /// Looked at up to this event.
+    batch: Option<Portion>,
+    /// The id of the last event examined.
     at: i64,
     events: i64,
     bytes: usize,
-    /// Up to here all that may go is archived and listed.
+    /// Set once the batch is durable: the expired events up to this id are archived and match [`IS_ARCHIVED`].
     pub(super) ready: Option<i64>,
 }
 
 impl Archive {
-    /// Archives the next page. False: there is nothing to do, or it is ready.
+    /// Archives the next page. Returns false if there is nothing to archive or the batch is complete.
     pub(super) fn page(&mut self, database: &Database, options: &Options, keep: Duration) -> Result<bool, SourceError> {
-        let done = database.attempt("archive old events", |c| self.step(database, c, options, keep));
+        let done = database.run("archive old events", |c| self.step(database, c, options, keep));
         if done.is_err() {
-            *self = Archive::default(); // from the beginning, and what was written goes
+            *self = Archive::default(); // removes the partial files and starts over
         }
         done
     }
@@ -61,26 +60,26 @@ impl Archive {
         keep: Duration,
     ) -> Result<bool, Failure> {
         let Some(folder) = &options.archive else { return Ok(false) };
-        if self.portion.is_none() {
-            // A portion for each quarter of the retention, or there would be a file for each minute.
+        if self.batch.is_none() {
+            // Start one batch per quarter of the retention period, to avoid writing a file every minute.
             let late = keep + keep / 4;
-            // And one relay for all: that of the first stream which is served.
+            // Only one relay archives: the owner of the first stream, by name, that archives and has a live lease.
             let sql = format!(
                 "SELECT id FROM \"postbox_outbox\" o WHERE id <= ?1 AND {}
                  AND ?2 = (SELECT min(stream) FROM \"postbox_lease\" WHERE archives AND owner IS NOT NULL AND until > {{now}}) ORDER BY id LIMIT 1",
-                free(late)
+                not_held_within(late)
             );
             let first = |row: &Row<'_>| row.get::<_, i64>(0);
             let first = c
                 .prepare(&database.sql(&sql))?
-                .query_row(params![passed(database, c, late)?, options.stream], first)
+                .query_row(params![slowest_cursor(database, c, late)?, options.stream], first)
                 .optional()?;
             let Some(first) = first else { return Ok(false) };
             c.execute_batch("CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY); DELETE FROM temp.postbox_archived")?;
-            self.portion = Some(Portion::begin(folder, &format!("{}-{first:012}", place(database))));
+            self.batch = Some(Portion::begin(folder, &format!("{}-{first:012}", file_prefix(database))));
             self.at = first - 1;
         }
-        let portion = self.portion.as_mut().expect("begun above");
+        let batch = self.batch.as_mut().expect("begun above");
         let all = c.prepare(&database.sql("SELECT * FROM \"postbox_outbox\""))?;
         let names = Vec::from_iter(all.column_names());
         // Two columns for each: the value, or the type of a value that is too long to load.
@@ -93,34 +92,39 @@ impl Archive {
             "SELECT strftime('%Y-%m', o.created_at / 1000.0, 'unixepoch'), o.id, (SELECT json_group_array(h.stream)
              FROM \"postbox_lease\" l JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id
              WHERE h.replay = 0 AND h.state = 'discarded') AS discarded{columns} FROM \"postbox_outbox\" o
-             WHERE id > ?1 AND id <= ?2 AND {} ORDER BY id LIMIT {PAGE}",
-            free(keep)
+             WHERE id > ?1 AND id <= ?2 AND {} ORDER BY id LIMIT {PAGE_EVENTS_MAX}",
+            not_held_within(keep)
         );
         let mut statement = c.prepare(&database.sql(&sql))?;
-        let mut rows = statement.query(params![self.at, passed(database, c, keep)?])?;
+        let mut rows = statement.query(params![self.at, slowest_cursor(database, c, keep)?])?;
         let mut list = c.prepare("INSERT INTO temp.postbox_archived VALUES (?1)")?;
         let (mut events, mut bytes) = (0, 0);
-        while bytes < BYTES_MAX
+        while bytes < PAGE_BYTES_MAX
             && let Some(row) = rows.next()?
         {
             let month: String = row.get(0)?;
             self.at = row.get(1)?;
             write_line(database, row, &names, |piece| {
                 bytes += piece.len();
-                portion.append(&month, piece.as_bytes())
+                batch.append(&month, piece.as_bytes())
             })?;
             list.execute([self.at])?;
             events += 1;
         }
         (self.events, self.bytes) = (self.events + events, self.bytes + bytes);
-        if events > 0 && self.events < EVENTS_MAX && self.bytes < PORTION_MAX {
+        if events > 0 && self.events < BATCH_EVENTS_MAX && self.bytes < BATCH_BYTES_MAX {
             return Ok(true);
         }
-        self.portion.take().expect("begun above").end()?;
-        tracing::info!(events = self.events, folder = %folder.display(), "archived events whose time is over");
+        self.batch.take().expect("begun above").end()?;
+        tracing::info!(events = self.events, folder = %folder.display(), "archived expired events");
         self.ready = Some(self.at);
         Ok(false)
     }
+}
+
+/// The prefix of the names of this outbox's archive files.
+pub(super) fn file_prefix(database: &Database) -> String {
+    format!("{}.{}", database.path.file_name().unwrap_or_default().to_string_lossy(), database.schema)
 }
 
 /// Writes an event as one line of JSON: all columns under their names, bytes as base64.
@@ -159,7 +163,7 @@ fn to_json(value: ValueRef<'_>) -> serde_json::Value {
         ValueRef::Blob(bytes) => json!(BASE64_STANDARD.encode(bytes)),
         ValueRef::Text(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) => json!(text),
-            Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }), // no text, whatever the column says
+            Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }), // not valid UTF-8
         },
     }
 }

@@ -1,8 +1,7 @@
-//! One connection to the file, and the proof that the path still leads to that file.
+//! A connection to the database file, used by all other SQLite modules. It applies the table prefix, adds context to
+//! errors, and detects that the file was replaced or removed.
 
 use super::error::{Failure, failed, refused, unavailable};
-use super::repair::require_intact;
-use postbox::schema::SQLITE;
 use postbox_engine::SourceError;
 use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 use std::borrow::Cow;
@@ -12,88 +11,80 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// How long a statement waits for another process's write lock: half of the default lease, so that a relay that waits
-/// can still renew.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a statement waits for another process's write lock. Half the default lease, so that a waiting relay can
+/// still renew.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// SQLite's clock, the only one that counts, in milliseconds since 1970-01-01 UTC.
+/// SQL for the current time in milliseconds since the Unix epoch. All stored times come from SQLite's clock.
 pub(super) const NOW: &str = "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)";
 
-/// A connection with what its statements and its errors need to know.
+/// A connection, with the table prefix for its statements and the path for its errors.
 pub(super) struct Database {
     pub(super) connection: Connection,
     pub(super) path: PathBuf,
     pub(super) schema: String,
     file: FileId,
-    /// How many tries, a millisecond apart, to get the write lock.
-    patience: Arc<AtomicU32>,
+    /// The limit on attempts to get the write lock, which are one millisecond apart.
+    lock_timeout: Arc<AtomicU32>,
 }
 
 impl Database {
-    /// Opens a file that is there already, and checks that this build can work with its tables.
-    pub(super) fn open(path: &Path, schema: &str) -> Result<Database, SourceError> {
-        let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
-        match database.attempt("read its version", |_| require_intact(&database, &SQLITE[0]))? {
-            0 => Err(refused(format!(
-                "{}: there are no tables of postbox with the prefix {schema:?}. Run `postbox migrate`",
-                path.display()
-            ))),
-            _ => Ok(database),
-        }
-    }
-
-    /// Opens the file; `OpenFlags::SQLITE_OPEN_CREATE` makes it where there is none.
+    /// Opens the file without checking its tables. `OpenFlags::SQLITE_OPEN_CREATE` creates a missing file.
     pub(super) fn open_unchecked(path: &Path, schema: &str, flags: OpenFlags) -> Result<Database, SourceError> {
         if !path.exists() && !flags.contains(OpenFlags::SQLITE_OPEN_CREATE) {
-            return Err(refused(format!("{}: no such file. {PUT_BACK}", path.display())));
+            return Err(refused(format!("{}: the file does not exist; hint: {MISSING_FILE_HINT}", path.display())));
         }
         if path.exists() && !path.is_file() {
-            return Err(refused(format!("{}: not a regular file; name another one in source.url", path.display())));
+            return Err(refused(format!(
+                "{}: not a regular file; hint: correct the path in source.url",
+                path.display()
+            )));
         }
         if path.exists() {
-            look(path)?;
+            track_file(path)?;
         }
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let mut connection = Connection::open_with_flags(path, flags).map_err(|e| failed(path, "open it", e))?;
-        // SQLite's own time-out sleeps up to 100 ms between two tries, and starves beside writers that never pause.
-        let patience = Arc::new(AtomicU32::new(PATIENCE.as_millis() as u32));
-        let tries_max = Arc::clone(&patience);
+        let mut connection =
+            Connection::open_with_flags(path, flags).map_err(|e| failed(path, "open the database", e))?;
+        // SQLite's built-in busy timeout sleeps up to 100 ms between attempts, so continuous writers would starve it.
+        let lock_timeout = Arc::new(AtomicU32::new(LOCK_TIMEOUT.as_millis() as u32));
+        let tries_max = Arc::clone(&lock_timeout);
         let wait = move |tries: i32| {
             std::thread::sleep(Duration::from_millis(1));
             tries.unsigned_abs() < tries_max.load(Relaxed)
         };
-        connection.busy_handler(Some(wait)).map_err(|e| failed(path, "set it up", e))?;
-        Ok(Database { connection, path: path.into(), schema: schema.into(), file: look(path)?, patience })
+        connection.busy_handler(Some(wait)).map_err(|e| failed(path, "configure the connection", e))?;
+        Ok(Database { connection, path: path.into(), schema: schema.into(), file: track_file(path)?, lock_timeout })
     }
 
-    /// Runs `work` with another patience for the write lock.
-    pub(super) fn with_patience<T>(&self, patience: Duration, work: impl FnOnce(&Database) -> T) -> T {
-        self.patience.store(patience.as_millis() as u32, Relaxed);
+    /// Runs `work` with a different timeout for the write lock.
+    pub(super) fn with_lock_timeout<T>(&self, lock_timeout: Duration, work: impl FnOnce(&Database) -> T) -> T {
+        self.lock_timeout.store(lock_timeout.as_millis() as u32, Relaxed);
         let done = work(self);
-        self.patience.store(PATIENCE.as_millis() as u32, Relaxed);
+        self.lock_timeout.store(LOCK_TIMEOUT.as_millis() as u32, Relaxed);
         done
     }
 
-    /// Runs `work`, its error told with the file and `doing` (which completes "could not ..").
-    pub(super) fn attempt<T>(
+    /// Runs `work` and adds the path and `action` to any SQLite error. `action` completes "could not ...".
+    pub(super) fn run<T>(
         &self,
-        doing: &str,
+        action: &str,
         work: impl FnOnce(&Connection) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
         work(&self.connection).map_err(|e| match e {
-            Failure::Sqlite(e) => failed(&self.path, doing, e),
+            Failure::Sqlite(e) => failed(&self.path, action, e),
             Failure::Source(e) => e,
         })
     }
 
-    /// As `attempt`, in one transaction; an error of any kind rolls it back.
+    /// Like `run`, in one transaction. Any error rolls it back.
     pub(super) fn transact<T>(
         &self,
-        doing: &str,
+        action: &str,
         behavior: TransactionBehavior,
         work: impl FnOnce(&Connection) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        self.attempt(doing, |c| {
+        self.run(action, |c| {
             let tx = rusqlite::Transaction::new_unchecked(c, behavior)?;
             let value = work(&tx)?;
             tx.commit()?;
@@ -101,66 +92,80 @@ impl Database {
         })
     }
 
-    /// A statement written for the default prefix, for this one; `{now}` is SQLite's clock.
+    /// Applies the table prefix to a statement and replaces `{now}` with SQLite's clock.
     pub(super) fn sql(&self, statement: &str) -> String {
         prefixed(statement, &self.schema).replace("{now}", NOW)
     }
 
-    /// Begins a stream anew, whose cursor has passed events that the outbox never had.
-    pub(super) fn restart_statement(&self, stream: &str) -> String {
-        // Held rows are of events whose numbers others have now.
+    /// SQL that resets a stream whose cursor is ahead of the outbox.
+    pub(super) fn reset_stream_sql(&self, stream: &str) -> String {
+        // Held rows are deleted too, because their ids belong to different events in this outbox.
         let stream = stream.replace('\'', "''");
         let both = ["cursor", "held"].map(|table| format!("DELETE FROM \"postbox_{table}\" WHERE stream = '{stream}'"));
         prefixed(&both.join("; "), &self.schema).into_owned()
     }
 
-    /// That the path still leads to the file that was opened.
+    /// Checks that the path still refers to the open file.
     ///
     /// # Errors
-    /// It was replaced or removed: what is written there now would never be seen.
+    /// The file was replaced or removed, so this connection would never see new events.
     pub(super) fn check_file(&self) -> Result<(), SourceError> {
         match FileId::of(&self.path) {
-            Ok(file) if file == self.file => look(&self.path).map(drop),
+            Ok(file) if file == self.file => track_file(&self.path).map(drop),
             Ok(_) => Err(unavailable(format!(
-                "{}: the file was replaced by another while this relay ran; opening the new one",
+                "{}: the file was replaced while the relay was running; opening the new file",
                 self.path.display()
             ))),
-            Err(e) => Err(unavailable(format!("{}: the file is gone ({e}). {PUT_BACK}", self.path.display()))),
+            Err(e) => Err(unavailable(format!(
+                "{}: the file is no longer accessible ({e}); hint: {MISSING_FILE_HINT}",
+                self.path.display()
+            ))),
         }
     }
 }
 
-/// In no command's form: run in place of a file that is away, it would hide the events in there.
-const PUT_BACK: &str = "Put it back or mount its disk; the first time, postbox migrate makes it";
+/// SQLite's clock, in milliseconds since the Unix epoch.
+pub(super) fn clock(database: &Database, c: &Connection) -> Result<i64, Failure> {
+    Ok(c.query_row(&database.sql("SELECT {now}"), [], |r| r.get(0))?)
+}
 
-/// Which file this process saw last at a path, and which `-wal` beside it.
+/// Converts stored milliseconds to a duration. Negative values become zero.
+pub(super) fn millis(ms: i64) -> Duration {
+    Duration::from_millis(ms.max(0) as u64)
+}
+
+/// The command has no backticks on purpose, so that alerts do not present it alone as the fix. Running it while the
+/// file is only temporarily missing would create an empty outbox and hide the pending events.
+const MISSING_FILE_HINT: &str =
+    "restore the file or mount its disk; for a new installation, postbox migrate creates it";
+
+/// The database file and the `-wal` file that this process last saw at each path.
 static SEEN: Mutex<BTreeMap<PathBuf, (FileId, Option<FileId>)>> = Mutex::new(BTreeMap::new());
 
-/// Notes which file is there now, and which `-wal` beside it.
+/// Records the current database file and its `-wal` file in [`SEEN`].
 ///
 /// # Errors
-/// Another file was put in the place of the one before, whose `-wal` is still there. SQLite would take it for that of the new file,
-/// and lay old pages over it.
-fn look(path: &Path) -> Result<FileId, SourceError> {
+/// The database was replaced, but the old `-wal` file remains. SQLite would apply its pages to the new database.
+fn track_file(path: &Path) -> Result<FileId, SourceError> {
     let shown = path.display();
     let file = FileId::of(path).map_err(|e| unavailable(format!("{shown}: {e}")))?;
     let mut wal = path.as_os_str().to_owned();
     wal.push("-wal");
     let wal = FileId::of(Path::new(&wal)).ok();
     let mut seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let left = seen.get(path).is_some_and(|before| before.0 != file && wal.is_some() && before.1 == wal);
-    // Beside an empty file SQLite removes it.
-    if left && std::fs::metadata(path).is_ok_and(|file| file.len() > 0) {
+    let stale_wal = seen.get(path).is_some_and(|before| before.0 != file && wal.is_some() && before.1 == wal);
+    // SQLite itself removes the `-wal` file of an empty database.
+    if stale_wal && std::fs::metadata(path).is_ok_and(|file| file.len() > 0) {
         return Err(unavailable(format!(
-            "{shown}: the file was replaced by another, and the old one's {shown}-wal is still there: SQLite would write it over the new file. \
-             Remove {shown}-wal and {shown}-shm, or put the old file back"
+            "{shown}: the file was replaced, but the old {shown}-wal remains and would corrupt the new file; \
+             hint: remove {shown}-wal and {shown}-shm, or restore the old file"
         )));
     }
     seen.insert(path.into(), (file, wal));
     Ok(file)
 }
 
-/// Puts another prefix in the place of `"postbox_`, quoted as an identifier.
+/// Replaces the default prefix `"postbox_` with `schema`, escaped for a quoted identifier.
 pub(super) fn prefixed<'a>(statement: &'a str, schema: &str) -> Cow<'a, str> {
     if schema == "postbox" {
         return Cow::Borrowed(statement);
@@ -168,7 +173,7 @@ pub(super) fn prefixed<'a>(statement: &'a str, schema: &str) -> Cow<'a, str> {
     Cow::Owned(statement.replace("\"postbox_", &format!("\"{}_", schema.replace('"', "\"\""))))
 }
 
-/// Tells files apart that had the same name one after the other.
+/// Device, inode and creation time, which distinguish successive files at the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileId(u64, u64, Option<SystemTime>);
 
@@ -176,7 +181,7 @@ impl FileId {
     #[cfg(unix)]
     fn of(path: &Path) -> std::io::Result<FileId> {
         use std::os::unix::fs::MetadataExt;
-        std::fs::metadata(path).map(|m| FileId(m.dev(), m.ino(), m.created().ok())) // numbers are used again
+        std::fs::metadata(path).map(|m| FileId(m.dev(), m.ino(), m.created().ok())) // inodes are reused
     }
     /// Windows does not let an open file be replaced.
     #[cfg(not(unix))]

@@ -1,8 +1,10 @@
-//! SQLite's errors as the relay's: the file, what was being done, and what mends it.
+//! Converts SQLite's errors into `SourceError`s that name the file, the failed action and the fix.
 
 use postbox_engine::{SourceError, SourceErrorKind};
 use rusqlite::{Error, ErrorCode};
 use std::path::Path;
+
+const FREE_SPACE: &str = "free some space; nothing is lost";
 
 pub(super) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
@@ -12,7 +14,7 @@ pub(super) fn unavailable(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Unavailable, message)
 }
 
-/// Why work inside a transaction ended: SQLite's own error, which is told with the file's name, or ours.
+/// An error from work on a connection: a SQLite error that still needs context, or a finished `SourceError`.
 pub(super) enum Failure {
     Sqlite(Error),
     Source(SourceError),
@@ -30,47 +32,55 @@ impl From<SourceError> for Failure {
     }
 }
 
-/// Another connection has the write lock.
+/// Whether the error occurred because another connection holds the write lock.
 pub(super) fn is_busy(error: &SourceError) -> bool {
     let cause = error.source.as_ref().and_then(|cause| cause.downcast_ref::<Error>());
     cause.and_then(Error::sqlite_error_code) == Some(ErrorCode::DatabaseBusy)
 }
 
-/// `doing` completes "could not ..".
-pub(super) fn failed(path: &Path, doing: &str, cause: Error) -> SourceError {
+/// Classifies a SQLite error and adds a hint. `action` completes "could not ...".
+pub(super) fn failed(path: &Path, action: &str, cause: Error) -> SourceError {
     use SourceErrorKind::{Refused, Unavailable};
-    // This error's own text quotes the whole migration.
+    // The cause is left out, because its text quotes the whole migration.
     if let Error::SqlInputError { msg, .. } = &cause
         && msg.ends_with("already exists")
     {
-        return refused(format!("{}: could not {doing}: {msg}; hint: {}", path.display(), crate::ledger::NAME_TAKEN));
+        return refused(format!("{}: could not {action}: {msg}; hint: {}", path.display(), crate::ledger::NAME_TAKEN));
     }
-    let (kind, remedy) = match cause.sqlite_error_code() {
-        // Without room for the file beside it that its users share.
+    let (kind, problem, hint) = match cause.sqlite_error_code() {
+        // There is no space for the shared-memory file (`-shm`).
         _ if cause.sqlite_error().is_some_and(|e| e.extended_code == rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => {
-            (Unavailable, "the disk is full. Free some space; nothing is lost")
+            (Unavailable, "the disk is full", Some(FREE_SPACE))
         }
         Some(ErrorCode::DiskFull) => {
-            (Unavailable, "the disk is full, or PRAGMA max_page_count is reached. Free some space; nothing is lost")
+            (Unavailable, "the disk is full, or PRAGMA max_page_count is reached", Some(FREE_SPACE))
         }
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => (
             Unavailable,
-            "another connection has held the write lock all the while. Look for a long transaction, and keep transactions short",
+            "another connection holds the write lock",
+            Some("look for a long transaction, and keep transactions short"),
         ),
-        Some(ErrorCode::ReadOnly) => {
-            (Refused, "it is read-only here. Give this user the right to write to the file and its folder")
-        }
-        Some(ErrorCode::NotADatabase) => (Refused, "this is no SQLite database. Correct the path"),
+        Some(ErrorCode::ReadOnly) => (
+            Refused,
+            "the database is read-only",
+            Some("give this user write permission on the file and its directory"),
+        ),
+        Some(ErrorCode::NotADatabase) => (Refused, "not a SQLite database", Some("correct the path")),
         Some(ErrorCode::CannotOpen | ErrorCode::PermissionDenied) => (
             Refused,
-            "it cannot be opened. Correct the path, or give this user the right to write to the file and its folder \
-             (SQLite keeps files ending in -wal and -shm there)",
+            "the file cannot be opened",
+            Some(
+                "correct the path, or give this user write permission on the file and its directory, \
+                 where SQLite keeps its -wal and -shm files",
+            ),
         ),
         Some(ErrorCode::DatabaseCorrupt) => {
-            (Refused, "the file is damaged. Restore a backup, or try the sqlite3 shell's .recover")
+            (Refused, "the file is corrupt", Some("restore a backup, or try `.recover` in the sqlite3 shell"))
         }
-        Some(ErrorCode::SystemIoFailure) => (Unavailable, "the disk failed. Look into the system's log"),
-        _ => (Unavailable, "an unexpected answer of SQLite"),
+        Some(ErrorCode::SystemIoFailure) => (Unavailable, "the disk failed", Some("check the system log")),
+        _ => (Unavailable, "unexpected SQLite error", None),
     };
-    SourceError::new(kind, format!("{}: could not {doing}: {remedy} ({cause})", path.display())).caused_by(cause)
+    let hint = hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+    SourceError::new(kind, format!("{}: could not {action}: {problem} ({cause}){hint}", path.display()))
+        .caused_by(cause)
 }

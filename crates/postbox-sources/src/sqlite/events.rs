@@ -1,19 +1,20 @@
-//! Single events on SQLite, for people: which ones a selection means, and what stands in them. See [`crate::acts`](mod@crate::acts).
+//! The read-only queries of `postbox events` on SQLite, and the translation of a selection into SQL. See
+//! [`crate::acts`](mod@crate::acts) for the types.
 
-use super::admin::ask;
-use super::connection::Database;
+use super::connection::{Database, clock};
 use super::error::Failure;
+use super::schema::with_outbox;
 use crate::acts::{Listed, Payload, Record, Selection, Shown, THROUGH};
 use postbox_engine::SourceError;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row, params_from_iter};
 use std::path::Path;
 
-/// The values that a statement names by number.
+/// The numbered parameters of a statement under construction. Adding a value returns the SQL that refers to it.
 #[derive(Default)]
-pub(super) struct Values(pub(super) Vec<Value>);
+pub(super) struct Parameters(pub(super) Vec<Value>);
 
-impl Values {
+impl Parameters {
     pub(super) fn add(&mut self, value: impl Into<Value>) -> String {
         self.0.push(value.into());
         format!("?{}", self.0.len())
@@ -24,7 +25,7 @@ impl Values {
     }
 }
 
-/// Texts as a JSON array.
+/// Encodes strings as a JSON array.
 fn json_of(texts: &[String]) -> String {
     let quoted = texts.iter().map(|text| {
         let escaped = text.chars().map(|c| match c {
@@ -37,8 +38,9 @@ fn json_of(texts: &[String]) -> String {
     format!("[{}]", quoted.collect::<Vec<_>>().join(","))
 }
 
-/// What the selection asks of a row `o` of the outbox, states and stream left out; `now` in milliseconds.
-pub(super) fn conditions(selection: &Selection, now: i64, values: &mut Values) -> String {
+/// SQL condition for the outbox rows `o` that match the selection, ignoring states and stream. `now` is in
+/// milliseconds.
+pub(super) fn conditions(selection: &Selection, now: i64, values: &mut Parameters) -> String {
     let mut all = vec!["true".to_owned()];
     if !selection.events.is_empty() {
         let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
@@ -61,7 +63,7 @@ pub(super) fn conditions(selection: &Selection, now: i64, values: &mut Values) -
     all.join(" AND ")
 }
 
-/// What has become of the event `o` in a stream.
+/// SQL for the state of event `o` in a stream. `stream` is an SQL expression.
 pub(super) fn state_in(stream: &str) -> String {
     format!(
         "coalesce((SELECT CASE h.state WHEN 'done' THEN 'published' ELSE h.state END FROM \"postbox_held\" h WHERE h.stream = {stream} AND h.id = o.id AND h.replay = 0),
@@ -71,14 +73,10 @@ pub(super) fn state_in(stream: &str) -> String {
     )
 }
 
-pub(super) fn now(database: &Database, c: &Connection) -> Result<i64, Failure> {
-    Ok(c.query_row(&database.sql("SELECT {now}"), [], |row| row.get(0))?)
-}
-
-/// The streams that are meant.
+/// Returns the named stream, or all streams without a name.
 ///
 /// # Errors
-/// There is none of that name.
+/// The named stream does not exist.
 pub(super) fn streams(database: &Database, c: &Connection, name: Option<&str>) -> Result<Vec<String>, Failure> {
     let mut statement = c.prepare(&database.sql("SELECT stream FROM \"postbox_lease\" ORDER BY 1"))?;
     let all = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
@@ -87,12 +85,15 @@ pub(super) fn streams(database: &Database, c: &Connection, name: Option<&str>) -
 
 const RFC3339: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', @ / 1000.0, 'unixepoch')";
 
-/// The newest events of a selection, `limit` at most.
+/// Lists up to `limit` selected events, newest first.
+///
+/// # Errors
+/// The outbox cannot be read, or the selected stream does not exist.
 pub async fn list(path: &Path, schema: &str, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
     let selection = selection.clone();
-    ask(path, schema, "list events", move |database, c| {
-        let mut values = Values::default();
-        let conditions = conditions(&selection, now(database, c)?, &mut values);
+    with_outbox(path, schema, "list events", move |database, c| {
+        let mut values = Parameters::default();
+        let conditions = conditions(&selection, clock(database, c)?, &mut values);
         let streams = values.add_all(&streams(database, c, selection.stream.as_deref())?);
         let in_log = |state: &String| state == "pending" || THROUGH.contains(&state.as_str());
         let held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
@@ -136,7 +137,7 @@ fn listed(row: &Row<'_>) -> rusqlite::Result<Listed> {
     })
 }
 
-/// A text for people, also where the database has bytes that are none.
+/// Reads a text column, replacing invalid UTF-8.
 pub(super) fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
     Ok(match row.get_ref(column)? {
         ValueRef::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
@@ -144,10 +145,13 @@ pub(super) fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
     })
 }
 
-/// All that was written of one event.
+/// Returns an event with its headers and payload, or `None` if it is not in the outbox.
+///
+/// # Errors
+/// The outbox cannot be read.
 pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Shown>, SourceError> {
     let event_id = event_id.to_owned();
-    ask(path, schema, "read the event", move |database, c| {
+    with_outbox(path, schema, "read the event", move |database, c| {
         let sql = format!(
             "SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, destination, {},
              payload, payload_binary FROM \"postbox_outbox\" o WHERE event_id = ?1",
@@ -175,9 +179,12 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
     .await
 }
 
-/// The newest commands of operators.
+/// Lists up to `limit` admin operations from the audit log, newest first.
+///
+/// # Errors
+/// The outbox cannot be read.
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
-    ask(path, schema, "read what operators did", move |database, c| {
+    with_outbox(path, schema, "list admin operations", move |database, c| {
         let sql = format!(
             "SELECT a.id, {}, a.verb, a.stream, a.selection, (SELECT sum(b.events) FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request)), a.who, a.why
              FROM \"postbox_act\" a WHERE a.request IS NULL ORDER BY a.id DESC LIMIT {limit}",

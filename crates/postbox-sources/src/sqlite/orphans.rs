@@ -1,9 +1,9 @@
 //! Finds and discards one stream's orphans on SQLite; see [`crate::orphans`].
 
-use super::Options;
 use super::connection::Database;
 use super::error::Failure;
-use super::page::EXISTS;
+use super::options::Options;
+use super::page::EVENT_EXISTS;
 use crate::orphans::{self, INTERVAL, REASON, ROWS_MAX};
 use postbox_engine::SourceError;
 use rusqlite::{Connection, TransactionBehavior, params};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long to wait for the write lock. New events and the lease wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The states that hold an aggregate up without being due.
+/// The states in which a row can block its aggregate without being due.
 const STATES: [&str; 3] = ["retry", "dead", "waiting"];
 
 /// Before every (key, id).
@@ -29,7 +29,7 @@ impl Orphans {
         Orphans { due: Instant::now() + INTERVAL, after: [START; STATES.len()] }
     }
 
-    /// Searches if a search is due. A bulk DELETE leaves many orphans, so after a find the next search is due at once.
+    /// Searches if a search is due. A bulk DELETE leaves many orphans, so a search that finds any is repeated at once.
     pub(super) fn sweep(&mut self, database: &Database, options: &Options) {
         if Instant::now() < self.due {
             return;
@@ -43,9 +43,9 @@ impl Orphans {
     }
 
     fn round(&mut self, database: &Database, options: &Options) -> Result<Vec<i64>, SourceError> {
-        let ids = database.attempt("search for deleted events", |c| self.find(database, c, &options.stream))?;
+        let ids = database.run("search for deleted events", |c| self.find(database, c, &options.stream))?;
         if !ids.is_empty() {
-            database.with_patience(LOCK_TIMEOUT, |database| {
+            database.with_lock_timeout(LOCK_TIMEOUT, |database| {
                 database.transact("discard deleted events", TransactionBehavior::Immediate, |c| {
                     discard(database, c, options, &ids)
                 })
@@ -57,12 +57,12 @@ impl Orphans {
     fn find(&mut self, database: &Database, c: &Connection, stream: &str) -> Result<Vec<i64>, Failure> {
         let due = format!(
             "SELECT id FROM (SELECT id FROM \"postbox_held\" WHERE stream = ?1 AND due_at <= {{now}} ORDER BY due_at LIMIT {ROWS_MAX}) h
-             WHERE NOT {EXISTS}"
+             WHERE NOT {EVENT_EXISTS}"
         );
         let mut ids: Vec<i64> =
             c.prepare(&database.sql(&due))?.query_map([stream], |r| r.get(0))?.collect::<Result<_, _>>()?;
         let mut next = c.prepare(&database.sql(&format!(
-            "SELECT key, id, {EXISTS} FROM \"postbox_held\" h WHERE stream = ?1 AND state = ?2 AND (key, id) > (?3, ?4)
+            "SELECT key, id, {EVENT_EXISTS} FROM \"postbox_held\" h WHERE stream = ?1 AND state = ?2 AND (key, id) > (?3, ?4)
              ORDER BY key, id LIMIT {ROWS_MAX}"
         )))?;
         for (state, after) in STATES.iter().zip(&mut self.after) {
@@ -85,7 +85,7 @@ fn discard(database: &Database, c: &Connection, options: &Options, ids: &[i64]) 
     c.execute(&database.sql("UPDATE \"postbox_lease\" SET acts = ?2 WHERE stream = ?1"), params![options.stream, act])?;
     let mut close = c.prepare(&database.sql(&format!(
         "UPDATE \"postbox_held\" AS h SET state = 'discarded', due_at = NULL, error = ?3, act = ?4, at = {{now}}
-         WHERE stream = ?1 AND id = ?2 AND state NOT IN ('done', 'discarded') AND NOT {EXISTS}"
+         WHERE stream = ?1 AND id = ?2 AND state NOT IN ('done', 'discarded') AND NOT {EVENT_EXISTS}"
     )))?;
     for id in ids {
         close.execute(params![options.stream, id, REASON, act])?;

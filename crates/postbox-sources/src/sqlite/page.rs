@@ -1,10 +1,9 @@
-//! Events read from the outbox: new ones behind the cursor, held ones whose turn has come. One row that cannot be
-//! decoded never fails its page.
+//! Reads pages of events for a lease term: new events after the cursor, and held events that are ready to send. A row
+//! that cannot be decoded is marked unreadable and does not fail its page.
 
-use super::Options;
-use super::connection::Database;
+use super::connection::{Database, clock, millis};
 use super::error::Failure;
-use super::tenure::{clock, millis};
+use super::options::Options;
 use crate::size_limit::{self, content_sql, name_sql};
 use postbox_engine::{
     ClaimLimit, DeadPolicy, EventParts, HeldEvent, HeldId, HeldPage, HeldQuery, Letter, Loaded, LogPage, PageBuilder,
@@ -13,14 +12,14 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use std::borrow::Cow;
 
-/// The first column behind those of [`select`].
-const NEXT: usize = 14;
-/// Held rows as `json_ids` has them.
+/// The index of the due time among the columns of [`select`].
+const DUE_COLUMN: usize = 14;
+/// SQL that expands the output of [`json_ids`] into rows.
 const SKIP: &str = "SELECT value ->> 0 AS id, value ->> 1 AS replay FROM json_each";
-/// The event of the held row `h` is still there.
-pub(super) const EXISTS: &str = "EXISTS (SELECT 1 FROM \"postbox_outbox\" e WHERE e.id = h.id)";
+/// SQL condition: the event of held row `h` still exists.
+pub(super) const EVENT_EXISTS: &str = "EXISTS (SELECT 1 FROM \"postbox_outbox\" e WHERE e.id = h.id)";
 
-/// Selects the columns of `push`, then when a delayed event is due. `octet_length` does not load a column's content.
+/// Selects the columns of `push` and a delayed event's due time. `octet_length` does not load a column's content.
 fn select(bytes_max: i64) -> String {
     let names = ["aggregate_type", "aggregate_id", "event_type", "destination"];
     let content = ["payload", "payload_binary", "content_type", "headers"];
@@ -36,7 +35,7 @@ fn select(bytes_max: i64) -> String {
     )
 }
 
-/// The events behind `position`, at most `limit`, at least one where there is one.
+/// Reads the events after `position`, up to `limit`. The first event is returned even if it exceeds the byte limit.
 pub(super) fn read(
     database: &Database,
     c: &Connection,
@@ -49,7 +48,7 @@ pub(super) fn read(
     let mut rows = statement.query(params![position, limit.events_max as i64])?;
     let (mut page, mut delays, mut mark) = (PageBuilder::default(), Vec::new(), position);
     while let Some(row) = rows.next()? {
-        if let Some(until) = row.get::<_, Option<i64>>(NEXT)? {
+        if let Some(until) = row.get::<_, Option<i64>>(DUE_COLUMN)? {
             delays.push((page.len() as u32, until.saturating_mul(1000)));
         }
         mark = push(&mut page, row, 0)?;
@@ -60,36 +59,38 @@ pub(super) fn read(
     Ok(LogPage { events: page.finish(), delays, mark })
 }
 
-/// The ids of the held events that may be sent now. The waiting ones are cut per key, so that a key with many of them costs
-/// no more than one with a few, and no more keys are looked at than may go and are in hand; of the others those that were due first are taken, by an index that SQLite does not always
-/// choose by itself: a million may be due at once. A row whose event somebody deleted holds up nobody.
+/// SQL for the held rows that are ready to send. Rows whose event was deleted are ignored.
+///
+/// Waiting rows are limited per key, so a long queue costs no more than a short one. The keys examined are limited to
+/// the page size plus the events in flight. Other rows are taken in due order. A million can be due at once, so the
+/// query forces an index that SQLite does not always choose.
 fn ready() -> String {
     format!(
         "WITH skip AS MATERIALIZED ({SKIP}(?3)),
          ready AS (
            SELECT * FROM (SELECT h.id, h.replay FROM \"postbox_held\" h INDEXED BY \"postbox_held_due\"
-           WHERE h.stream = ?1 AND h.due_at <= {{now}} AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EXISTS}
+           WHERE h.stream = ?1 AND h.due_at <= {{now}} AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EVENT_EXISTS}
            ORDER BY h.due_at, h.id LIMIT ?2)
            UNION ALL
            SELECT r.id, r.replay FROM (SELECT value FROM json_each(?4) LIMIT ?2 + json_array_length(?3)) k CROSS JOIN \"postbox_held\" r ON r.stream = ?1 AND r.state = 'waiting' AND r.key = k.value AND r.id IN (
              SELECT h.id FROM \"postbox_held\" h WHERE h.stream = ?1 AND h.state = 'waiting' AND h.key = k.value
-               AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EXISTS} ORDER BY h.id LIMIT ?2)
+               AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EVENT_EXISTS} ORDER BY h.id LIMIT ?2)
              AND (r.id, r.replay) NOT IN (SELECT id, replay FROM skip))
          SELECT h.id, h.attempts, h.state, h.replay, h.act, h.failing, coalesce(h.due_at, 0), h.key FROM (SELECT id, replay FROM ready ORDER BY id LIMIT ?2) r
          CROSS JOIN \"postbox_held\" h ON h.stream = ?1 AND h.id = r.id AND h.replay = r.replay ORDER BY r.id"
     )
 }
 
-/// When the next held event is due.
+/// SQL for the milliseconds until the next held event is due.
 fn due() -> String {
     format!(
         "SELECT h.due_at - {{now}} FROM \"postbox_held\" h WHERE h.stream = ?1 AND h.due_at IS NOT NULL
-         AND (h.id, h.replay) NOT IN ({SKIP}(?2)) AND {EXISTS} ORDER BY h.due_at LIMIT 1"
+         AND (h.id, h.replay) NOT IN ({SKIP}(?2)) AND {EVENT_EXISTS} ORDER BY h.due_at LIMIT 1"
     )
 }
 
-/// Held events that may be sent now, at most `query.limit`. Their ids first: to sort whole events, SQLite
-/// would keep all of them in memory.
+/// Reads the held events that are ready to send, up to `query.limit`. Selects the ids first, because SQLite would keep
+/// all whole events in memory to sort them.
 pub(super) fn held(
     database: &Database,
     c: &Connection,
@@ -103,17 +104,17 @@ pub(super) fn held(
     let mut statement = c.prepare(&database.sql(&ready()))?;
     let limit = query.limit.events_max as i64;
     let mut rows = statement.query(params![stream, limit, json_ids(&query.skip), json_keys(&query.open)])?;
-    let (mut one, mut events, mut bytes) = (PageBuilder::default(), Vec::new(), 0);
+    let (mut builder, mut events, mut bytes) = (PageBuilder::default(), Vec::new(), 0);
     while let Some(row) = rows.next()? {
         let replay = row.get(3)?;
-        event.query_row([row.get::<_, i64>(0)?], |o| Ok(push(&mut one, o, replay)))??;
-        one.set_last_key(row.get::<_, i64>(7)?.cast_unsigned());
+        event.query_row([row.get::<_, i64>(0)?], |o| Ok(push(&mut builder, o, replay)))??;
+        builder.set_last_key(row.get::<_, i64>(7)?.cast_unsigned());
         let (attempts, state) = (row.get(1)?, row.get_ref(2)?.as_str().unwrap_or_default().parse()?);
         let (act, failing) = (row.get(4)?, millis(row.get(5)?));
-        bytes += one.bytes();
-        // Each in a page of its own: one may stay long in memory, and must keep no others there.
+        bytes += builder.bytes();
+        // Each event gets its own page, so that a long-lived event does not keep the others in memory.
         let (due, held_event) = (row.get(6)?, |event| HeldEvent { event, attempts, failing, letter: None, state, act });
-        events.extend(one.finish().into_iter().map(|event| (due, held_event(event))));
+        events.extend(builder.finish().into_iter().map(|event| (due, held_event(event))));
         if bytes >= query.limit.bytes_max {
             break;
         }
@@ -128,7 +129,7 @@ pub(super) fn held(
     Ok(HeldPage { events, next_due: wait.map(millis), due_until })
 }
 
-/// What a dead letter says of its event.
+/// Reads a dead event's error and attempt count for its dead letter.
 fn letter(database: &Database, c: &Connection, stream: &str, (id, replay): HeldId) -> Result<Letter, Failure> {
     let sql =
         "SELECT coalesce(error, ''), attempts FROM \"postbox_held\" WHERE stream = ?1 AND id = ?2 AND replay = ?3";
@@ -136,25 +137,26 @@ fn letter(database: &Database, c: &Connection, stream: &str, (id, replay): HeldI
     Ok(c.prepare(&database.sql(sql))?.query_row(params![stream, id, replay], read).optional()?.unwrap_or_default())
 }
 
-/// The newest act of an operator on the stream.
-pub(super) fn acts(database: &Database, c: &Connection, stream: &str) -> Result<i64, Failure> {
+/// The id of the latest admin operation on the stream.
+pub(super) fn last_operation(database: &Database, c: &Connection, stream: &str) -> Result<i64, Failure> {
     let sql = "SELECT coalesce(max(acts), 0) FROM \"postbox_lease\" WHERE stream = ?1";
     Ok(c.prepare(&database.sql(sql))?.query_row([stream], |r| r.get(0))?)
 }
 
-/// The keys in trouble, as the rows tell it that are not `known`, and when the first held event is due.
+/// Loads the keys that have blocking or waiting rows outside `known`, and the time until the next held event is due.
 pub(super) fn load(
     database: &Database,
     c: &Connection,
     options: &Options,
     known: &[HeldId],
 ) -> Result<Loaded, Failure> {
-    let acts = acts(database, c, &options.stream)?; // before the rows: what comes between is learnt of again
+    // Read first, so a concurrent operation causes a reload.
+    let acts = last_operation(database, c, &options.stream)?;
     let dead = if options.policy == DeadPolicy::Block { ", 'dead'" } else { "" };
     let sql = format!(
         "SELECT h.key, count(*), max(h.state <> 'waiting') FROM \"postbox_held\" h
          WHERE h.stream = ?1 AND h.state IN ('retry', 'waiting'{dead})
-           AND (h.id, h.replay) NOT IN ({SKIP}(?2)) AND {EXISTS} GROUP BY h.key"
+           AND (h.id, h.replay) NOT IN ({SKIP}(?2)) AND {EVENT_EXISTS} GROUP BY h.key"
     );
     let mut statement = c.prepare(&database.sql(&sql))?;
     let mut rows = statement.query(params![options.stream, json_ids(known)])?;
@@ -166,21 +168,22 @@ pub(super) fn load(
     Ok(Loaded { keys, next_due, acts })
 }
 
-/// In milliseconds, below zero for one that was due before.
+/// Milliseconds until the next held event is due; negative if it is overdue.
 fn next_due(database: &Database, c: &Connection, stream: &str, skip: &[HeldId]) -> Result<Option<i64>, Failure> {
     let mut statement = c.prepare(&database.sql(&due()))?;
     Ok(statement.query_row(params![stream, json_ids(skip)], |r| r.get(0)).optional()?)
 }
 
-/// Copies one row into the page, as the request `replay` sends it, if one does; returns its id.
+/// Copies one row into the page and returns its id. `replay` is the held row's replay number, or 0 for a first
+/// delivery.
 fn push(page: &mut PageBuilder, row: &Row<'_>, replay: i64) -> Result<i64, Failure> {
     let id: i64 = row.get(0)?;
-    let mut wrong = None;
+    let mut invalid_column = None;
     let mut text = |column: usize, name: &'static str| -> Result<Cow<'_, str>, Failure> {
         let ValueRef::Text(bytes) = row.get_ref(column)? else { return Ok(Cow::Borrowed("")) };
         let text = String::from_utf8_lossy(bytes);
         if matches!(text, Cow::Owned(_)) {
-            wrong = Some(name);
+            invalid_column = Some(name);
         }
         Ok(text)
     };
@@ -192,7 +195,7 @@ fn push(page: &mut PageBuilder, row: &Row<'_>, replay: i64) -> Result<i64, Failu
     let headers = text(10, "headers")?;
     let destination = text(11, "destination")?;
     let oversize: Option<i64> = row.get(13)?;
-    let undecodable = wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let undecodable = invalid_column.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
     let unreadable = oversize.map(size_limit::reason).or(undecodable);
     let payload = match (row.get_ref(7)?, row.get_ref(8)?) {
         (ValueRef::Text(bytes), _) | (_, ValueRef::Blob(bytes)) => Some(bytes),
@@ -218,7 +221,7 @@ fn push(page: &mut PageBuilder, row: &Row<'_>, replay: i64) -> Result<i64, Failu
 }
 
 pub(super) fn event_id(text: &str) -> [u8; 16] {
-    uuid::Uuid::try_parse(text).unwrap_or_default().into_bytes() // a CHECK of the table holds the form
+    uuid::Uuid::try_parse(text).unwrap_or_default().into_bytes() // a CHECK constraint enforces the format
 }
 
 fn json(items: impl Iterator<Item = String>) -> String {
@@ -237,19 +240,21 @@ fn json_keys(keys: &[u64]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sqlite::schema::{migrate, open_outbox};
 
-    /// Held rows may be many, and most of them wait: none that is not asked for is looked at, whatever the statistics say.
+    /// There can be many held rows, mostly waiting. The queries must visit only the requested rows, even with
+    /// misleading planner statistics.
     #[test]
     fn only_what_is_due_or_may_go_is_walked() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
-        crate::sqlite::migrate(&path, "odd").expect("migrated");
+        migrate(&path, "odd").expect("migrated");
         let misled = "ANALYZE; INSERT INTO sqlite_stat1 VALUES ('odd_held', 'odd_held_due', '9000000 9000000 9000000'),
             ('odd_held', 'odd_held_state', '9000000 9000000 9000000 9000000 1'), ('odd_held', 'odd_held', '9000000 1 1')";
         for statistics in ["", misled] {
-            let database = Database::open(&path, "odd").expect("opened");
+            let database = open_outbox(&path, "odd").expect("opened");
             database.connection.execute_batch(statistics).expect("analysed");
-            let database = Database::open(&path, "odd").expect("opened");
+            let database = open_outbox(&path, "odd").expect("opened");
             let plan = |sql: &str| {
                 let mut explained = database
                     .connection
@@ -267,14 +272,14 @@ mod tests {
         }
     }
 
-    /// Events that were delayed until one moment, or that came due while no relay ran.
+    /// Many events are due at once if they were delayed until the same time, or if no relay ran for a while.
     #[test]
     fn of_many_that_are_due_only_those_that_are_taken_cost_something() {
         const DUE: i32 = 20_000;
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
-        crate::sqlite::migrate(&path, "postbox").expect("migrated");
-        let database = Database::open(&path, "postbox").expect("opened");
+        migrate(&path, "postbox").expect("migrated");
+        let database = open_outbox(&path, "postbox").expect("opened");
         let fill = format!(
             "WITH RECURSIVE n(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM n WHERE n < {DUE})
              INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) SELECT 'order', n % 100, 'later' FROM n;
@@ -286,6 +291,6 @@ mod tests {
         let ids = statement.query_map(params!["main", 100, "[]", "[]"], |row| row.get::<_, i64>(0)).expect("asked");
         assert!(ids.map(|id| id.expect("an id")).eq(1..=100));
         let steps = statement.get_status(rusqlite::StatementStatus::VmStep);
-        assert!(steps < DUE, "{steps} steps of SQLite's machine for 100 of {DUE} events");
+        assert!(steps < DUE, "{steps} SQLite VM steps for 100 of {DUE} events");
     }
 }

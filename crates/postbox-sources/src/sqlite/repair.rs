@@ -2,48 +2,15 @@
 
 use super::connection::{Database, prefixed};
 use super::error::{Failure, refused};
-use super::schema::{LEDGER, record, recorded};
+use super::schema::{CREATE_MIGRATION_TABLE, missing, record_version_sql, recorded_version};
 use crate::ledger;
-use postbox::schema::{Part, SQLITE, quote};
+use postbox::schema::{SQLITE, quote};
 use postbox_engine::SourceError;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, TransactionBehavior};
 use std::path::Path;
 
-/// The trigger that rejects ids which the cursor has passed.
-const APPEND_TRIGGER: &str = "CREATE TRIGGER \"postbox_outbox_append\"";
-
 fn exists(c: &Connection, name: &str) -> rusqlite::Result<bool> {
     c.prepare("SELECT 1 FROM sqlite_schema WHERE name = ?1")?.exists([name])
-}
-
-/// Returns the recorded version of a part.
-///
-/// # Errors
-/// This build cannot work with that version, or a table, a view or [`APPEND_TRIGGER`] is missing.
-pub(super) fn require_intact(database: &Database, part: &Part) -> Result<i64, Failure> {
-    let version = recorded(database, part)?;
-    let missing = missing(database, part, version)?;
-    if !missing.is_empty() {
-        return Err(refused(format!("{}: {}", database.path.display(), ledger::damaged(&missing))).into());
-    }
-    Ok(version)
-}
-
-/// The names of the required objects up to `version` that do not exist.
-fn missing(database: &Database, part: &Part, version: i64) -> rusqlite::Result<Vec<String>> {
-    let lines = part.steps.iter().take(version as usize).flat_map(|step| step.template.lines());
-    let required =
-        |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
-    // The trigger follows a renamed table, and then protects nothing.
-    let sql = "SELECT 1 FROM sqlite_schema WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
-    let (mut present, mut missing) = (database.connection.prepare(sql)?, Vec::new());
-    for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
-        let name = name.replacen("postbox", &database.schema, 1);
-        if !present.exists([&name, &database.schema])? {
-            missing.push(name);
-        }
-    }
-    Ok(missing)
 }
 
 /// A row of `sqlite_schema`.
@@ -82,7 +49,7 @@ fn restore_versions(database: &Database) -> Result<(), Failure> {
     for part in SQLITE {
         for step in part.steps {
             if missing(database, part, step.version.into())?.is_empty() {
-                records += &record(part, step);
+                records += &record_version_sql(part, step);
             }
         }
     }
@@ -90,7 +57,9 @@ fn restore_versions(database: &Database) -> Result<(), Failure> {
         let path = database.path.display();
         return Err(refused(format!("{path}: postbox is not installed; hint: run `postbox migrate`")).into());
     }
-    Ok(database.connection.execute_batch(&prefixed(&(LEDGER.to_owned() + &records), &database.schema))?)
+    Ok(database
+        .connection
+        .execute_batch(&prefixed(&(CREATE_MIGRATION_TABLE.to_owned() + &records), &database.schema))?)
 }
 
 /// Renaming a table rewrites its indexes, triggers and views, which then no longer name the expected table.
@@ -137,7 +106,7 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
 fn expected(database: &Database) -> Result<Vec<Object>, Failure> {
     let reference = Connection::open_in_memory()?;
     for part in SQLITE {
-        let version = recorded(database, part)?;
+        let version = recorded_version(database, part)?;
         ledger::require_known(part, version as i32).map_err(refused)?;
         for step in part.steps.iter().take(version as usize) {
             reference.execute_batch(&prefixed(step.template, &database.schema))?;

@@ -1,115 +1,124 @@
-//! What is old goes, in small pieces: published events a retention after every stream has passed them, and cursor rows
-//! that tell nothing any more. Never an event that is held or was until lately, and never one that a stream has not passed.
+//! Deletes expired events and redundant cursor rows. The worker thread runs it in small steps between requests.
+//!
+//! An event expires one retention period after every stream has passed it. An event that is held, or was held within
+//! that period, is never deleted. With an archive, events are archived first.
 
-use super::Options;
-use super::acts::act_in;
-use super::archive::{Archive, LISTED};
+use super::archive::{Archive, IS_ARCHIVED};
 use super::connection::Database;
 use super::error::{Failure, is_busy};
+use super::expiry::{not_held_within, slowest_cursor};
+use super::operation;
+use super::options::Options;
 use crate::acts::Act;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, SourceMeter};
 use rusqlite::{Connection, TransactionBehavior, params};
 use std::time::{Duration, Instant};
 
-/// Rows looked at in one piece: a few milliseconds of the write lock, between two commits of the application.
-const PIECE: i64 = 500;
-/// Between two pieces while there is more to do.
-const BUSY: Duration = Duration::from_millis(20);
-/// Between two rounds.
-const IDLE: Duration = Duration::from_secs(60);
-/// All events are looked at again after an eighth of the retention, and after this at the latest.
-const WHOLE_MAX: Duration = Duration::from_secs(3_600);
-/// After a piece that did not get the write lock, and for how long that is nobody's trouble.
-const AGAIN: Duration = Duration::from_secs(1);
-const BUSY_MAX: Duration = Duration::from_secs(300);
-/// After a piece that failed.
-const FAILED: Duration = Duration::from_secs(10);
-/// How long a piece waits for the write lock: new events, and the lease, wait behind it.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// How long each settled move keeps its own cursor row, in milliseconds; then one a second is enough to tell when an
-/// event was sent.
-const EXACT: i64 = 5 * 60 * 1000;
+/// Rows examined per step. That holds the write lock for a few milliseconds, between the application's commits.
+const BATCH_SIZE: i64 = 500;
+/// The delay between steps while work remains.
+const STEP_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay after all work is done.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The upper limit of [`rescan_interval`].
+const RESCAN_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+/// The delay after a step that did not get the write lock.
+const LOCKED_BACKOFF: Duration = Duration::from_secs(1);
+/// How long the write lock may be unavailable before retention reports an error.
+const LOCKED_MAX: Duration = Duration::from_secs(300);
+/// The delay after a failed step.
+const ERROR_BACKOFF: Duration = Duration::from_secs(10);
+/// How long a step waits for the write lock. Reads and lease renewals wait meanwhile.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long every cursor row is kept, in milliseconds. After that, one row per second is enough to trace when an event
+/// was sent.
+const THIN_AFTER_MS: i64 = 5 * 60 * 1000;
 
-/// Where the round stands.
+/// The progress and schedule of retention within one lease term.
 #[derive(Default)]
 pub(super) struct Retention {
     next: Option<Instant>,
-    /// Events up to here were looked at. What stays is held: a million may be, and a round each minute would take the write lock for
-    /// each piece of them, so all are looked at only now and then.
+    /// The last event id examined. The events that remain below it are held. There can be a million, and each batch
+    /// takes the write lock, so they are rescanned only occasionally.
     swept: i64,
-    /// When that was begun last.
-    whole: Option<Instant>,
-    /// When dead events were given up last whose own time is over.
-    forsaken: Option<Instant>,
+    /// When the last full scan started.
+    rescanned_at: Option<Instant>,
+    /// When expired dead events were last discarded.
+    dead_discarded_at: Option<Instant>,
     /// Cursor rows up to here were thinned.
     thinned: i64,
     archive: Archive,
-    /// When a piece was done last, or the first was tried.
-    worked: Option<Instant>,
+    /// When a step last succeeded or, before any success, first failed to get the write lock.
+    succeeded_at: Option<Instant>,
 }
 
 impl Retention {
-    /// When `piece` wants to be called again.
+    /// When the next `step` is due. `None` before the first one.
     pub(super) fn due(&self) -> Option<Instant> {
         self.next
     }
 
-    /// One piece. A failure costs nothing: the rows stay, and the next piece tries again.
-    pub(super) fn piece(&mut self, database: &Database, options: &Options, meter: &SourceMeter) {
-        let done = database.with_patience(PATIENCE, |database| {
+    /// Runs one step and schedules the next. After a failure the rows stay, and the next step tries again.
+    pub(super) fn step(&mut self, database: &Database, options: &Options, meter: &SourceMeter) {
+        let done = database.with_lock_timeout(LOCK_TIMEOUT, |database| {
             let archiving = match options.retention.filter(|_| self.archive.ready.is_none()) {
                 Some(keep) => self.archive.page(database, options, keep),
                 None => Ok(false),
             };
             let left = self.delete(database, options)?;
             let quiet = !left.0.more && left.1.is_none() && !matches!(archiving, Ok(true));
-            // It looks at every dead event under the write lock.
-            let due = |after| self.forsaken.is_none_or(|at: Instant| at.elapsed() > again(Some(after)));
+            // Discarding scans every dead event under the write lock, so it runs rarely.
+            let due =
+                |after| self.dead_discarded_at.is_none_or(|at: Instant| at.elapsed() > rescan_interval(Some(after)));
             if let Some(after) = options.dead_retention.filter(|after| quiet && due(*after)) {
                 let act = Act::forsake(&options.stream, &options.relay, after);
-                act.tell(act_in(database, &act, &mut |_| ())?);
-                self.forsaken = Some(Instant::now());
+                act.tell(operation::apply(database, &act, &mut |_| ())?);
+                self.dead_discarded_at = Some(Instant::now());
             }
             Ok((left, archiving))
         });
         let done = done.and_then(|((swept, thinned), archiving)| {
             self.swept = swept.to;
             if !swept.more
-                && (options.archive.is_some() || self.whole.is_none_or(|at| at.elapsed() > again(options.retention)))
+                && (options.archive.is_some()
+                    || self.rescanned_at.is_none_or(|at| at.elapsed() > rescan_interval(options.retention)))
             {
-                (self.swept, self.whole) = (0, Some(Instant::now()));
+                (self.swept, self.rescanned_at) = (0, Some(Instant::now()));
             }
             self.thinned = thinned.unwrap_or(self.thinned);
-            Ok((swept.more || thinned.is_some(), swept.more, archiving?)) // an archive that is full holds up no thinning
+            // A full archive does not stall thinning.
+            Ok((swept.more || thinned.is_some(), swept.more, archiving?))
         });
-        let pause = match done {
+        let delay = match done {
             Ok((more, sweeping, archiving)) => {
-                self.worked = Some(Instant::now());
-                let mut portion = false;
+                self.succeeded_at = Some(Instant::now());
+                let mut batch_finished = false;
                 if !sweeping && !archiving {
-                    portion = std::mem::take(&mut self.archive).ready.is_some(); // what it listed is deleted; there may be another
+                    // This batch is deleted, and another may follow.
+                    batch_finished = std::mem::take(&mut self.archive).ready.is_some();
                 }
                 if !archiving {
-                    meter.retention_is(None); // a disk that was full has room for the first pages, each time
+                    // Not earlier: on a full disk, the first pages of every retry succeed.
+                    meter.retention_is(None);
                 }
-                if more || archiving || portion { BUSY } else { IDLE }
+                if more || archiving || batch_finished { STEP_INTERVAL } else { IDLE_INTERVAL }
             }
-            // Writers are at work, and it waits for none of them.
+            // Retention yields to active writers.
             Err::<_, SourceError>(error)
-                if is_busy(&error) && self.worked.get_or_insert_with(Instant::now).elapsed() < BUSY_MAX =>
+                if is_busy(&error) && self.succeeded_at.get_or_insert_with(Instant::now).elapsed() < LOCKED_MAX =>
             {
-                AGAIN
+                LOCKED_BACKOFF
             }
             Err(error) => {
-                let trouble = Some(format!("retention: {}", error.message));
-                if meter.retention_is(trouble.clone()) != trouble {
-                    tracing::warn!(%error, "retention");
+                let last_error = Some(format!("retention: {}", error.message));
+                if meter.retention_is(last_error.clone()) != last_error {
+                    tracing::warn!(%error, "retention failed");
                 }
-                FAILED
+                ERROR_BACKOFF
             }
         };
-        self.next = Some(Instant::now() + pause);
+        self.next = Some(Instant::now() + delay);
     }
 
     fn delete(&self, database: &Database, options: &Options) -> Result<(Swept, Option<i64>), SourceError> {
@@ -126,21 +135,21 @@ impl Retention {
     }
 }
 
-/// How much later than after `keep` something may go.
-fn again(keep: Option<Duration>) -> Duration {
-    keep.map_or(Duration::ZERO, |keep| (keep / 8).min(WHOLE_MAX))
+/// The time between full scans, and thus how long an event may outlive `keep`.
+fn rescan_interval(keep: Option<Duration>) -> Duration {
+    keep.map_or(Duration::ZERO, |keep| (keep / 8).min(RESCAN_INTERVAL_MAX))
 }
 
-/// How far a piece came.
+/// The result of one [`sweep`].
 #[derive(Clone, Copy)]
 struct Swept {
     to: i64,
-    /// There are events behind it whose time is over.
+    /// More expired events may follow `to`.
     more: bool,
 }
 
-/// Looks at the next events behind `from` and deletes what may go.
-/// `archived`: up to where; those that were are listed.
+/// Deletes the expired events in the next batch after id `from`. With an archive, `archived` is the last archived id,
+/// and only archived events are deleted.
 fn sweep(
     database: &Database,
     c: &Connection,
@@ -148,105 +157,87 @@ fn sweep(
     keep: Duration,
     archived: Option<i64>,
 ) -> Result<Swept, Failure> {
-    let bound = passed(database, c, keep)?.min(archived.unwrap_or(i64::MAX));
+    let bound = slowest_cursor(database, c, keep)?.min(archived.unwrap_or(i64::MAX));
     let sql = "SELECT max(id), count(*) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3)";
     let (last, count): (Option<i64>, i64) =
-        c.prepare(&database.sql(sql))?.query_row(params![from, bound, PIECE], |r| Ok((r.get(0)?, r.get(1)?)))?;
+        c.prepare(&database.sql(sql))?.query_row(params![from, bound, BATCH_SIZE], |r| Ok((r.get(0)?, r.get(1)?)))?;
     let Some(last) = last else { return Ok(Swept { to: from, more: false }) };
-    let listed = if archived.is_some() { LISTED } else { "true" };
-    let free = free(keep);
-    let sql = format!("DELETE FROM \"postbox_outbox\" AS o WHERE id > ?1 AND id <= ?2 AND {free} AND {listed}");
+    let listed = if archived.is_some() { IS_ARCHIVED } else { "true" };
+    let not_held_within = not_held_within(keep);
+    let sql =
+        format!("DELETE FROM \"postbox_outbox\" AS o WHERE id > ?1 AND id <= ?2 AND {not_held_within} AND {listed}");
     c.prepare(&database.sql(&sql))?.execute(params![from, last])?;
     failpoint::pass(Failpoint::Emptying)?;
     let sql = "DELETE FROM \"postbox_held\" WHERE state IN ('done', 'discarded') AND stream IN (SELECT stream FROM \"postbox_lease\")
         AND id > ?1 AND id <= ?2 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id)";
     c.prepare(&database.sql(sql))?.execute(params![from, last])?;
-    // What tells when they were passed, unless another stream holds one of them. A stream's newest row is its cursor, and
-    // stays: it is not below the bound. Where a stream began is told as long as an event of before is held.
+    // Delete the cursor rows that cover only deleted events. Traces still need the rows that cover a held event. A
+    // stream's newest row is its cursor, and stays because it is not below the bound. Its initial row (epoch -1) stays
+    // to identify skipped events.
     let sql = "DELETE FROM \"postbox_cursor\" WHERE (stream, last_id) IN (
         SELECT c.stream, c.last_id FROM \"postbox_lease\" l JOIN \"postbox_cursor\" c ON c.stream = l.stream
         WHERE c.last_id >= ?1 AND c.last_id < ?2 AND c.epoch >= 0 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id <= c.last_id
           AND o.id > coalesce((SELECT max(p.last_id) FROM \"postbox_cursor\" p WHERE p.stream = c.stream AND p.last_id < c.last_id), 0)))";
     c.prepare(&database.sql(sql))?.execute(params![from, last])?;
-    Ok(Swept { to: last, more: count == PIECE })
+    Ok(Swept { to: last, more: count == BATCH_SIZE })
 }
 
-/// No stream has held the event `o` for so long.
-pub(super) fn free(ago: Duration) -> String {
-    format!(
-        "NOT EXISTS (SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id
-         WHERE h.state NOT IN ('done', 'discarded') OR h.at > {{now}} - {})",
-        millis(ago)
-    )
-}
-
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2)
-}
-
-/// What the slowest stream had passed so long ago.
-pub(super) fn passed(database: &Database, c: &Connection, ago: Duration) -> Result<i64, Failure> {
-    let sql = "SELECT coalesce(min(passed), 0) FROM (SELECT coalesce((
-        SELECT c.last_id FROM \"postbox_cursor\" c WHERE c.stream = l.stream AND c.at <= {now} - ?1
-        ORDER BY c.at DESC, c.last_id DESC LIMIT 1), 0) AS passed FROM \"postbox_lease\" l)";
-    Ok(c.prepare(&database.sql(sql))?.query_row([millis(ago)], |r| r.get(0))?)
-}
-
-/// Of the cursor rows that are older than [`EXACT`], leaves the last of each second. Returns how far it came; `None`
-/// at the end.
+/// Keeps only the last cursor row of each second among those older than [`THIN_AFTER_MS`]. Returns the position to
+/// continue from, or `None` when done.
 fn thin(database: &Database, c: &Connection, stream: &str, from: i64) -> Result<Option<i64>, Failure> {
     let sql = "SELECT max(last_id), count(*) FROM (SELECT last_id FROM \"postbox_cursor\"
         WHERE stream = ?1 AND last_id > ?2 AND at < {now} - ?3 ORDER BY last_id LIMIT ?4)";
     let (last, count): (Option<i64>, i64) = c
         .prepare(&database.sql(sql))?
-        .query_row(params![stream, from, EXACT, PIECE], |r| Ok((r.get(0)?, r.get(1)?)))?;
+        .query_row(params![stream, from, THIN_AFTER_MS, BATCH_SIZE], |r| Ok((r.get(0)?, r.get(1)?)))?;
     let Some(last) = last else { return Ok(None) };
     let sql = "DELETE FROM \"postbox_cursor\" WHERE stream = ?1 AND last_id IN (
         SELECT c.last_id FROM \"postbox_cursor\" c JOIN \"postbox_cursor\" n ON n.stream = ?1 AND n.last_id = (
           SELECT min(m.last_id) FROM \"postbox_cursor\" m WHERE m.stream = ?1 AND m.last_id > c.last_id)
         WHERE c.stream = ?1 AND c.last_id > ?2 AND c.last_id <= ?3 AND c.at / 1000 = n.at / 1000 AND c.epoch = n.epoch)";
     c.prepare(&database.sql(sql))?.execute(params![stream, from, last])?;
-    Ok((count == PIECE).then_some(last))
+    Ok((count == BATCH_SIZE).then_some(last))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tenure::Tenure;
     use super::*;
+    use crate::sqlite::lease::LeaseTerm;
+    use crate::sqlite::schema::{migrate, open_outbox};
     use std::sync::Arc;
 
-    /// An empty one, there as long as its folder.
+    /// An empty outbox that lives as long as the returned directory.
     fn outbox(schema: &str) -> (tempfile::TempDir, Database) {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
-        crate::sqlite::migrate(&path, schema).expect("migrated");
-        (folder, Database::open(&path, schema).expect("opened"))
+        migrate(&path, schema).expect("migrated");
+        (folder, open_outbox(&path, schema).expect("opened"))
     }
 
-    /// Each new try has room for what the last one had to take back.
+    /// A failed attempt frees its disk space, so the first pages of the next attempt succeed.
     #[test]
     fn an_archive_that_fills_up_stays_told_while_it_is_tried_again() {
         let (folder, archive) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
         let path = folder.path().join("shop.db");
-        crate::sqlite::migrate(&path, "postbox").expect("migrated");
+        migrate(&path, "postbox").expect("migrated");
         std::fs::write(archive.path().join("2026-02"), "no folder").expect("written");
         let (retention, archive) = (Some(Duration::ZERO), Some(archive.path().to_owned()));
         let options = Arc::new(Options { retention, archive, ..Options::new(&path) });
-        let mut tenure = Tenure::begin(&options, None).expect("asked").expect("the lease");
+        let mut term = LeaseTerm::acquire(&options, None).expect("asked").expect("the lease");
         let sql = "WITH RECURSIVE n(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM n WHERE n < 501)
             INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, created_at)
             SELECT 'order', n, 't', unixepoch(iif(n = 501, '2026-02-02', '2026-01-02')) * 1000 FROM n;
             INSERT INTO postbox_cursor (stream, last_id, epoch, relay, at) VALUES ('main', 501, 1, 'r', 0)";
-        tenure.database.connection.execute_batch(sql).expect("written");
+        term.database.connection.execute_batch(sql).expect("written");
         let meter = SourceMeter::default();
-        let told = [(); 4].map(|()| {
-            tenure.retention.piece(&tenure.database, &options, &meter);
+        let reported = [(); 4].map(|()| {
+            term.retention.step(&term.database, &options, &meter);
             meter.retention_trouble().is_some()
         });
-        assert_eq!(told, [false, true, true, true]);
+        assert_eq!(reported, [false, true, true, true]);
     }
 
-    /// The other one's rows say it: when it was published there, and by whom.
+    /// The other stream's cursor rows record when the event was published there, and by which relay.
     #[test]
     fn what_one_stream_holds_is_told_of_in_the_others_as_it_was() {
         let (_folder, database) = outbox("postbox");
@@ -255,18 +246,19 @@ mod tests {
             INSERT INTO postbox_cursor (stream, last_id, epoch, relay, at) VALUES ('main', 1, 1, 'r', 0), ('main', 3, 1, 'r', 0), ('main', 4, 1, 'r', 0), ('main', 5, 1, 'r', 0), ('slow', 5, 1, 'r', 0);
             INSERT INTO postbox_held (stream, id, key, state, attempts, relay, at) VALUES ('slow', 2, 1, 'dead', 1, 'r', 0)";
         database.connection.execute_batch(sql).expect("written");
-        let swept = database.attempt("sweep", |c| sweep(&database, c, 0, Duration::ZERO, None)).expect("swept");
+        let swept = database.run("sweep", |c| sweep(&database, c, 0, Duration::ZERO, None)).expect("swept");
         assert_eq!((swept.to, swept.more), (5, false));
         let left = "SELECT group_concat(stream || ' ' || last_id) FROM (SELECT * FROM postbox_cursor ORDER BY stream, last_id)";
         let left: String = database.connection.query_row(left, [], |r| r.get(0)).expect("read");
         assert_eq!(left, "main 3,main 5,slow 5");
     }
 
-    /// A piece has the write lock while it looks.
+    /// The query runs under the write lock.
     #[test]
     fn of_many_held_events_only_those_of_the_piece_are_looked_at() {
         let (_folder, database) = outbox("odd");
-        let sql = format!("EXPLAIN QUERY PLAN SELECT id FROM \"postbox_outbox\" o WHERE {}", free(Duration::ZERO));
+        let sql =
+            format!("EXPLAIN QUERY PLAN SELECT id FROM \"postbox_outbox\" o WHERE {}", not_held_within(Duration::ZERO));
         let mut explained = database.connection.prepare(&database.sql(&sql)).expect("a statement");
         let steps = explained.raw_query().mapped(|row| row.get::<_, String>(3)).map(|step| step.expect("a text"));
         let held = steps.filter(|step| step.contains(" h ")).collect::<Vec<_>>();

@@ -1,22 +1,22 @@
-//! The thread that owns the connection: it answers requests one after the other, and polls for the one read that waits.
-//! It never waits for anything but the next request and SQLite.
+//! The thread that owns the relay's connection. It handles the requests of `SqliteLog` in order. Between requests it
+//! polls for new events and runs retention. It blocks only on the next request and on I/O.
 
-use super::Options;
+use super::lease::LeaseTerm;
+use super::options::Options;
 use super::orphans::Orphans;
-use super::tenure::Tenure;
 use postbox_engine::{ClaimLimit, Crashes, HeldPage, HeldQuery, LogPage, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// While events come: the latency that polling adds is half of it.
+/// The poll interval while events arrive. Polling adds half of it to the average latency.
 const POLL_MIN: Duration = Duration::from_millis(2);
-/// While none come: an event after a long silence waits for half of it, and an idle relay
-/// costs less than one per cent of a core.
+/// The poll interval when idle. The next event waits half of it on average, and an idle relay uses less than 1% of a
+/// core.
 const POLL_MAX: Duration = Duration::from_millis(16);
-/// With nothing to poll for.
-const NOTHING: Duration = Duration::from_secs(3600);
+/// How long to wait for a request when no poll and no retention step is scheduled.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) type Page = Result<LogPage<i64>, SourceError>;
 
@@ -28,13 +28,13 @@ pub(super) enum Request {
 
 pub(super) struct Worker {
     options: Arc<Options>,
-    tenure: Option<Tenure>,
-    /// Of our last tenure: we may prolong it, also after an error.
+    term: Option<LeaseTerm>,
+    /// The epoch of this relay's last lease term. It lets the relay reacquire its own unexpired lease after an error.
     epoch: Option<i64>,
     reading: Option<(ClaimLimit, oneshot::Sender<Page>)>,
-    /// When to look for it again, whatever else is asked meanwhile.
+    /// When to poll next for the waiting read. Other requests do not postpone it.
     poll_at: Instant,
-    pause: Duration,
+    poll_interval: Duration,
     meter: Arc<SourceMeter>,
     event_bytes_max: i64,
     orphans: Orphans,
@@ -42,31 +42,31 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn new(options: Arc<Options>, meter: Arc<SourceMeter>, event_bytes_max: i64) -> Worker {
-        let (tenure, epoch, reading) = (None, None, None);
+        let (term, epoch, reading) = (None, None, None);
         Worker {
             options,
             meter,
-            tenure,
+            term,
             epoch,
             reading,
             poll_at: Instant::now(),
-            pause: POLL_MIN,
+            poll_interval: POLL_MIN,
             event_bytes_max,
             orphans: Orphans::new(),
         }
     }
 
-    /// Until the last handle is dropped.
+    /// Handles requests until the last sender is dropped.
     pub(super) fn run(mut self, inbox: &Receiver<Request>) {
         loop {
-            self.tidy();
+            self.run_maintenance();
             if self.poll_at <= Instant::now() {
                 self.poll();
             }
             match inbox.recv_timeout(self.until_next()) {
                 Ok(Request::Call(call)) => call(&mut self),
-                Ok(Request::Read(limit, answer)) => {
-                    self.reading = Some((limit, answer));
+                Ok(Request::Read(limit, reply)) => {
+                    self.reading = Some((limit, reply));
                     self.poll();
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -76,86 +76,87 @@ impl Worker {
     }
 
     fn until_next(&self) -> Duration {
-        let tidy = self.tenure.as_ref().and_then(|t| t.retention.due());
-        let tidy = tidy.map_or(NOTHING, |due| due.saturating_duration_since(Instant::now()));
+        let maintenance = self.term.as_ref().and_then(|t| t.retention.due());
+        let maintenance = maintenance.map_or(IDLE_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
         match self.reading {
-            Some(_) => self.poll_at.saturating_duration_since(Instant::now()).min(tidy),
-            None => tidy,
+            Some(_) => self.poll_at.saturating_duration_since(Instant::now()).min(maintenance),
+            None => maintenance,
         }
     }
 
     /// Answers the waiting read if there is something to read.
     fn poll(&mut self) {
-        let Some((limit, answer)) = self.reading.take().filter(|(_, answer)| !answer.is_closed()) else { return };
-        let (asked, bytes_max) = (Instant::now(), self.event_bytes_max);
-        let read = self.tenure().and_then(|tenure| tenure.read(limit, bytes_max));
-        self.meter.polls.observe([asked.elapsed().as_micros() as u64]);
+        let Some((limit, reply)) = self.reading.take().filter(|(_, reply)| !reply.is_closed()) else { return };
+        let (started, bytes_max) = (Instant::now(), self.event_bytes_max);
+        let read = self.term().and_then(|term| term.read(limit, bytes_max));
+        self.meter.polls.observe([started.elapsed().as_micros() as u64]);
         match read.transpose() {
             None => {
-                self.pause = (self.pause * 9 / 8).min(POLL_MAX);
-                self.poll_at = Instant::now() + self.pause;
-                self.reading = Some((limit, answer));
+                self.poll_interval = (self.poll_interval * 9 / 8).min(POLL_MAX);
+                self.poll_at = Instant::now() + self.poll_interval;
+                self.reading = Some((limit, reply));
             }
             Some(page) => {
-                self.pause = POLL_MIN;
-                // Nobody listens any more only when a new tenure began, and that one reads anew.
-                let _ = answer.send(page);
+                self.poll_interval = POLL_MIN;
+                // The receiver is dropped only when a new lease term starts, and that term reads the page again.
+                let _ = reply.send(page);
             }
         }
     }
 
     pub(super) fn held(&mut self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let bytes_max = self.event_bytes_max;
-        self.tenure()?.held(query, bytes_max)
+        self.term()?.held(query, bytes_max)
     }
 
-    fn tidy(&mut self) {
-        let Some(tenure) = &mut self.tenure else { return };
-        self.orphans.sweep(&tenure.database, &self.options);
-        if tenure.retention.due().is_none_or(|due| due <= Instant::now()) {
-            tenure.retention.piece(&tenure.database, &self.options, &self.meter);
+    fn run_maintenance(&mut self) {
+        let Some(term) = &mut self.term else { return };
+        self.orphans.sweep(&term.database, &self.options);
+        if term.retention.due().is_none_or(|due| due <= Instant::now()) {
+            term.retention.step(&term.database, &self.options, &self.meter);
         }
     }
 
     /// See [`postbox_engine::Log::acquire`].
     pub(super) fn acquire(&mut self) -> Result<Result<(Duration, Crashes), Duration>, SourceError> {
         self.reading = None;
-        self.tenure = None;
-        let begun = Tenure::begin(&self.options, self.epoch)?;
-        if let Ok(tenure) = &begun {
-            self.meter.clock_was(tokio::time::Instant::now(), tenure.now_us()?);
+        self.term = None;
+        let acquired = LeaseTerm::acquire(&self.options, self.epoch)?;
+        if let Ok(term) = &acquired {
+            self.meter.clock_was(tokio::time::Instant::now(), term.now_us()?);
         }
-        Ok(begun.map(|tenure| {
-            self.epoch = Some(tenure.epoch());
-            let crashes = tenure.crashes;
-            self.tenure = Some(tenure);
+        Ok(acquired.map(|term| {
+            self.epoch = Some(term.epoch());
+            let crashes = term.crashes;
+            self.term = Some(term);
             (self.options.lease, crashes)
         }))
     }
 
     /// See [`postbox_engine::Log::renew`].
-    pub(super) fn renew(&mut self, trouble: Option<&str>) -> Result<(Duration, i64), SourceError> {
+    pub(super) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
         let retention = self.meter.retention_trouble();
-        let proven = self.tenure()?.renew(trouble.or(retention.as_deref()))?;
-        let (asked, now_us) = (tokio::time::Instant::now(), self.tenure()?.now_us()?);
-        self.meter.clock_was(asked, now_us);
-        Ok(proven)
+        let renewed = self.term()?.renew(last_error.or(retention.as_deref()))?;
+        let (started, now_us) = (tokio::time::Instant::now(), self.term()?.now_us()?);
+        self.meter.clock_was(started, now_us);
+        Ok(renewed)
     }
 
-    pub(super) fn release(&mut self, trouble: Option<&str>) -> Result<(), SourceError> {
+    pub(super) fn release(&mut self, last_error: Option<&str>) -> Result<(), SourceError> {
         self.reading = None;
-        match (self.tenure.take(), self.epoch.take()) {
-            (Some(tenure), _) => tenure.end(trouble),
+        match (self.term.take(), self.epoch.take()) {
+            (Some(term), _) => term.release(last_error),
             (None, None) => Ok(()),
-            // The tenure ended with an error, and the lease may still be ours, whatever is dead.
-            (None, mine) => {
+            // The term ended with an error, but this relay may still own the lease. Release it even if the stream is
+            // halted.
+            (None, own_epoch) => {
                 let options = Arc::new(Options { halts: false, ..(*self.options).clone() });
-                Tenure::begin(&options, mine)?.map_or(Ok(()), |tenure| tenure.end(trouble))
+                LeaseTerm::acquire(&options, own_epoch)?.map_or(Ok(()), |term| term.release(last_error))
             }
         }
     }
 
-    pub(super) fn tenure(&mut self) -> Result<&mut Tenure, SourceError> {
-        self.tenure.as_mut().ok_or_else(SourceError::lease_lost)
+    pub(super) fn term(&mut self) -> Result<&mut LeaseTerm, SourceError> {
+        self.term.as_mut().ok_or_else(SourceError::lease_lost)
     }
 }

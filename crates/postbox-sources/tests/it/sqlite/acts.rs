@@ -1,4 +1,4 @@
-//! Operators' acts on SQLite.
+//! Admin operations on SQLite.
 
 use super::File;
 use crate::acts;

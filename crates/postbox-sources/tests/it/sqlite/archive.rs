@@ -1,4 +1,4 @@
-//! What retention removes is in the archive before, whole and once, and may be sent once more from there.
+//! Retention archives each event completely and once before deleting it, and archived events can be replayed.
 
 use super::{File, LIMIT, insert, publish, settle, soon, until};
 use crate::{acts, archived, before_a_restore};

@@ -1,4 +1,4 @@
-//! What can be wrong with the file: each a clear error that names the file and the remedy, and nothing is lost.
+//! Faults of the database file. Each produces an error that names the file and the fix, and loses no event.
 
 use super::{DEADLINE, File, LIMIT, insert, publish, settle, soon, texts};
 use postbox_engine::{ClaimLimit, DeadPolicy, Log, LogSource, Source, SourceError, SourceErrorKind, Verdict};
@@ -21,20 +21,20 @@ async fn wrong_files_are_named_with_their_remedy() {
     use SourceErrorKind::Refused;
     let file = File::unmigrated();
     let error = acquire_error(file.options("r")).await;
-    assert_says(&error, Refused, &["shop.db", "no such file", "postbox migrate"]);
+    assert_says(&error, Refused, &["shop.db", "the file does not exist", "postbox migrate"]);
     let nowhere = Path::new("/nowhere/shop.db");
-    assert_says(&migrate(nowhere, "postbox").unwrap_err(), Refused, &["/nowhere/shop.db", "Correct the path"]);
-    assert_says(&version(nowhere, "postbox").unwrap_err(), Refused, &["no such file"]);
+    assert_says(&migrate(nowhere, "postbox").unwrap_err(), Refused, &["/nowhere/shop.db", "correct the path"]);
+    assert_says(&version(nowhere, "postbox").unwrap_err(), Refused, &["the file does not exist"]);
 
     std::fs::write(&file.path, "a text of more than a hundred bytes, which is no database. ".repeat(20)).unwrap();
-    assert_says(&acquire_error(file.options("r")).await, Refused, &["shop.db", "no SQLite database"]);
-    assert_says(&migrate(&file.path, "postbox").unwrap_err(), Refused, &["no SQLite database"]);
+    assert_says(&acquire_error(file.options("r")).await, Refused, &["shop.db", "not a SQLite database"]);
+    assert_says(&migrate(&file.path, "postbox").unwrap_err(), Refused, &["not a SQLite database"]);
     let findings = admin::check(&file.path, "postbox").await;
-    assert!(findings.iter().any(|f| !f.ok && f.what.contains("no SQLite database")), "{findings:?}");
+    assert!(findings.iter().any(|f| !f.ok && f.what.contains("not a SQLite database")), "{findings:?}");
 
     std::fs::write(&file.path, "").unwrap();
     let error = acquire_error(file.options("r")).await;
-    assert_says(&error, Refused, &["shop.db", "no tables of postbox", "postbox migrate"]);
+    assert_says(&error, Refused, &["shop.db", "prefix \"postbox\" does not exist", "postbox migrate"]);
     let findings = admin::check(&file.path, "postbox").await;
     assert!(findings.iter().any(|f| !f.ok && f.remedy.as_deref() == Some("postbox migrate")), "{findings:?}");
 
@@ -85,7 +85,7 @@ async fn a_file_replaced_under_the_relay_ends_its_tenure() {
     let aside = file.path.with_extension("aside");
     std::fs::rename(&file.path, &aside).unwrap();
     let error = soon(source.claim(LIMIT)).await.unwrap_err();
-    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db", "gone", "Put it back"]);
+    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db", "no longer accessible", "restore the file"]);
     std::fs::rename(&aside, &file.path).unwrap();
     soon(source.acquire()).await.unwrap();
 
@@ -101,7 +101,7 @@ async fn a_file_replaced_under_the_relay_ends_its_tenure() {
         }
     };
     let error = soon(source.acquire()).await.unwrap_err();
-    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db-wal", "over the new file", "Remove"]);
+    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db-wal", "corrupt the new file", "hint: remove"]);
     assert!(version(&file.path, "postbox").is_err(), "nor does anybody else of this process open it");
     remove();
     soon(source.acquire()).await.unwrap();
@@ -109,9 +109,9 @@ async fn a_file_replaced_under_the_relay_ends_its_tenure() {
 
     std::fs::remove_file(&file.path).unwrap();
     let error = soon(source.claim(LIMIT)).await.unwrap_err();
-    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db", "gone"]);
+    assert_says(&error, SourceErrorKind::Unavailable, &["shop.db", "no longer accessible"]);
     let error = soon(source.acquire()).await.unwrap_err();
-    assert_says(&error, SourceErrorKind::Unavailable, &["no such file", "postbox migrate"]); // it has worked
+    assert_says(&error, SourceErrorKind::Unavailable, &["the file does not exist", "postbox migrate"]); // it has worked
     std::fs::write(&file.path, "").unwrap();
     let error = soon(source.acquire()).await.unwrap_err();
     assert_says(&error, SourceErrorKind::Unavailable, &["postbox migrate"]);
@@ -242,10 +242,10 @@ async fn case_v1_an_outbox_made_anew_is_refused_and_the_remedy_works() {
         db.execute("INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'e')", []);
     assert!(refused.is_err(), "it would never be sent");
     let error = acquire_error(file.options("next")).await;
-    assert_says(&error, SourceErrorKind::Refused, &["has passed event 2", "made anew"]);
+    assert_says(&error, SourceErrorKind::Refused, &["is at id 2", "recreated"]);
     let findings = admin::check(&file.path, "postbox").await;
     let remedy = findings.iter().find(|f| !f.ok).and_then(|f| f.remedy.clone()).unwrap();
-    assert!(error.to_string().ends_with(&remedy), "{error}");
+    assert!(error.to_string().contains(&format!("hint: run `{remedy}`")), "{error}");
     db.execute(
         "INSERT INTO postbox_held (stream, id, key, state, attempts, relay, at) VALUES ('main', 1, 7, 'dead', 1, 'r', 0)",
         [],
@@ -293,7 +293,7 @@ fn a_full_disk_is_named_and_the_relay_goes_on_when_there_is_room() {
     let output = command.arg(folder.path()).arg(super::processes::program()).output().unwrap();
     let (said, complained) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{said}{complained}");
-    assert!(said.contains("shop.db") && said.contains("Free some space"), "{said}");
+    assert!(said.contains("shop.db") && said.contains("free some space"), "{said}");
     assert!(said.ends_with("all sent after 1 failure\n"), "{said}");
 }
 
@@ -310,7 +310,7 @@ fn a_read_only_file_and_folder_are_named() {
         let output = command.output().unwrap();
         let complained = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success());
-        assert!(complained.contains("shop.db: could not") && complained.contains("right to write"), "{complained}");
+        assert!(complained.contains("shop.db: could not") && complained.contains("write permission"), "{complained}");
         assert!(complained.contains("Refused"), "{complained}");
     }
 }

@@ -1,4 +1,4 @@
-//! The lease, the cursor, held rows, retention.
+//! Leases, cursors, held rows and retention on SQLite.
 
 use super::{File, LIMIT, insert, publish, settle, soon, texts, until};
 use crate::crashes::only_who_was_alone_in_hand_is_blamed;

@@ -1,4 +1,4 @@
-//! The log source on SQLite, on files of its own.
+//! Tests of the SQLite source and their shared fixtures. Each test has its own database file.
 
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 

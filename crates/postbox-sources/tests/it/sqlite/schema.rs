@@ -1,4 +1,4 @@
-//! Migration, and what the tables take.
+//! Migrations and table constraints on SQLite.
 
 use super::{File, insert, publish, soon};
 use postbox::schema::SQLITE;

@@ -1,4 +1,4 @@
-//! The rules that every source must pass, on SQLite.
+//! Runs the source conformance suite on SQLite.
 
 use super::File;
 use postbox_engine::LogSource;

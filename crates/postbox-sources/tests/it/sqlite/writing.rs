@@ -1,4 +1,4 @@
-//! What is written is what is read: transactions, bytes, times.
+//! Events are read exactly as written: transactions, payload bytes and timestamps.
 
 use super::{File, LIMIT, insert, publish, settle, soon, texts};
 use postbox_engine::{Source, Verdict};

@@ -1,10 +1,12 @@
-//! Archived events are sent once more. Those that are meant are gathered in a temporary table, so that they go in their order
-//! whatever file they are in; then each piece is put back into the outbox, behind every cursor, and held for its stream.
+//! Replays events from the archive. The selected events are first loaded into a temporary table, which orders them
+//! across files. Each batch is then restored to the outbox under its original ids, which every cursor has passed, and
+//! gets held rows in the target stream.
 
-use super::acts::{Found, breathe, send_again, way};
-use super::connection::Database;
+use super::archive::file_prefix;
+use super::connection::{Database, clock};
 use super::error::{Failure, unavailable};
-use super::events::{Values, conditions, now, text};
+use super::events::{Parameters, conditions, text};
+use super::operation::{ReplayEvent, enqueue_replay, replay_streams, yield_to_writers};
 use crate::acts::{Act, Counts, Done, Moment};
 use crate::archive::{Lines, files};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,47 +18,48 @@ use rusqlite::{Connection, OptionalExtension, params, params_from_iter};
 use serde_json::{Map, Value};
 use std::path::Path;
 
-/// Events put back in one piece, while writers and relays wait.
-const PIECE: usize = 500;
+/// Events restored per transaction. Writers and relays wait for the write lock meanwhile.
+const BATCH_SIZE: usize = 500;
 
-/// What is asked of the archive, with the stream that it goes to.
-pub(super) struct Recall<'a> {
+/// A replay from the archive into the stream `to`.
+pub(super) struct ArchiveReplay<'a> {
     database: &'a Database,
     act: &'a Act,
     to: String,
     now: i64,
 }
 
-/// The archived event `o` was given up in the stream `?1`, and is never sent there.
+/// SQL condition: archived event `o` was discarded in stream `?1`, so it is never sent there.
 const DISCARDED: &str = "?1 IN (SELECT value FROM json_each(o.discarded))";
-/// Its number is still its own: it is not when the outbox was made anew or put back since. `?2` is the outbox.
-const OWN: &str = "o.id <= (SELECT seq FROM main.sqlite_sequence WHERE name = ?2)
+/// SQL condition: the id of archived event `o` still belongs to it, which can be false after the outbox was recreated
+/// or restored. `?2` is the name of the outbox table.
+const OWNS_ID: &str = "o.id <= (SELECT seq FROM main.sqlite_sequence WHERE name = ?2)
     AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" x WHERE x.id = o.id AND x.event_id <> o.event_id)
     AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" x WHERE x.event_id = o.event_id AND x.id <> o.id)
-    AND NOT EXISTS (SELECT 1 FROM temp.postbox_recalled x WHERE x.id = o.id AND (x.created_at, x.event_id) > (o.created_at, o.event_id))";
+    AND NOT EXISTS (SELECT 1 FROM temp.postbox_restored x WHERE x.id = o.id AND (x.created_at, x.event_id) > (o.created_at, o.event_id))";
 
-impl<'a> Recall<'a> {
-    /// Reads the files of the months that the selection names.
-    pub(super) fn gather(
+impl<'a> ArchiveReplay<'a> {
+    /// Loads the selected events from the files of the months that the selection covers.
+    pub(super) fn load(
         database: &'a Database,
         act: &'a Act,
         folder: &Path,
         progress: &mut dyn FnMut(u64),
-    ) -> Result<Recall<'a>, SourceError> {
-        let (recall, since, until) = database.attempt("look for archived events", |c| {
-            let (to, now) = (way(database, c, act)?.1, now(database, c)?);
+    ) -> Result<ArchiveReplay<'a>, SourceError> {
+        let (replay, since, until) = database.run("prepare the archive replay", |c| {
+            let (to, now) = (replay_streams(database, c, act)?.1, clock(database, c)?);
             let month = |moment: Option<Moment>| {
                 let micros = moment.map(|moment| moment.micros(now * 1_000));
                 let sql = "SELECT strftime('%Y-%m', ?1 / 1000000.0, 'unixepoch')";
                 c.query_row(sql, [micros], |r| r.get::<_, Option<String>>(0))
             };
-            let table = "CREATE TEMP TABLE postbox_recalled (event_id TEXT PRIMARY KEY COLLATE NOCASE, id, event_type, aggregate_type,
-                aggregate_id, created_at, discarded, line); CREATE INDEX temp.postbox_recalled_id ON postbox_recalled (id)";
+            let table = "CREATE TEMP TABLE postbox_restored (event_id TEXT PRIMARY KEY COLLATE NOCASE, id, event_type, aggregate_type,
+                aggregate_id, created_at, discarded, line); CREATE INDEX temp.postbox_restored_id ON postbox_restored (id)";
             c.execute_batch(table)?;
-            Ok((Recall { database, act, to, now }, month(act.selection.since)?, month(act.selection.until)?))
+            Ok((ArchiveReplay { database, act, to, now }, month(act.selection.since)?, month(act.selection.until)?))
         })?;
         let mut read = 0;
-        for file in files(folder, &place(database), since.as_deref(), until.as_deref())? {
+        for file in files(folder, &file_prefix(database), since.as_deref(), until.as_deref())? {
             let mut lines = Lines::open(&file)?;
             loop {
                 let (rest, some) = lines.some()?;
@@ -64,28 +67,28 @@ impl<'a> Recall<'a> {
                     break;
                 }
                 (lines, read) = (rest, read + some.len() as u64);
-                database.transact("read archived events", Deferred, |c| recall.take(c, some))?;
+                database.transact("read archived events", Deferred, |c| replay.load_lines(c, some))?;
                 progress(read);
             }
         }
-        Ok(recall)
+        Ok(replay)
     }
 
-    /// Keeps the events of some lines that are selected; what is archived twice is there once.
-    fn take(&self, c: &Connection, lines: Vec<Vec<u8>>) -> Result<(), Failure> {
-        let mut values = Values::default();
+    /// Inserts the selected events among `lines` into the temporary table, ignoring duplicates.
+    fn load_lines(&self, c: &Connection, lines: Vec<Vec<u8>>) -> Result<(), Failure> {
+        let mut values = Parameters::default();
         let line = values.add(String::new());
         let conditions = conditions(&self.act.selection, self.now, &mut values);
         let names = ["id", "event_type", "aggregate_type", "aggregate_id", "created_at", "discarded"];
         let columns = names.map(|name| format!("{line} ->> '$.{name}' AS {name}")).join(", ");
         let sql = format!(
-            "INSERT OR IGNORE INTO temp.postbox_recalled SELECT * FROM
+            "INSERT OR IGNORE INTO temp.postbox_restored SELECT * FROM
              (SELECT ({line} ->> '$.event_id') COLLATE NOCASE AS event_id, {columns}, {line} AS line) o WHERE {conditions}"
         );
         let mut insert = c.prepare(&sql)?;
         for line in lines {
             let line = String::from_utf8(line)
-                .map_err(|error| super::error::refused(format!("a line of the archive is no text: {error}")))?;
+                .map_err(|error| super::error::refused(format!("a line of the archive is not valid UTF-8: {error}")))?;
             values.0[0] = line.into();
             insert.execute(params_from_iter(&values.0))?;
         }
@@ -94,10 +97,10 @@ impl<'a> Recall<'a> {
 
     pub(super) fn count(&self) -> Result<Counts, SourceError> {
         let sql = format!(
-            "SELECT CASE WHEN {DISCARDED} THEN 'discarded' WHEN {OWN} THEN 'published' ELSE 'of an earlier outbox' END, count(*)
-             FROM temp.postbox_recalled o GROUP BY 1"
+            "SELECT CASE WHEN {DISCARDED} THEN 'discarded' WHEN {OWNS_ID} THEN 'published' ELSE 'of an earlier outbox' END, count(*)
+             FROM temp.postbox_restored o GROUP BY 1"
         );
-        self.database.attempt("count archived events", |c| {
+        self.database.run("count archived events", |c| {
             let mut statement = c.prepare(&self.database.sql(&sql))?;
             let counts =
                 statement.query_map([&self.to, &self.outbox()], |r| Ok((r.get(0)?, r.get::<_, i64>(1)? as u64)))?;
@@ -108,59 +111,60 @@ impl<'a> Recall<'a> {
     pub(super) fn send(&self, progress: &mut dyn FnMut(u64)) -> Result<Done, SourceError> {
         let (mut done, mut next) = (Done::default(), Some(0));
         while let Some(after) = next {
-            next = self.database.transact("put archived events back", Immediate, |c| {
-                let next = self.piece(c, after, &mut done)?;
+            next = self.database.transact("restore archived events", Immediate, |c| {
+                let next = self.send_batch(c, after, &mut done)?;
                 failpoint::pass(Failpoint::Acting)?;
                 Ok(next)
             })?;
             progress(done.events);
-            breathe(next.is_some());
+            yield_to_writers(next.is_some());
         }
         Ok(done)
     }
 
-    /// Has the next events sent that are meant; returns the last of them where there may be more.
-    fn piece(&self, c: &Connection, after: i64, done: &mut Done) -> Result<Option<i64>, Failure> {
+    /// Restores and enqueues the next batch. Returns its last id if more events may follow.
+    fn send_batch(&self, c: &Connection, after: i64, done: &mut Done) -> Result<Option<i64>, Failure> {
         let sql = format!(
-            "SELECT id, line FROM temp.postbox_recalled o WHERE id > ?3 AND NOT {DISCARDED} AND {OWN} ORDER BY id LIMIT {PIECE}"
+            "SELECT id, line FROM temp.postbox_restored o WHERE id > ?3 AND NOT {DISCARDED} AND {OWNS_ID} ORDER BY id LIMIT {BATCH_SIZE}"
         );
         let mut statement = c.prepare(&self.database.sql(&sql))?;
         let rows = statement.query_map(params![self.to, self.outbox(), after], |r| Ok((r.get(0)?, r.get(1)?)))?;
-        let piece: Vec<(i64, String)> = rows.collect::<rusqlite::Result<_>>()?;
-        let Some(&(last, _)) = piece.last() else { return Ok(None) };
+        let batch: Vec<(i64, String)> = rows.collect::<rusqlite::Result<_>>()?;
+        let Some(&(last, _)) = batch.last() else { return Ok(None) };
         let sql =
             "SELECT aggregate_type, aggregate_id, coalesce(available_at, 0) FROM \"postbox_outbox\" WHERE id = ?1";
-        let mut there = c.prepare(&self.database.sql(sql))?;
-        let mut find = |id: i64| there.query_row([id], |r| Ok((id, text(r, 0)?, text(r, 1)?, r.get(2)?))).optional();
-        let (columns, mut events) = (self.columns(c)?, Vec::<Found>::with_capacity(piece.len()));
+        let mut lookup = c.prepare(&self.database.sql(sql))?;
+        let mut find = |id: i64| lookup.query_row([id], |r| Ok((id, text(r, 0)?, text(r, 1)?, r.get(2)?))).optional();
+        let (columns, mut events) = (self.columns(c)?, Vec::<ReplayEvent>::with_capacity(batch.len()));
         let newest = "SELECT seq FROM main.sqlite_sequence WHERE name = ?1";
         let newest: i64 = c.query_row(newest, [self.outbox()], |r| r.get(0))?;
-        for (id, line) in &piece {
+        for (id, line) in &batch {
             let found = match find(*id)? {
-                Some(found) => found, // still there, or there again
+                Some(found) => found, // not deleted yet, or already restored
                 None => {
                     let line =
                         serde_json::from_str(line).map_err(|e| unavailable(format!("archived event {id}: {e}")))?;
-                    self.put_back(c, *id, &line, &columns)?;
-                    let found = find(*id)?.expect("it was put there");
+                    self.restore(c, *id, &line, &columns)?;
+                    let found = find(*id)?.expect("the event was just restored");
                     if let Some(streams @ Value::Array(some)) = line.get("discarded")
                         && !some.is_empty()
                     {
-                        self.give_up(c, &found, streams)?;
+                        self.restore_discards(c, &found, streams)?;
                     }
                     found
                 }
             };
             events.push(found);
         }
-        // As if no number had been drawn: those above are of no event of this outbox.
+        // Reset the sequence: the temporary ids allocated above belong to no event.
         c.execute("UPDATE main.sqlite_sequence SET seq = ?2 WHERE name = ?1", params![self.outbox(), newest])?;
-        send_again(self.database, c, self.act, &self.to, (&events, self.now), done)?;
-        Ok((piece.len() == PIECE).then_some(last))
+        enqueue_replay(self.database, c, self.act, &self.to, (&events, self.now), done)?;
+        Ok((batch.len() == BATCH_SIZE).then_some(last))
     }
 
-    /// Under a new number first, and without the aggregate's own: the outbox takes no old ones from a writer.
-    fn put_back(
+    /// Inserts an archived event under a temporary id and without `aggregate_seq`, then sets both. The outbox rejects
+    /// old values on insert.
+    fn restore(
         &self,
         c: &Connection,
         id: i64,
@@ -176,19 +180,19 @@ impl<'a> Recall<'a> {
                 );
             }
         }
-        let places = vec!["?"; cells.len()].join(", ");
-        let sql = format!("INSERT INTO \"postbox_outbox\" ({}) VALUES ({places})", names.join(", "));
+        let placeholders = vec!["?"; cells.len()].join(", ");
+        let sql = format!("INSERT INTO \"postbox_outbox\" ({}) VALUES ({placeholders})", names.join(", "));
         c.prepare(&self.database.sql(&sql))?.execute(params_from_iter(&cells))?;
         let sql = "UPDATE \"postbox_outbox\" SET id = ?1, aggregate_seq = ?2 WHERE id = last_insert_rowid()";
         c.prepare(&self.database.sql(sql))?.execute(params![id, line.get("aggregate_seq").and_then(Value::as_i64)])?;
         Ok(())
     }
 
-    /// In the streams where it was given up it stays so.
-    fn give_up(
+    /// Keeps a restored event discarded in the streams that had discarded it.
+    fn restore_discards(
         &self,
         c: &Connection,
-        (id, aggregate_type, aggregate_id, _): &Found,
+        (id, aggregate_type, aggregate_id, _): &ReplayEvent,
         streams: &Value,
     ) -> Result<(), Failure> {
         let sql = "INSERT OR IGNORE INTO \"postbox_held\" (stream, id, key, state, attempts, relay, at)
@@ -198,7 +202,7 @@ impl<'a> Recall<'a> {
         Ok(())
     }
 
-    /// Those of the outbox now, and which of them have bytes.
+    /// The current columns of the outbox: the name, and whether the type is BLOB.
     fn columns(&self, c: &Connection) -> Result<Vec<(String, bool)>, Failure> {
         let mut statement = c.prepare("SELECT name, type = 'BLOB' FROM pragma_table_info(?1)")?;
         let columns = statement.query_map([self.outbox()], |r| Ok((r.get(0)?, r.get(1)?)))?;
@@ -210,14 +214,9 @@ impl<'a> Recall<'a> {
     }
 }
 
-/// What the names of an outbox's files begin with.
-pub(super) fn place(database: &Database) -> String {
-    format!("{}.{}", database.path.file_name().unwrap_or_default().to_string_lossy(), database.schema)
-}
-
-/// A value of an archived line, as the column had it.
+/// An archived JSON value, converted back to its SQLite type.
 enum Cell<'a> {
-    Is(ValueRef<'a>),
+    Borrowed(ValueRef<'a>),
     Text(Vec<u8>),
     Blob(Vec<u8>),
 }
@@ -225,16 +224,16 @@ enum Cell<'a> {
 impl Cell<'_> {
     fn of(value: &Value, blob: bool) -> Result<Cell<'_>, base64::DecodeError> {
         Ok(match value {
-            Value::Number(number) => Cell::Is(match number.as_i64() {
+            Value::Number(number) => Cell::Borrowed(match number.as_i64() {
                 Some(integer) => ValueRef::Integer(integer),
                 None => ValueRef::Real(number.as_f64().unwrap_or_default()),
             }),
             Value::String(text) if blob => Cell::Blob(BASE64_STANDARD.decode(text)?),
-            Value::String(text) => Cell::Is(ValueRef::Text(text.as_bytes())),
+            Value::String(text) => Cell::Borrowed(ValueRef::Text(text.as_bytes())),
             Value::Object(bytes) => {
                 Cell::Text(BASE64_STANDARD.decode(bytes.get("base64").and_then(Value::as_str).unwrap_or_default())?)
             }
-            _ => Cell::Is(ValueRef::Null),
+            _ => Cell::Borrowed(ValueRef::Null),
         })
     }
 }
@@ -242,7 +241,7 @@ impl Cell<'_> {
 impl ToSql for Cell<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(ToSqlOutput::Borrowed(match self {
-            Cell::Is(value) => *value,
+            Cell::Borrowed(value) => *value,
             Cell::Text(bytes) => ValueRef::Text(bytes),
             Cell::Blob(bytes) => ValueRef::Blob(bytes),
         }))
