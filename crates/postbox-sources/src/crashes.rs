@@ -1,5 +1,8 @@
 //! What a lease's row keeps of relays that ended in silence: the same on every database.
 
+mod lease_error;
+
+pub(crate) use lease_error::LeaseError;
 use postbox_engine::{Crashes, HeldId};
 
 /// An event as the row names it.
@@ -18,9 +21,9 @@ pub(crate) fn read(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
 
 /// What the row says once its lease is taken: `crashed` is the condition that its last holder ended in silence. It is blamed
 /// on the event that was alone in hand, if the destination was not out: then relays are killed for other reasons. What keeps
-/// retention from working (`retention: ..`) is none.
+/// retention from working ([`LeaseError::Retention`]) is none.
 pub(crate) fn counted(crashed: &str) -> String {
-    let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR error LIKE 'retention:%')");
+    let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {})", LeaseError::Retention.predicate());
     format!(
         "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END, suspect = CASE WHEN {blamed} THEN hand ELSE suspect END, \
          alone = CASE WHEN {blamed} THEN 1 + CASE WHEN hand = suspect THEN alone ELSE 0 END ELSE alone END, hand = NULL"

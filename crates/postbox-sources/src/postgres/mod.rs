@@ -1,147 +1,46 @@
-//! The log source on PostgreSQL 14 and later: a snapshot cursor over an insert-only table. Each poll reads exactly what
-//! became visible since the last one; no row is ever updated, no transaction is waited for.
+//! The outbox source for PostgreSQL 14 and later: a snapshot cursor over an insert-only table. Each poll reads exactly
+//! the events that became visible since the previous poll. It updates no row and waits for no transaction.
 //!
-//! Follow an event: `reader` asks for it, `wire` receives it, `row` copies it into a page, the engine publishes it, `record`
-//! settles it.
-//! A relay of one stream holds five connections to the database (see `hub`), and a sixth while it probes a pooler
-//! (see `connect`).
+//! The layers, lowest first: `connection`, `schema`, `options`, `state`, `admin`, `retention`, `log`. Each imports only
+//! from the layers before it, so another source can use `connection` and `state` without the log reader.
+//!
+//! `log::reader` queries an event, `connection::wire` receives it, `schema::event_row` copies it into a page, the
+//! engine publishes it, and `state::settle` records the outcome. A relay of one stream holds five connections (see
+//! `state::connections`), and a sixth while it probes a pooler (see `connection::session`).
 
-pub mod acts;
 pub mod admin;
-mod archive;
-mod clock;
-mod connect;
-mod conninfo;
-mod dial;
-mod error;
-pub mod events;
-mod group;
-mod held;
-mod hub;
-mod identity;
-mod ids;
-mod kept;
-mod layout;
-mod lease;
+mod connection;
 mod log;
-pub mod migrate;
-mod objects;
-mod orphans;
-mod reader;
-pub mod rebase;
-mod recall;
-mod record;
-mod renumber;
-pub(crate) mod repair;
-pub mod reshard;
+mod options;
 mod retention;
-pub mod roles;
-mod row;
-mod sql;
-mod tls;
-mod together;
-mod wake;
-mod wire;
+mod schema;
+mod state;
 
-pub use group::PostgresGroup;
-pub(crate) use hub::Hub;
-pub use log::{Mark, PostgresLog};
+pub(crate) use admin::repair;
+pub(crate) use connection::target::place;
+pub(crate) use log::SharedResources as Hub;
+pub use log::{PostgresGroup, PostgresLog};
+pub use options::PostgresOptions;
+pub(crate) use options::check_options;
+pub use schema::{migrate, roles};
+pub use state::cursor::Mark;
 
-use crate::Told;
-use postbox_engine::{DeadPolicy, SourceError};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// What can be known to be wrong before anything is connected to.
-pub(crate) fn check_options(url: &str, listen_url: Option<&str>, schema: &str) -> Result<(), SourceError> {
-    tls::Target::parse(url)?.check()?;
-    if let Some(url) = listen_url {
-        let check = tls::Target::parse(url).and_then(|target| target.check());
-        check.map_err(|e| error::refused(format!("listen_url: {}", e.message)))?;
-    }
-    migrate::checked(schema).map(drop)
+/// Admin operations on events: retry, discard and replay.
+pub mod acts {
+    pub use super::admin::operations::{act, count};
 }
 
-/// Servers and database of a URL, whoever connects.
-pub(crate) fn place(url: &str) -> Option<String> {
-    let target = tls::Target::parse(url).ok()?;
-    let database = target.config.get_dbname().or(target.config.get_user()).unwrap_or_default();
-    Some(format!("{}/{database}", target.places()))
+/// Lists events and past admin operations, and shows a single event.
+pub mod events {
+    pub use super::admin::events::{list, records, show};
 }
 
-/// Where the log is, and as whom to read it.
-#[derive(Clone)]
-pub struct PostgresOptions {
-    /// A URL or key/value string as libpq takes it. Never printed.
-    pub url: String,
-    /// Where to `LISTEN`, when `url` leads through a pooler: that needs a session of its own.
-    pub listen_url: Option<String>,
-    /// The schema with the outbox, unquoted.
-    pub schema: String,
-    /// The stream's name, which is part of its progress.
-    pub stream: Arc<str>,
-    /// Which share of the keys: 0 to `shards - 1`.
-    pub shard: i16,
-    /// Into how many shares the keys are divided.
-    pub shards: i16,
-    /// This relay's name, for people.
-    pub relay: Arc<str>,
-    /// How long a lease lasts when its holder falls silent.
-    pub ttl: Duration,
-    /// How long passed events are kept.
-    pub retention: Duration,
-    /// The folder where events go before they are removed; `None`: nowhere.
-    pub archive: Option<PathBuf>,
-    /// How long dead events wait for somebody to decide; `None`: for ever.
-    pub dead_retention: Option<Duration>,
-    /// A new stream begins with what committed so long ago, as nearly as another stream's progress tells; `None`: with the oldest.
-    pub begin: Option<Duration>,
-    /// What a dead event does to those behind it in its key.
-    pub dead: DeadPolicy,
-    /// Where its events go.
-    pub told: Told,
-    /// Events in a page: fewer cost round trips, more cost memory.
-    pub page_events_max: usize,
-    /// Bytes in a page, one event more at most.
-    pub page_bytes_max: usize,
-    /// Events that one poll may return; a window with more is paged.
-    pub poll_events_max: usize,
+/// Resumes an outbox after a restore, copy or cluster upgrade.
+pub mod rebase {
+    pub use super::admin::rebase::rebase;
 }
 
-impl PostgresOptions {
-    /// The defaults: stream `main` in schema `postbox`, one shard.
-    pub fn new(url: impl Into<String>) -> PostgresOptions {
-        PostgresOptions {
-            url: url.into(),
-            listen_url: None,
-            schema: "postbox".into(),
-            stream: "main".into(),
-            shard: 0,
-            shards: 1,
-            relay: "postbox".into(),
-            ttl: Duration::from_secs(10),
-            retention: Duration::from_secs(7 * 24 * 3600),
-            archive: None,
-            dead_retention: None,
-            begin: None,
-            dead: DeadPolicy::Skip,
-            told: Told::Place,
-            page_events_max: 2000,
-            page_bytes_max: 1 << 20,
-            poll_events_max: 1000,
-        }
-    }
-}
-
-impl std::fmt::Debug for PostgresOptions {
-    /// Without the URLs: they hold passwords.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PostgresOptions")
-            .field("schema", &self.schema)
-            .field("stream", &self.stream)
-            .field("shard", &self.shard)
-            .field("relay", &self.relay)
-            .finish_non_exhaustive()
-    }
+/// Changes the number of shards of a stream.
+pub mod reshard {
+    pub use super::admin::reshard::reshard;
 }

@@ -1,0 +1,185 @@
+//! Archived events are sent once more. Those that are meant are gathered in a temporary table, so that they go in their order
+//! whatever file they are in; then each piece is put back into the outbox, where no cursor reads, and held for its stream.
+
+use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
+use super::session::{AdminSession, Parameters};
+use crate::acts::{Act, Counts, Done, PIECE};
+use crate::archive::{Lines, files};
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::connection::values::literal;
+use crate::postgres::schema::layout::sequence_value_sql;
+use postbox_engine::SourceError;
+use std::path::Path;
+
+/// Bytes put back in one piece, one event more at most: each line is read once for each column.
+const PIECE_BYTES: i64 = 8 << 20;
+
+/// What is asked of the archive, with the stream that it goes to.
+pub(super) struct ArchiveReplay<'a> {
+    admin: AdminSession,
+    act: &'a Act,
+    to: String,
+}
+
+impl ArchiveReplay<'_> {
+    /// Reads the files of the months that the selection names.
+    pub(super) async fn gather<'a>(
+        admin: AdminSession,
+        act: &'a Act,
+        folder: &Path,
+        progress: Progress<'_>,
+    ) -> Result<ArchiveReplay<'a>, SourceError> {
+        let (_, to) = crate::acts::way(&admin.streams(None).await?, act).map_err(refused)?;
+        let table = "CREATE TEMP TABLE recalled (event_id uuid PRIMARY KEY, id bigint, created_at timestamptz, line json); CREATE INDEX ON recalled (id)";
+        with_timeout(STATEMENT_TIMEOUT, "make room for archived events", admin.session.batch_execute(table)).await?;
+        let mut values = Parameters::default();
+        let [since, until] = [act.selection.since, act.selection.until].map(|time| {
+            let micros = values.add(time.map(|time| time.micros(admin.now)));
+            format!("to_char(timestamp '1970-01-01' + {micros}::bigint * interval '1 microsecond', 'YYYY-MM')")
+        });
+        let sql = format!("SELECT current_database() || '.' || {}, {since}, {until}", values.add(admin.name.clone()));
+        let row = admin.one("find the archive's months", &sql, &values).await?;
+        let (place, since, until): (String, Option<String>, Option<String>) = (row.get(0), row.get(1), row.get(2));
+        let (mut read, replay) = (0, ArchiveReplay { admin, act, to });
+        for file in files(folder, &place, since.as_deref(), until.as_deref())? {
+            let mut lines = Lines::open(&file)?;
+            loop {
+                let (rest, some) =
+                    tokio::task::spawn_blocking(|| lines.some()).await.expect("reading does not panic")?;
+                if some.is_empty() {
+                    break;
+                }
+                (lines, read) = (rest, read + some.len() as u64);
+                replay.take(some).await?;
+                progress(read);
+            }
+        }
+        replay.take_kept().await?;
+        Ok(replay)
+    }
+
+    /// What is in no file yet, since another stream holds it: gone from its bin, it is as good as archived for this one.
+    async fn take_kept(&self) -> Result<(), SourceError> {
+        let (mut values, schema) = (Parameters::default(), &self.admin.schema);
+        let conditions = self.admin.conditions(&self.act.selection, "created_at", &mut values).replace('@', "o");
+        let to = values.add(self.to.clone());
+        let sql = format!(
+            "INSERT INTO recalled SELECT o.event_id, o.id, o.created_at, json_build_object('aggregate_type', o.aggregate_type, 'aggregate_id', o.aggregate_id, \
+             'discarded', CASE WHEN h.state = 'discarded' THEN json_build_array({to}) ELSE '[]' END) FROM {schema}.outbox_kept o \
+             LEFT JOIN LATERAL (SELECT state FROM {schema}.held h WHERE h.stream = {to} AND h.id = o.id AND h.replay = 0 LIMIT 1) h ON true \
+             WHERE {conditions} AND coalesce(h.state, 'done') IN ('done', 'discarded') ON CONFLICT DO NOTHING"
+        );
+        let taking = async { self.admin.session.execute(&sql, &values.all()).await };
+        with_timeout(STATEMENT_TIMEOUT, "read events that another stream holds", taking).await.map(drop)
+    }
+
+    /// Keeps the events of some lines that are selected; what is archived twice is there once.
+    async fn take(&self, lines: Vec<Vec<u8>>) -> Result<(), SourceError> {
+        let mut values = Parameters::default();
+        let lines = values.add(lines);
+        let conditions = self.admin.conditions(&self.act.selection, "created_at", &mut values).replace('@', "r");
+        let sql = format!(
+            "INSERT INTO recalled SELECT event_id, id, created_at, line FROM (SELECT line::json, (line::json->>'event_id')::uuid AS event_id, (line::json->>'id')::bigint AS id, \
+             line::json->>'event_type' AS event_type, line::json->>'aggregate_type' AS aggregate_type, line::json->>'aggregate_id' AS aggregate_id, \
+             (line::json->>'created_at')::timestamptz AS created_at FROM (SELECT convert_from(bytes, current_setting('client_encoding')) AS line FROM unnest({lines}::bytea[]) bytes OFFSET 0) l) r WHERE {conditions} ON CONFLICT DO NOTHING"
+        );
+        let taking = async { self.admin.session.execute(&sql, &values.all()).await };
+        with_timeout(STATEMENT_TIMEOUT, "read archived events", taking).await.map(drop)
+    }
+
+    /// The number of an event `r` is still its own: it is not when the outbox was made anew or put back since.
+    fn own(&self) -> String {
+        let schema = &self.admin.schema;
+        format!(
+            "r.id <= {} AND NOT EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = r.id AND o.event_id <> r.event_id) \
+             AND NOT EXISTS (SELECT FROM recalled x WHERE x.id = r.id AND (x.created_at, x.event_id) > (r.created_at, r.event_id))",
+            sequence_value_sql(schema)
+        )
+    }
+
+    /// It was given up in the stream, and is never sent there.
+    fn discarded(&self) -> String {
+        format!("coalesce((r.line->'discarded')::jsonb ? {}, false)", literal(&self.to))
+    }
+
+    pub(super) async fn count(&self) -> Result<Counts, SourceError> {
+        let sql = format!(
+            "SELECT CASE WHEN {} THEN 'discarded' WHEN {} THEN 'published' ELSE 'of an earlier outbox' END, count(*) FROM recalled r GROUP BY 1",
+            self.discarded(),
+            self.own()
+        );
+        let rows = self.admin.read("count archived events", &sql, &Parameters::default()).await?;
+        Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).unsigned_abs())).collect())
+    }
+
+    pub(super) async fn send(&self, progress: Progress<'_>) -> Result<Done, SourceError> {
+        let (admin, mut done, mut at) = (&self.admin, Done::default(), 0);
+        let sql = format!(
+            // A column may be younger than the archived event.
+            "SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum), string_agg(format(CASE WHEN attnotnull AND atthasdef THEN 'coalesce(%s, %s)' ELSE '%s' END, \
+             format(CASE format_type(atttypid, NULL) WHEN 'bytea' THEN 'decode(r.line->>%L, ''base64'')' ELSE '(r.line->>%L)::%s' END, attname, format_type(atttypid, atttypmod)), \
+             (SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum)), ', ' ORDER BY attnum) \
+             FROM pg_attribute WHERE attrelid = '{}.outbox'::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' AND attname NOT IN ('txid', 'bin')",
+            admin.schema.replace('\'', "''")
+        );
+        let row = admin.one("read the outbox's columns", &sql, &Parameters::default()).await?;
+        let (names, values): (String, String) = (row.get(0), row.get(1));
+        while let Some(last) = self.piece(at).await? {
+            with_timeout(STATEMENT_TIMEOUT, "begin", admin.session.batch_execute("BEGIN")).await?;
+            let sql = format!(
+                "SELECT r.id, r.line->>'aggregate_type', r.line->>'aggregate_id', 'published' FROM recalled r WHERE r.id > $1 AND r.id <= $2 AND {} AND NOT {} ORDER BY r.id",
+                self.own(),
+                self.discarded()
+            );
+            let asked = async { admin.session.query(&sql, &[&at, &last]).await };
+            let piece: Vec<ReplayEvent> = with_timeout(STATEMENT_TIMEOUT, "take archived events", asked)
+                .await?
+                .iter()
+                .map(replay_event)
+                .collect();
+            if piece.is_empty() {
+                with_timeout(STATEMENT_TIMEOUT, "roll back", admin.session.batch_execute("ROLLBACK")).await?;
+                at = last;
+                continue;
+            }
+            // Those that are still there, or there again, are sent from where they are; another replay may bring them at the same time.
+            let sql = format!(
+                "INSERT INTO {0}.outbox_kept (txid, bin, {names}) OVERRIDING SYSTEM VALUE SELECT '0', -1, {values} FROM recalled r \
+                 WHERE r.id > $1 AND r.id <= $2 AND {1} AND NOT {2} AND r.line->>'event_type' IS NOT NULL AND NOT EXISTS (SELECT FROM {0}.outbox o WHERE o.id = r.id) ON CONFLICT DO NOTHING",
+                admin.schema,
+                self.own(),
+                self.discarded()
+            );
+            let putting = async { admin.session.execute(&sql, &[&at, &last]).await };
+            with_timeout(STATEMENT_TIMEOUT, "put archived events back", putting).await?;
+            // Where they were given up they stay so.
+            let sql = format!(
+                "INSERT INTO {0}.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state) \
+                 SELECT l.stream, o.id, l.shard, u.key, o.aggregate_type, o.aggregate_id, o.event_id, o.event_type, o.created_at, 'discarded' \
+                 FROM unnest($1::bigint[], $2::bigint[]) u (id, key) JOIN recalled r ON r.id = u.id JOIN {0}.outbox_kept o ON o.id = u.id AND o.event_id = r.event_id \
+                 JOIN {0}.lease l ON (r.line->'discarded')::jsonb ? l.stream AND {0}.slot(o.aggregate_type, o.aggregate_id) % l.shards = l.shard \
+                 ON CONFLICT DO NOTHING",
+                admin.schema
+            );
+            let (ids, keys): (Vec<i64>, Vec<i64>) = piece.iter().map(|event| (event.id, event.key())).unzip();
+            let giving_up = async { admin.session.execute(&sql, &[&ids, &keys]).await };
+            with_timeout(STATEMENT_TIMEOUT, "keep what was given up", giving_up).await?;
+            let act = begin_batch(admin, self.act, &self.to, &done).await?; // last: relays wait from here on
+            let events = queue_replays(admin, self.act, &piece, &self.to, act, &done).await?;
+            commit_batch(admin, &self.to, act, events, &mut done).await?;
+            at = last;
+            progress(done.events);
+        }
+        Ok(done)
+    }
+
+    /// Where the next piece ends: as many events as any act takes at once, and fewer of large ones, by what they have in the table.
+    async fn piece(&self, at: i64) -> Result<Option<i64>, SourceError> {
+        let sql = format!(
+            "SELECT max(id) FROM (SELECT id, sum(pg_column_size(line)) OVER (ORDER BY id) - pg_column_size(line) AS before FROM recalled \
+             WHERE id > $1 ORDER BY id LIMIT {PIECE}) p WHERE before < {PIECE_BYTES}"
+        );
+        let asked = async { self.admin.session.query_one(&sql, &[&at]).await };
+        Ok(with_timeout(STATEMENT_TIMEOUT, "find the next archived events", asked).await?.get(0))
+    }
+}

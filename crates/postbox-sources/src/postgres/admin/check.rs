@@ -1,0 +1,189 @@
+//! `postbox check`: tests everything that a relay needs from the database, and changes nothing.
+
+use crate::admin::Finding;
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, with_timeout};
+use crate::postgres::connection::listener::writers_notify;
+use crate::postgres::connection::session::{Role, Session, connect};
+use crate::postgres::schema::{layout, migrate, partitions};
+use crate::postgres::state::id_bounds;
+use crate::postgres::state::identity::verify_identity;
+use postbox::schema::{POSTGRES, quote};
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// Looks at all that a relay with this retention needs of the database; changes nothing.
+pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention: Duration) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    match look(url, schema, retention, &mut findings).await {
+        Ok(()) => {}
+        Err(error) => findings.push(bad(error.message, None)),
+    }
+    if let Some(listen_url) = listen_url {
+        findings.push(match connect(listen_url, Role::Admin, |_| ()).await {
+            Ok(_) => good("listen_url: connected".into()),
+            Err(error) => bad(format!("listen_url: {}", error.message), None),
+        });
+    }
+    findings
+}
+
+async fn look(url: &str, schema: &str, keep: Duration, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let Some(session) = needed(url, schema, findings).await? else { return Ok(()) };
+    protection(&session, schema, findings).await?;
+    for part in &POSTGRES[1..] {
+        findings.extend(
+            migrate::verified_version(&session, schema, part).await.err().map(|error| bad(error.message, None)),
+        );
+    }
+    let sql = partitions::read_retention_sql(schema);
+    let installed = with_timeout(STATEMENT_TIMEOUT, "read the retention", session.query_one(&sql, &[])).await?.get(0);
+    findings.push(match partitions::retention_mismatch(installed, keep) {
+        None => good(format!("retention: published events stay for {installed} s at least")),
+        Some(what) => bad(what, Some("postbox migrate".into())),
+    });
+    findings.push(good(if writers_notify(&session).await? {
+        "waking: writers notify, an idle relay sleeps".into()
+    } else {
+        "waking: an idle relay polls four times a second, since this server allows prepared transactions, which bar NOTIFY; \
+         ALTER DATABASE .. SET postbox.wake = on lets writers that prepare none notify"
+            .into()
+    }));
+    Ok(())
+}
+
+/// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
+async fn protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let (doing, repair) = ("inspect the outbox table", || Some("postbox repair".to_owned()));
+    if migrate::version(session, schema).await? < 2 {
+        let what =
+            "warning: rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
+        findings.push(Finding {
+            remedy: Some("upgrade all relays, then run: postbox migrate".into()),
+            ..good(what.into())
+        });
+    }
+    if with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(&layout::guard_missing_sql(schema), &[])).await?.get(0)
+    {
+        findings.push(bad("the outbox's trigger guard is disabled or missing".into(), repair()));
+    }
+    for row in
+        with_timeout(STATEMENT_TIMEOUT, doing, session.query(&layout::unlogged_partitions_sql(schema), &[])).await?
+    {
+        findings.push(bad(
+            format!("{} is UNLOGGED: a server crash would delete its events", row.get::<_, &str>(0)),
+            repair(),
+        ));
+    }
+    Ok(())
+}
+
+/// Why no relay can work with this database, if none can.
+pub(crate) async fn obstacle(url: &str, schema: &str) -> Option<Finding> {
+    let mut findings = Vec::new();
+    if let Err(error) = needed(url, schema, &mut findings).await {
+        findings.push(bad(error.message, None));
+    }
+    findings.into_iter().find(|finding| !finding.ok)
+}
+
+/// All without which no relay works; `None` where nothing else need be looked at.
+async fn needed(url: &str, schema: &str, findings: &mut Vec<Finding>) -> Result<Option<Session>, SourceError> {
+    let session = connect(url, Role::Admin, |_| ()).await?;
+    let sql =
+        "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
+    let row = with_timeout(STATEMENT_TIMEOUT, "ask who I am", session.query_one(sql, &[])).await?;
+    let (version, database, role): (String, String, String) = (row.get(0), row.get(1), row.get(2));
+    findings.push(good(format!("PostgreSQL {version}: connected to database {database} as role {role}")));
+    if row.get(3) {
+        findings.push(bad("this server is a standby".into(), Some("connect to the primary".into())));
+        return Ok(None);
+    }
+    let writable = with_timeout(
+        STATEMENT_TIMEOUT,
+        "ask whether it takes writes",
+        session.query_one("SHOW transaction_read_only", &[]),
+    )
+    .await?;
+    if writable.get::<_, &str>(0) == "on" {
+        let what = "sessions are read-only: default_transaction_read_only is on (some providers set it while the disk is nearly full)";
+        findings.push(bad(what.into(), Some(writable_again(&session, &role, &database).await?)));
+        return Ok(None);
+    }
+    migrate::require(&session, schema).await?;
+    let version = migrate::verified_version(&session, schema, &POSTGRES[0]).await?;
+    findings.push(good(format!("schema {schema}: version {version}")));
+    rights(&session, schema, &role, findings).await?;
+    match verify_identity(&session, schema).await {
+        Ok(_) if id_bounds::first_reuse(&session, schema).await?.is_some() => findings.push(bad(id_bounds::reused_id_error().message, None)),
+        Ok(identity) if identity.system_id == 0 => findings.push(good(
+            "cursor: of this database, as far as can be seen; the server does not tell its identifier (pg_control_system)".into(),
+        )),
+        Ok(_) => findings.push(good("cursor: of this cluster and this database".into())),
+        Err(error) => findings.push(bad(error.message, None)),
+    }
+    Ok(Some(session))
+}
+
+/// What takes back that sessions are read-only, there where it was set.
+async fn writable_again(session: &Session, role: &str, database: &str) -> Result<String, SourceError> {
+    let sql = "SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only'";
+    let row = with_timeout(STATEMENT_TIMEOUT, "ask why it takes no writes", session.query_one(sql, &[])).await?;
+    let (role, database) = (quote(role), quote(database));
+    let whose = match row.get(0) {
+        "database" => format!("DATABASE {database}"),
+        "user" => format!("ROLE {role}"),
+        "database user" => format!("ROLE {role} IN DATABASE {database}"),
+        "client" => return Ok("take default_transaction_read_only out of the database URL".into()),
+        _ => return Ok("ALTER SYSTEM SET default_transaction_read_only = off; then SELECT pg_reload_conf()".into()),
+    };
+    // Whoever types it has such a session, too.
+    Ok(format!("BEGIN READ WRITE; ALTER {whose} RESET default_transaction_read_only; COMMIT"))
+}
+
+/// Each right that a relay uses, as `roles` grants them.
+async fn rights(session: &Session, schema: &str, role: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let s = quote(schema);
+    let mut wanted = vec![];
+    for table in ["outbox", "cursor", "lease", "relay", "held", "act", "migration"] {
+        wanted.push(("table", format!("{s}.{table}"), "SELECT"));
+    }
+    for (table, rights) in [
+        ("cursor", "INSERT DELETE"),
+        ("outbox_kept", "INSERT DELETE"),
+        ("lease", "INSERT UPDATE DELETE"),
+        ("held", "INSERT UPDATE DELETE"),
+        ("relay", "INSERT UPDATE DELETE"),
+        ("act", "INSERT UPDATE"),
+    ] {
+        wanted.extend(rights.split(' ').map(|right| ("table", format!("{s}.{table}"), right)));
+    }
+    wanted.push(("any_column", format!("{s}.outbox"), "UPDATE"));
+    let bins =
+        with_timeout(STATEMENT_TIMEOUT, "look at the bins", session.query(&partitions::names_sql(schema), &[])).await?;
+    wanted.extend(bins.iter().map(|bin| ("table", bin.get(0), "TRUNCATE")));
+    wanted.push(("sequence", format!("{s}.outbox_id_seq"), "SELECT"));
+    wanted.push(("sequence", format!("{s}.wake"), "UPDATE"));
+    let mut missing = Vec::new();
+    for (kind, name, right) in wanted {
+        let sql = format!("SELECT has_{kind}_privilege($1::text, $2::text)");
+        let row = session.query_one(&sql, &[&name, &right]).await.map_err(|e| failed("look at the rights", e))?;
+        if !row.get::<_, bool>(0) {
+            missing.push(format!("{right} on {name}"));
+        }
+    }
+    findings.push(if missing.is_empty() {
+        good(format!("role {role}: has the rights of a relay"))
+    } else {
+        let remedy = "grant it the relay's role: postbox migrate --print --roles WRITER,RELAY prints the SQL for the schema's owner";
+        bad(format!("role {role} lacks {}", missing.join(", ")), Some(remedy.into()))
+    });
+    Ok(())
+}
+
+fn good(what: String) -> Finding {
+    Finding { ok: true, what, remedy: None }
+}
+
+fn bad(what: String, remedy: Option<String>) -> Finding {
+    Finding { ok: false, what, remedy }
+}

@@ -1,0 +1,48 @@
+//! Commands that need only one transaction: retire a stream, migrate the schema and publish an event.
+
+use super::session::open;
+use crate::admin::Migrated;
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
+use crate::postgres::connection::session::{Role, connect};
+use crate::postgres::schema::migrate;
+use postbox::schema::{Part, quote};
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// Forgets a stream that no living relay has in its configuration, whether it has a lease or halts: such a one would never learn
+/// of it, or begin the stream anew.
+pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64, SourceError> {
+    let session = open(url, schema).await?;
+    let sql = format!(
+        "WITH live AS MATERIALIZED (SELECT owner FROM {0}.relay WHERE stream = $1 AND until > clock_timestamp() LIMIT 1), \
+         never AS MATERIALIZED (SELECT (SELECT count(*) FROM {0}.held WHERE stream = $1 AND replay = 0 AND state IN ('retry', 'waiting', 'dead')) \
+         + (SELECT count(*) FROM {0}.held WHERE stream = $1 AND replay = 0 AND state = 'delayed') AS sent), \
+         gone AS MATERIALIZED (SELECT FROM never WHERE sent = 0 AND NOT EXISTS (SELECT FROM live)), \
+         lease AS (DELETE FROM {0}.lease USING gone WHERE stream = $1), relay AS (DELETE FROM {0}.relay USING gone WHERE stream = $1), \
+         held AS (DELETE FROM {0}.held USING gone WHERE stream = $1), cursor AS (DELETE FROM {0}.cursor USING gone WHERE stream = $1) \
+         SELECT (SELECT owner FROM live), sent FROM never",
+        quote(schema)
+    );
+    with_timeout(STATEMENT_TIMEOUT, "retire the stream", session.batch_execute("SET statement_timeout = 0")).await?;
+    let row = session.query_one(&sql, &[&stream]).await.map_err(|e| failed("retire the stream", e))?;
+    match row.get::<_, Option<&str>>(0) {
+        Some(relay) => Err(refused(format!("relay {relay} lives and has stream {stream}"))),
+        None => Ok(row.get::<_, i64>(1).unsigned_abs()),
+    }
+}
+
+/// Makes a part of the schema, or brings it up to date.
+pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) -> Result<Migrated, SourceError> {
+    let mut session = connect(url, Role::Admin, |_| ()).await?;
+    migrate::install(&mut session.client, schema, part, retention).await
+}
+
+/// Writes one event in a transaction of its own.
+pub async fn publish(url: &str, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
+    let mut session = connect(url, Role::Admin, |_| ()).await?; // a writer has no right to look at the version
+    let tx = with_timeout(STATEMENT_TIMEOUT, "begin", session.client.transaction()).await?;
+    with_timeout(STATEMENT_TIMEOUT, "begin", tx.batch_execute("SET LOCAL row_security = on")).await?; // policies apply to writers
+    let published = postbox::Outbox::new(schema).publish(&tx, event).await;
+    published.map_err(|e| refused(e.to_string()).caused_by(e))?;
+    with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await
+}

@@ -1,0 +1,204 @@
+//! The connection of an admin command, and the SQL that turns a selection of events into conditions and batches.
+
+use crate::acts::{PIECE, Selection};
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::connection::session::{Role, Session, connect};
+use crate::postgres::schema::migrate;
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use std::time::Duration;
+use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
+
+/// As long as somebody may wait who has asked for very much.
+const READ_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// A connection to a schema that this build can work with.
+pub(crate) async fn open(url: &str, schema: &str) -> Result<Session, SourceError> {
+    let session = connect(url, Role::Admin, |_| ()).await?;
+    migrate::require(&session, schema).await?;
+    Ok(session)
+}
+
+/// The values that a statement names by number.
+#[derive(Default)]
+pub(super) struct Parameters(Vec<Box<dyn ToSql + Sync + Send>>);
+
+impl Parameters {
+    pub(super) fn add(&mut self, value: impl ToSql + Sync + Send + 'static) -> String {
+        self.0.push(Box::new(value));
+        format!("${}", self.0.len())
+    }
+    pub(super) fn all(&self) -> Vec<&(dyn ToSql + Sync)> {
+        self.0.iter().map(|value| &**value as &(dyn ToSql + Sync)).collect()
+    }
+}
+
+/// A connection on which somebody asks for events, with the selection's times as they are now.
+pub(super) struct AdminSession {
+    pub(super) session: Session,
+    pub(super) name: String,
+    /// The same, quoted.
+    pub(super) schema: String,
+    pub(super) now: i64,
+    /// Ids that the selection's events have: above the first, up to the second.
+    pub(super) ids: (i64, i64),
+}
+
+impl AdminSession {
+    /// `log`: the outbox itself is to be walked, and not only what is held.
+    pub(super) async fn open(
+        url: &str,
+        schema: &str,
+        selection: &Selection,
+        log: bool,
+    ) -> Result<AdminSession, SourceError> {
+        let session = open(url, schema).await?;
+        // The index by time knows no other way; and selected keys are looked up in a hash, however many they are.
+        let sql = "SET enable_bitmapscan = on; SET work_mem = '256MB'";
+        with_timeout(STATEMENT_TIMEOUT, "set the session up", session.batch_execute(sql)).await?;
+        let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
+        let now = with_timeout(STATEMENT_TIMEOUT, "read the clock", session.query_one(sql, &[])).await?.get(0);
+        let mut admin = AdminSession { session, name: schema.into(), schema: quote(schema), now, ids: (0, 0) };
+        if !log {
+            return Ok(admin);
+        }
+        let mut values = Parameters::default();
+        let bounds = Selection { event_type: None, aggregate: None, ..selection.clone() };
+        let conditions = admin.conditions(&bounds, "created_at", &mut values).replace('@', "o");
+        // Without a bound the greatest id is found at once; with one the indexes by time and id must not be passed over.
+        let (least, greatest) = if values.0.is_empty() { ("1", "max(id)") } else { ("min(id + 0)", "max(id + 0)") };
+        let sql = format!(
+            "SELECT coalesce({least}, 1)::bigint - 1, coalesce({greatest}, 0) FROM {}.outbox o WHERE {conditions}",
+            admin.schema
+        );
+        let rows = admin.read("find the first and the last event", &sql, &values).await?;
+        admin.ids = (rows[0].get(0), rows[0].get(1));
+        Ok(admin)
+    }
+
+    /// For what reads very much and locks nothing: only who has asked waits.
+    pub(super) async fn read(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
+        let limit = async |limit: Duration| {
+            let sql = format!("SET statement_timeout = {}", limit.as_millis());
+            with_timeout(STATEMENT_TIMEOUT, doing, self.session.batch_execute(&sql)).await
+        };
+        limit(READ_TIMEOUT).await?;
+        let rows = with_timeout(READ_TIMEOUT, doing, self.session.query(sql, &values.all())).await?;
+        limit(STATEMENT_TIMEOUT).await?;
+        Ok(rows)
+    }
+
+    pub(super) async fn one(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Row, SourceError> {
+        with_timeout(STATEMENT_TIMEOUT, doing, self.session.query_one(sql, &values.all())).await
+    }
+
+    pub(super) async fn rows(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
+        with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &values.all())).await
+    }
+
+    /// What the selection asks of a row `@`, states and stream left out. `created`: the column with the event's time.
+    pub(super) fn conditions(&self, selection: &Selection, created: &str, values: &mut Parameters) -> String {
+        let mut all = vec!["true".to_owned()];
+        if !selection.events.is_empty() {
+            let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
+            all.push(format!("@.event_id = ANY ({}::text[]::uuid[])", values.add(ids)));
+        }
+        if let Some(pattern) = &selection.event_type {
+            let escaped = pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%");
+            all.push(format!("@.event_type LIKE {}", values.add(escaped)));
+        }
+        if let Some(aggregate) = &selection.aggregate {
+            let name = values.add(aggregate.clone());
+            all.push(format!("(@.aggregate_type = {name} OR @.aggregate_type || '/' || @.aggregate_id = {name})"));
+        }
+        for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {
+            if let Some(moment) = moment {
+                let micros = values.add(moment.micros(self.now));
+                let time =
+                    format!("timestamptz '1970-01-01 00:00:00+00' + {micros}::bigint * interval '1 microsecond'");
+                all.push(format!("@.{created} {comparison} {time}"));
+            }
+        }
+        all.join(" AND ")
+    }
+
+    /// The streams that are meant.
+    ///
+    /// # Errors
+    /// There is none of that name.
+    pub(super) async fn streams(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
+        let sql = format!("SELECT DISTINCT stream FROM {}.lease ORDER BY 1", self.schema);
+        let rows = self.rows("read the streams", &sql, &Parameters::default()).await?;
+        crate::acts::named(rows.iter().map(|row| row.get(0)).collect(), name).map_err(refused)
+    }
+
+    /// The events of the outbox with ids above `from`, up to `to`, that are selected, in each of the streams. The lateral join asks for
+    /// one row of `held` by its whole key: with a plain one the planner, who takes the table for empty, walks the stream's rows for each
+    /// event.
+    pub(super) fn event_states_sql(
+        &self,
+        selection: &Selection,
+        from: i64,
+        to: i64,
+        streams: &[String],
+        v: &mut Parameters,
+    ) -> String {
+        let (s, conditions) = (&self.schema, self.conditions(selection, "created_at", v).replace('@', "o"));
+        let (from, to, streams) = (v.add(from), v.add(to), v.add(streams.to_vec()));
+        format!(
+            "WITH at AS MATERIALIZED (SELECT l.stream, l.shard, l.shards, c.since, c.until, c.last_id, c.generation FROM {s}.lease l \
+             LEFT JOIN LATERAL (SELECT * FROM {s}.cursor c WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c ON true \
+             WHERE l.stream = ANY ({streams})), \
+             begun AS MATERIALIZED (SELECT l.stream, c.shard, c.shards, c.since, c.generation FROM {s}.lease l \
+             CROSS JOIN LATERAL (SELECT max(n) AS most FROM unnest(l.former || l.shards) n) d CROSS JOIN generate_series(0, d.most - 1) shard \
+             CROSS JOIN LATERAL (SELECT * FROM {s}.cursor c WHERE c.stream = l.stream AND c.shard = shard.shard ORDER BY c.seq LIMIT 1) c \
+             WHERE l.stream = ANY ({streams}) AND l.shard = 0 AND c.epoch < 0) \
+             SELECT o.id, coalesce(a.stream, '') AS stream, coalesce(a.shard, 0::smallint) AS shard, CASE WHEN h.state = 'done' THEN 'published' \
+             WHEN h.state IS NOT NULL THEN h.state \
+             WHEN o.bin >= 0 AND EXISTS (SELECT FROM begun b WHERE b.stream = a.stream AND {s}.slot(o.aggregate_type, o.aggregate_id) % b.shards = b.shard \
+             AND (o.bin < 6 * b.generation OR o.bin < 6 * b.generation + 6 AND pg_visible_in_snapshot(o.txid, b.since))) \
+             AND NOT EXISTS (SELECT FROM {s}.held r WHERE r.stream = a.stream AND r.id = o.id AND r.replay > 0 AND r.state <> 'discarded') THEN 'skipped' \
+             WHEN o.bin < 6 * a.generation OR pg_visible_in_snapshot(o.txid, a.since) \
+             OR pg_visible_in_snapshot(o.txid, a.until) AND o.id <= a.last_id THEN 'published' ELSE 'pending' END AS state, \
+             o.event_id, o.event_type, o.aggregate_type, o.aggregate_id, o.created_at, coalesce(h.attempts, 0) AS attempts, \
+             CASE WHEN h.state <> 'done' THEN h.error END AS error \
+             FROM (SELECT * FROM {s}.outbox o WHERE o.id > {from} AND o.id <= {to} AND {conditions}) o \
+             LEFT JOIN at a ON {s}.slot(o.aggregate_type, o.aggregate_id) % a.shards = a.shard \
+             LEFT JOIN LATERAL (SELECT * FROM {s}.held h WHERE h.stream = a.stream AND h.id = o.id AND h.replay = 0 LIMIT 1) h ON true \
+             WHERE o.bin >= 0 OR h.state IS NOT NULL" // of what somebody else held nobody knows what became of it here
+        )
+    }
+
+    /// Where a piece of the outbox ends that begins at `at` and goes up, or down. Events named by their ids are one piece.
+    pub(super) async fn batch_end(&self, selection: &Selection, at: i64, up: bool) -> Result<i64, SourceError> {
+        let (least, greatest) = self.ids;
+        if !selection.events.is_empty() {
+            return Ok(if up { greatest } else { least });
+        }
+        let mut values = Parameters::default();
+        let at = values.add(at);
+        let (end, range, order) = match up {
+            true => ("max(id)", format!("id > {at} AND id <= {}", values.add(greatest)), ""),
+            false => ("min(id) - 1", format!("id <= {at} AND id > {}", values.add(least)), "DESC"),
+        };
+        let sql = format!(
+            "SELECT coalesce({end}, {}) FROM (SELECT id FROM {}.outbox WHERE {range} ORDER BY id {order} LIMIT {PIECE}) w",
+            if up { greatest } else { least },
+            self.schema
+        );
+        Ok(self.one("find the next events", &sql, &values).await?.get(0))
+    }
+}
+
+/// Where rows in these states alone are asked for: as an index has them, or all that were replayed within a retention would be read.
+pub(super) fn state_index_condition(states: &[String]) -> &'static str {
+    match !states.is_empty() && states.iter().all(|state| matches!(&**state, "retry" | "waiting" | "dead")) {
+        true => "h.state IN ('retry', 'waiting', 'dead') AND ",
+        false => "",
+    }
+}
+
+pub(super) fn rfc3339(column: &str) -> String {
+    format!("to_char({column} AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')")
+}

@@ -1,0 +1,97 @@
+//! Read-only reports: the lag of each stream, and the delivery history of one event.
+
+use super::session::{open, rfc3339};
+use crate::admin::{StreamStatus, Trace};
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
+use crate::postgres::connection::session::{READ_ONLY_SQL, Session};
+use crate::postgres::state::identity::verify_identity;
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use std::time::Duration;
+use tokio_postgres::Row;
+
+/// One row per stream and shard that a relay ever worked for.
+pub async fn status(url: &str, schema: &str) -> Result<Vec<StreamStatus>, SourceError> {
+    let session = open(url, schema).await?;
+    let (mut streams, _) = streams(&session, schema).await?;
+    // The figures rest on the cursor, and no relay runs on one that cannot be trusted.
+    if let Err(error) = verify_identity(&session, schema).await {
+        streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone()));
+    }
+    Ok(streams)
+}
+
+/// What the view `lag` says, in one statement, and whether the server is no standby, and not read-only.
+pub(crate) async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
+    let ages = ["oldest_unpublished", "oldest_held", "oldest_dead", "last_settled", "oldest_bin", "oldest_pending"];
+    let ages: String = ages.map(|age| format!(", extract(epoch FROM {age})::float8")).concat();
+    let sql = format!(
+        "SELECT stream, shard, owner, pending, pending_is_estimate, retry, waiting, delayed, dead, last_error, replay{ages}, ({READ_ONLY_SQL}) = 'off' FROM {}.lag ORDER BY 1, 2",
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the status", session.query(&sql, &[])).await?;
+    Ok((rows.iter().map(stream_status).collect(), rows.iter().all(|row| row.get(17))))
+}
+
+fn stream_status(row: &Row) -> StreamStatus {
+    let count = |column: usize| row.get::<_, i64>(column).max(0) as u64;
+    let age = |column: usize| row.get::<_, Option<f64>>(column).map(|s| Duration::from_secs_f64(s.max(0.0)));
+    StreamStatus {
+        stream: row.get(0),
+        shard: row.get(1),
+        owner: row.get(2),
+        pending: count(3),
+        pending_is_estimate: row.get(4),
+        retry: count(5),
+        waiting: count(6),
+        delayed: count(7),
+        dead: count(8),
+        last_error: row.get(9),
+        replay: count(10),
+        oldest_unpublished: age(11),
+        oldest_held: age(12),
+        oldest_dead: age(13),
+        last_settled: age(14),
+        oldest_bin: age(15),
+        oldest_pending: age(16),
+    }
+}
+
+/// What became of an event, in each stream; empty when the log does not have it.
+pub async fn trace(url: &str, schema: &str, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+    let session = open(url, schema).await?;
+    let sql = format!(
+        "SELECT coalesce(stream, ''), state, {}, {}, {}, relay, attempts, error, operator FROM {}.trace($1::text::uuid)",
+        rfc3339("written_at"),
+        rfc3339("sent_at"),
+        rfc3339("published_at"),
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    let trace = |row: &Row| Trace {
+        stream: row.get(0),
+        state: row.get(1),
+        written_at: row.get(2),
+        sent_at: row.get(3),
+        published_at: row.get(4),
+        relay: row.get(5),
+        attempts: row.get::<_, i32>(6).unsigned_abs(),
+        error: row.get(7),
+        operator: row.get(8),
+    };
+    Ok(rows.iter().map(trace).collect())
+}
+
+/// See [`crate::Watcher::round_trips`].
+pub(crate) async fn round_trips(
+    session: &Session,
+    schema: &str,
+    event_id: &str,
+) -> Result<Vec<(String, Duration)>, SourceError> {
+    let sql = format!(
+        "SELECT stream, greatest(extract(epoch FROM published_at - written_at), 0)::float8 FROM {}.trace($1::text::uuid) WHERE published_at IS NOT NULL",
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
+}

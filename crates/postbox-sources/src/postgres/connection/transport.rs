@@ -1,0 +1,155 @@
+//! Under a connection: its stream, plain or TLS. tokio-postgres connects, and reads through a handle that shares the
+//! stream, so that it can be taken over once the connection is set up (see `wire`). It lets nobody but TLS have a stream;
+//! so plain text is, for it, a TLS that is not negotiated and changes nothing.
+
+use bytes::BytesMut;
+use postgres_protocol::message::backend::Message;
+use std::error::Error;
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_postgres::Config;
+use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+/// A connection's stream.
+pub(crate) type Stream = Box<dyn TlsStream + Send + Sync + Unpin>;
+
+/// Makes the stream of a connection, and keeps a handle on the last one that it made.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    tls: Option<MakeRustlsConnect>,
+    host: String,
+    made: Arc<Mutex<Option<SharedStream>>>,
+}
+
+impl Connector {
+    /// `tls`: none for plain text. The configuration is set accordingly.
+    pub(crate) fn new(tls: Option<MakeRustlsConnect>, config: &mut Config) -> Connector {
+        if tls.is_none() {
+            config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
+        }
+        Connector { tls, host: String::new(), made: Arc::default() }
+    }
+
+    /// The stream of the connection that was made.
+    pub(crate) fn made(&self) -> Option<SharedStream> {
+        lock(&self.made).take()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> MakeTlsConnect<S> for Connector {
+    type Stream = SharedStream;
+    type TlsConnect = Connector;
+    type Error = io::Error;
+
+    fn make_tls_connect(&mut self, host: &str) -> io::Result<Connector> {
+        Ok(Connector { host: host.to_owned(), ..self.clone() })
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> for Connector {
+    type Stream = SharedStream;
+    type Error = Box<dyn Error + Send + Sync>;
+    type Future = Pin<Box<dyn Future<Output = Result<SharedStream, Self::Error>> + Send>>;
+
+    fn connect(mut self, stream: S) -> Self::Future {
+        Box::pin(async move {
+            let stream: Stream = match &mut self.tls {
+                None => Box::new(Plain(stream)),
+                Some(tls) => {
+                    let tls = MakeTlsConnect::<S>::make_tls_connect(tls, &self.host)?;
+                    Box::new(tls.connect(stream).await?)
+                }
+            };
+            let shared = SharedStream(Arc::new(Mutex::new(stream)), Arc::new(Mutex::new(Some(Vec::new()))));
+            *lock(&self.made) = Some(shared.clone());
+            Ok(shared)
+        })
+    }
+}
+
+/// What tokio-postgres reads from and writes to, and a copy of the server's startup messages.
+#[derive(Clone)]
+pub(crate) struct SharedStream(Arc<Mutex<Stream>>, Arc<Mutex<Option<Vec<u8>>>>);
+
+impl SharedStream {
+    /// Stops copying, and returns the process id announced at startup, which tokio-postgres does not expose.
+    pub(crate) fn finish_startup(&self) -> Option<i32> {
+        let mut messages = BytesMut::from(&lock(&self.1).take()?[..]);
+        loop {
+            if let Message::BackendKeyData(key) = Message::parse(&mut messages).ok()?? {
+                return Some(key.process_id());
+            }
+        }
+    }
+
+    /// The stream itself, if this is the last handle on it.
+    pub(crate) fn into_stream(self) -> Option<Stream> {
+        Arc::into_inner(self.0).map(|stream| stream.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl TlsStream for SharedStream {
+    fn channel_binding(&self) -> ChannelBinding {
+        lock(&self.0).channel_binding()
+    }
+}
+
+impl AsyncRead for SharedStream {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        let read = Pin::new(&mut *lock(&self.0)).poll_read(context, into);
+        if let Some(startup) = &mut *lock(&self.1) {
+            startup.extend_from_slice(&into.filled()[before..]);
+        }
+        read
+    }
+}
+
+impl AsyncWrite for SharedStream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write(context, bytes)
+    }
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_flush(context)
+    }
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_shutdown(context)
+    }
+}
+
+/// A stream as it is.
+pub(crate) struct Plain<S>(pub(crate) S);
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Plain<S> {
+    fn channel_binding(&self) -> ChannelBinding {
+        ChannelBinding::none()
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Plain<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(context, into)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Plain<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,13 @@
+//! Removes expired events and state. One background task runs for each lease term.
+//!
+//! `rounds` is the task's loop and truncates expired partitions. Before that, `held_events` moves out the events that
+//! are still held, and `archive` copies the rest to files. `prune` deletes old state rows. It discards expired dead
+//! events through an admin operation, so this layer is above `admin`.
+
+mod archive;
+mod held_events;
+mod prune;
+mod rounds;
+mod task;
+
+pub(super) use rounds::run;

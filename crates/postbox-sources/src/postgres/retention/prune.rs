@@ -1,0 +1,96 @@
+//! Discards expired dead events, and deletes cursor rows and held rows that are no longer needed.
+
+use super::task::{ROWS_MAX, RetentionTask};
+use crate::acts::Act;
+use crate::postgres::admin::operations;
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
+use postbox_engine::SourceError;
+
+impl RetentionTask {
+    /// Gives dead events up that nobody decided on in their time: for the stream, by the hand of its first shard.
+    pub(super) async fn discard_expired_dead(&self) -> Result<(), SourceError> {
+        let o = &self.options;
+        let Some(after) = o.dead_retention.filter(|_| o.shard == 0) else { return Ok(()) };
+        let sql = format!(
+            "SELECT EXISTS (SELECT FROM {}.held WHERE stream = $1 AND state = 'dead' AND changed_at <= clock_timestamp() - make_interval(secs => $2))",
+            self.schema
+        );
+        let (stream, seconds) = (&*o.stream, after.as_secs_f64());
+        let asked = async { self.session.query_one(&sql, &[&stream, &seconds]).await };
+        if with_timeout(STATEMENT_TIMEOUT, "look for old dead events", asked).await?.get(0) {
+            let act = Act::forsake(&o.stream, &o.relay, after);
+            let done = Box::pin(operations::act(&o.url, &o.schema, &act, &mut |_| ())).await?;
+            act.tell(done);
+        }
+        Ok(())
+    }
+
+    /// After five minutes one row a second is enough to say when an event was published. True: there is more to do.
+    pub(super) async fn thin_cursor(&mut self) -> Result<bool, SourceError> {
+        let sql = format!(
+            "WITH old AS (SELECT seq, date_trunc('second', at) AS second, lead(date_trunc('second', at)) OVER (ORDER BY seq) AS following \
+             FROM (SELECT seq, at FROM {0}.cursor WHERE stream = $1 AND shard = $2 AND seq >= $3 ORDER BY seq LIMIT {ROWS_MAX}) c \
+             WHERE at < now() - interval '5 minutes'), \
+             gone AS (DELETE FROM {0}.cursor WHERE seq = ANY (ARRAY(SELECT seq FROM old WHERE second = following)) AND epoch >= 0) \
+             SELECT coalesce(max(seq), $3), count(*) FROM old",
+            self.schema
+        );
+        let row = with_timeout(
+            STATEMENT_TIMEOUT,
+            "thin the cursor out",
+            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.thinned]),
+        )
+        .await?;
+        self.thinned = row.get(0);
+        Ok(row.get::<_, i64>(1) == ROWS_MAX)
+    }
+
+    /// Removes the cursor rows of shards that the stream was divided into once, when their time is over and no event is left that
+    /// they tell of.
+    pub(super) async fn prune_former_shards(&self) -> Result<(), SourceError> {
+        let sql = format!(
+            "DELETE FROM {0}.cursor WHERE stream = $1 AND shard >= $2 AND at < now() - 2 * {1} AND {2}",
+            self.schema,
+            self.retention_sql(),
+            self.idle_row()
+        );
+        let (stream, shards) = (&*self.options.stream, self.options.shards);
+        let swept = async { self.session.execute(&sql, &[&stream, &shards]).await };
+        with_timeout(STATEMENT_TIMEOUT, "remove what former shards left", swept).await.map(drop)
+    }
+
+    /// Removes cursor rows that passed none of the events that are left, and held rows that are done or given up and whose event is gone:
+    /// until then they tell when it was published. The newest hundred of the cursor stay: they say where reading goes on, and
+    /// from which id. A million delayed events may be held: each look is at the next few of all, for the stream by the hand of its first shard. True: there are more, and some were to go.
+    pub(super) async fn prune_expired_rows(&mut self) -> Result<bool, SourceError> {
+        let sql = format!(
+            "WITH next AS MATERIALIZED (SELECT id, state, changed_at FROM {0}.held WHERE stream = $1 AND $2::smallint = 0 AND id > $3 ORDER BY id LIMIT {ROWS_MAX}), \
+             gone AS (DELETE FROM {0}.held h USING next WHERE h.stream = $1 AND h.id = next.id AND next.state IN ('done', 'discarded') \
+             AND next.changed_at < now() - {1} AND NOT EXISTS (SELECT FROM {0}.outbox o WHERE o.id = next.id) RETURNING 1), \
+             passed AS (DELETE FROM {0}.cursor WHERE seq = ANY (ARRAY(SELECT c.seq FROM (SELECT seq, at, xid, generation FROM {0}.cursor WHERE stream = $1 AND shard = $2 \
+             AND seq < (SELECT seq FROM {0}.cursor WHERE stream = $1 AND shard = $2 ORDER BY seq DESC OFFSET 100 LIMIT 1) ORDER BY seq LIMIT {ROWS_MAX}) c \
+             WHERE c.at < now() - 2 * {1} AND {2}))) \
+             SELECT CASE count(*) WHEN {ROWS_MAX} THEN max(id) ELSE -1 END, EXISTS (SELECT FROM gone) FROM next",
+            self.schema,
+            self.retention_sql(),
+            self.idle_row()
+        );
+        let row = with_timeout(
+            STATEMENT_TIMEOUT,
+            "remove what retention is over for",
+            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.swept]),
+        )
+        .await?;
+        self.swept = row.get(0);
+        Ok(self.swept >= 0 && row.get(1))
+    }
+
+    /// A row of the cursor passed none of the events that are left. Each row tells something of those of older generations.
+    fn idle_row(&self) -> String {
+        let (schema, generation) = (&self.schema, self.generation);
+        format!(
+            "NOT EXISTS (SELECT FROM {schema}.outbox WHERE bin >= 0 AND bin < 6 * {generation}) \
+             AND (generation < {generation} OR coalesce(xid <= (SELECT txid FROM {schema}.outbox WHERE bin >= 6 * {generation} ORDER BY txid, id LIMIT 1), true))"
+        )
+    }
+}

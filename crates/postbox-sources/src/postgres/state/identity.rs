@@ -1,0 +1,159 @@
+//! Whether the cursor may be trusted. It counts transactions of one cluster, in one database; on a restored dump, a copy
+//! or a server that lost its tail it would skip events or send them again. Looked at on each connection that settles,
+//! before any lease is taken. It never mends anything: an operator does, by `postbox rebase`.
+
+use super::cursor::newest_cursors_sql;
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
+use crate::postgres::connection::session::Session;
+use crate::postgres::schema::layout::{self, sequence_value_sql};
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use tokio_postgres::error::SqlState;
+
+/// Where we are: stored in each cursor row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// The cluster's; zero where the server refuses to tell.
+    pub(crate) system_id: i64,
+    pub(crate) database: u32,
+    /// Of the bins; raised when the outbox goes on in another cluster.
+    pub(crate) generation: i16,
+}
+
+/// What the newest cursor row of any stream says.
+struct Stored {
+    system_id: i64,
+    database: u32,
+    ahead: bool,
+}
+
+/// Whether the stored transaction ids are valid on this server.
+pub(crate) enum Verdict {
+    Trusted(Identity),
+    /// The cursor or the events come from another database or point in time. Holds the explanation for the operator.
+    NeedsRebase(String),
+}
+
+/// # Errors
+/// `Refused`, with the reason and the remedy, when one of the checks fails.
+pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<Identity, SourceError> {
+    match inspect(session, schema).await? {
+        Verdict::Trusted(identity) => Ok(identity),
+        Verdict::NeedsRebase(why) => Err(refused(why)),
+    }
+}
+
+/// Runs the checks of [`verify_identity`].
+///
+/// # Errors
+/// `Refused` for a defect that a rebase does not fix.
+pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, SourceError> {
+    let generation = layout::verify(session, schema).await?;
+    let (identity, datname) = current_identity(session).await?;
+    if let Some(why) = foreign_cursor(session, schema, identity, &datname).await? {
+        return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {why}")));
+    }
+    inspect_ids(session, schema, Identity { generation, ..identity }).await
+}
+
+/// Why the cursor does not belong to this database, if it does not.
+pub(crate) async fn foreign_cursor(
+    session: &Session,
+    schema: &str,
+    here: Identity,
+    datname: &str,
+) -> Result<Option<String>, SourceError> {
+    let name = quote(schema);
+    let sql = format!(
+        "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot()) \
+         FROM {name}.cursor ORDER BY seq DESC LIMIT 1"
+    );
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&sql, &[])).await?;
+    let stored = row.map(|r| Stored { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
+    Ok(stored.and_then(|s| mistrust(&s, here.system_id, here.database, datname)))
+}
+
+/// This cluster and this database, and its name; whatever any cursor says.
+pub(crate) async fn current_identity(session: &Session) -> Result<(Identity, String), SourceError> {
+    let sql = "SELECT oid, datname::text FROM pg_database WHERE datname = current_database()";
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(sql, &[])).await?;
+    Ok((Identity { system_id: system_id(session).await?, database: row.get(0), generation: 0 }, row.get(1)))
+}
+
+async fn system_id(session: &Session) -> Result<i64, SourceError> {
+    let answer = session.query_one("SELECT system_identifier FROM pg_control_system()", &[]);
+    match answer.await {
+        Ok(row) => Ok(row.get(0)),
+        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(0),
+        Err(e) => Err(failed("read the cluster's identifier", e)),
+    }
+}
+
+/// What mends it, in the words of every refusal here.
+const MEND: &str =
+    "Nothing is lost while relays stand still. If the outbox is to go on here: `postbox rebase`, as the tables' owner";
+
+fn mistrust(stored: &Stored, system_id: i64, database: u32, datname: &str) -> Option<String> {
+    if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
+        return Some(format!(
+            "it was written in cluster {}, and this is cluster {system_id} (a restored dump, a logical copy, or an upgrade by pg_upgrade): \
+             its transaction ids mean nothing here. {MEND}",
+            stored.system_id
+        ));
+    }
+    if stored.database != database {
+        return Some(format!(
+            "database {datname} is a copy of another one in this cluster, and waiting events would be sent a second time. \
+             {MEND}"
+        ));
+    }
+    stored.ahead.then(|| {
+        format!(
+            "it is ahead of the server's transaction ids: the server was restored to an earlier time or lost its tail in a promotion. {MEND}"
+        )
+    })
+}
+
+/// The transaction ids and event ids must be this cluster's, and the sequence must be ahead of every id in use.
+async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Result<Verdict, SourceError> {
+    let (name, generation) = (quote(schema), identity.generation);
+    let sql = format!(
+        "SELECT (SELECT txid::text FROM {name}.outbox WHERE bin >= 6 * {generation} AND txid >= pg_snapshot_xmax(pg_current_snapshot()) \
+          ORDER BY txid, id LIMIT 1), \
+         greatest((SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1), (SELECT max(id_floor) FROM ({}) c), 0), {}",
+        newest_cursors_sql(schema),
+        sequence_value_sql(&name)
+    );
+    let row = with_timeout(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[])).await?;
+    if let Some(txid) = row.get::<_, Option<String>>(0) {
+        return Ok(Verdict::NeedsRebase(format!(
+            "the outbox of schema {schema} holds transaction {txid}, which this server has not begun yet: the rows come from another cluster. {MEND}"
+        )));
+    }
+    let (used, sequence_value): (i64, i64) = (row.get(1), row.get(2));
+    if used > sequence_value {
+        return Err(refused(format!(
+            "the outbox has used id {used}, which is beyond its sequence {name}.outbox_id_seq (at {sequence_value}): the sequence was \
+             moved back by RESTART or setval, or a writer set the column id; hint: run `postbox repair`"
+        )));
+    }
+    Ok(Verdict::Trusted(identity))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_for_mistrust_names_the_remedy() {
+        let stored = |system_id, database, ahead| Stored { system_id, database, ahead };
+        assert_eq!(mistrust(&stored(7, 5, false), 7, 5, "shop"), None);
+        assert_eq!(mistrust(&stored(0, 5, false), 7, 5, "shop"), None, "a server that did not tell");
+        for (row, word) in
+            [(stored(8, 5, false), "cluster 8"), (stored(7, 6, false), "copy"), (stored(7, 5, true), "ahead")]
+        {
+            let why = mistrust(&row, 7, 5, "shop").unwrap();
+            assert!(why.contains(word) && why.contains("postbox rebase"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Settling: held rows and the cursor's new row in one fenced statement, all or none. No row back: the lease is lost,
+//! and nothing was written.
+
+use super::cursor::{EMPTY_SNAPSHOT, Mark};
+use super::id_bounds;
+use super::identity::Identity;
+use super::lease::LeaseSql;
+use crate::postgres::connection::error::{sqlstate, with_timeout};
+use crate::postgres::connection::session::Session;
+use crate::postgres::connection::values::SnapshotText;
+use crate::postgres::options::PostgresOptions;
+use crate::postgres::schema::layout::sequence_value_sql;
+use postbox::schema::quote;
+use postbox_engine::failpoint::{self, Failpoint};
+use postbox_engine::{Changes, HeldChange, SourceError};
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_postgres::Statement;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::ToSql;
+use uuid::Uuid;
+
+/// What a relay needs to write a shard's state while it holds the lease.
+pub(crate) struct LeaseTerm {
+    pub(crate) epoch: i64,
+    pub(crate) identity: Identity,
+    /// Greatest id ever passed.
+    pub(crate) max_id: AtomicI64,
+    pub(crate) settler: Arc<Session>,
+    pub(crate) statements: Statements,
+}
+
+/// Prepared on the settling connection.
+pub(crate) struct Statements {
+    pub(crate) record: Statement,
+    pub(crate) record_held: Statement,
+    pub(crate) renew: Statement,
+}
+
+/// # Errors
+/// `LeaseLost`: nothing was recorded. `Unavailable`: it may have been.
+pub(crate) async fn record(
+    term: &LeaseTerm,
+    options: &PostgresOptions,
+    changes: &Changes<Mark>,
+) -> Result<(), SourceError> {
+    if changes.mark.is_none() && changes.held.is_empty() {
+        return Ok(());
+    }
+    let max_id = term.max_id.fetch_max(changes.max_id, Relaxed).max(changes.max_id);
+    let events = i32::try_from(changes.events).unwrap_or(i32::MAX);
+    let Identity { system_id, database, generation } = term.identity;
+    let mark = changes.mark.as_ref();
+    let since = mark.map(|m| SnapshotText(&m.since));
+    let until = mark.and_then(|m| m.until.as_deref()).map(SnapshotText);
+    let (last_id, sequence_value) = mark.map_or((0, 0), |m| (m.last_id, m.sequence_value));
+    let (stream, relay) = (&*options.stream, &*options.relay);
+    let sent = age(changes.sent);
+    let cursor: [&(dyn ToSql + Sync); 14] = [
+        &stream,
+        &options.shard,
+        &term.epoch,
+        &since,
+        &until,
+        &last_id,
+        &max_id,
+        &sequence_value,
+        &events,
+        &relay,
+        &system_id,
+        &database,
+        &generation,
+        &sent,
+    ];
+    failpoint::pass(Failpoint::Settling)?;
+    let row = if changes.held.is_empty() {
+        with_timeout(options.ttl, "settle", term.settler.query_opt(&term.statements.record, &cursor)).await?
+    } else {
+        let held = Held::of(&changes.held, &term.settler);
+        let moves = mark.is_some();
+        let mut all = cursor.to_vec();
+        all.extend(held.parameters());
+        all.push(&moves);
+        all.extend([&held.replays as &(dyn ToSql + Sync), &held.acts, &held.failing]);
+        match with_timeout(options.ttl, "settle", term.settler.query_opt(&term.statements.record_held, &all)).await {
+            Err(error) if sqlstate(&error) == Some(&SqlState::NOT_NULL_VIOLATION) => {
+                return Err(id_bounds::reused_id_error());
+            }
+            settled => settled?,
+        }
+    };
+    row.map(|_| ()).ok_or_else(SourceError::lease_lost)
+}
+
+/// Microseconds since the event was handed over; the database subtracts them from its own now.
+fn age(sent: Option<Instant>) -> Option<i64> {
+    sent.map(|sent| micros(sent.elapsed()))
+}
+
+/// A hundred years in microseconds: the database's times have an end.
+const DUE_MAX: i64 = 3_155_760_000_000_000;
+
+/// The years 1 and 9999 in microseconds since 1970: a writer may set any time, and the sum with it must have a meaning.
+const CREATED_MIN: i64 = -62_135_596_800_000_000;
+const CREATED_MAX: i64 = 253_402_300_799_000_000;
+
+/// The held rows column by column, as `unnest` takes them.
+#[derive(Default)]
+struct Held<'a> {
+    ids: Vec<i64>,
+    keys: Vec<i64>,
+    aggregate_types: Vec<&'a str>,
+    aggregate_ids: Vec<&'a str>,
+    event_ids: Vec<String>,
+    event_types: Vec<&'a str>,
+    created: Vec<i64>,
+    states: Vec<&'static str>,
+    attempts: Vec<i32>,
+    due: Vec<Option<i64>>,
+    errors: Vec<Option<Cow<'a, str>>>,
+    sent: Vec<Option<i64>>,
+    replays: Vec<i64>,
+    acts: Vec<i64>,
+    failing: Vec<i64>,
+}
+
+impl<'a> Held<'a> {
+    fn of(changes: &'a [HeldChange], session: &Session) -> Held<'a> {
+        let mut rows = Held::default();
+        for change in changes {
+            let event = &change.event;
+            rows.ids.push(event.id());
+            rows.keys.push(event.key().cast_signed());
+            rows.aggregate_types.push(event.aggregate_type());
+            rows.aggregate_ids.push(event.aggregate_id());
+            rows.event_ids.push(Uuid::from_bytes(event.event_id()).to_string());
+            rows.event_types.push(event.event_type());
+            rows.created.push(event.created_at().clamp(CREATED_MIN, CREATED_MAX));
+            rows.states.push(change.state.name());
+            rows.attempts.push(i32::try_from(change.attempts).unwrap_or(i32::MAX));
+            rows.due.push(due(change));
+            rows.errors.push(change.error.as_deref().map(|text| session.escape_for_storage(text)));
+            rows.sent.push(age(change.sent));
+            rows.replays.push(event.replay());
+            rows.acts.push(change.act);
+            rows.failing.push(micros(change.failing));
+        }
+        rows
+    }
+
+    fn parameters(&self) -> [&(dyn ToSql + Sync); 12] {
+        [
+            &self.ids,
+            &self.keys,
+            &self.aggregate_types,
+            &self.aggregate_ids,
+            &self.event_ids,
+            &self.event_types,
+            &self.created,
+            &self.states,
+            &self.attempts,
+            &self.due,
+            &self.errors,
+            &self.sent,
+        ]
+    }
+}
+
+/// Microseconds from the database's now; none where no time matters.
+fn due(change: &HeldChange) -> Option<i64> {
+    use postbox_engine::HeldState::{Delayed, Replay, Retry};
+    matches!(change.state, Retry | Delayed | Replay).then(|| micros(change.due))
+}
+
+fn micros(time: Duration) -> i64 {
+    i64::try_from(time.as_micros()).unwrap_or(DUE_MAX).min(DUE_MAX)
+}
+
+pub(crate) async fn prepare(
+    settler: &Session,
+    sql: &SettleSql,
+    lease_sql: &LeaseSql,
+    timeout: Duration,
+) -> Result<Statements, SourceError> {
+    let all = async {
+        tokio::try_join!(
+            settler.prepare(&sql.record),
+            settler.prepare(&sql.record_held),
+            settler.prepare(&lease_sql.renew)
+        )
+    };
+    let (record, record_held, renew) = with_timeout(timeout, "prepare to settle", all).await?;
+    Ok(Statements { record, record_held, renew })
+}
+
+/// The first cursor row of a stream: nothing is passed. The sequence is read before, as its floor.
+pub(crate) async fn write_first_cursor(
+    settler: &Session,
+    sql: &SettleSql,
+    o: &PostgresOptions,
+    identity: Identity,
+    epoch: i64,
+) -> Result<Mark, SourceError> {
+    let sequence_value: i64 =
+        with_timeout(o.ttl, "read the id sequence", settler.query_one(&sql.sequence_value, &[])).await?.get(0);
+    let (stream, relay, none, zero, no_events) = (&*o.stream, &*o.relay, None::<SnapshotText<'_>>, 0i64, 0i32);
+    let since = SnapshotText(EMPTY_SNAPSHOT);
+    with_timeout(
+        o.ttl,
+        "begin the stream",
+        settler.query_opt(
+            &sql.record,
+            &[
+                &stream,
+                &o.shard,
+                &epoch,
+                &since,
+                &none,
+                &zero,
+                &zero,
+                &sequence_value,
+                &no_events,
+                &relay,
+                &identity.system_id,
+                &identity.database,
+                &identity.generation,
+                &None::<i64>,
+            ],
+        ),
+    )
+    .await?
+    .ok_or_else(SourceError::lease_lost)?;
+    Ok(Mark { since: EMPTY_SNAPSHOT.into(), until: None, last_id: 0, sequence_value })
+}
+
+/// The statements that write the cursor and the held rows.
+pub(crate) struct SettleSql {
+    sequence_value: String,
+    record: String,
+    record_held: String,
+}
+
+impl SettleSql {
+    pub(crate) fn new(schema: &str) -> SettleSql {
+        let schema = quote(schema);
+        // Waits for a rival's UPDATE, then looks at the epoch again: no row means that the lease is lost.
+        let fence = format!(
+            "WITH fence AS MATERIALIZED (SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE)"
+        );
+        let cursor = format!(
+            "INSERT INTO {schema}.cursor (stream, shard, epoch, since, until, last_id, max_id, id_floor, events, relay, system_id, database, generation, sent_at, shards) \
+             SELECT $1, $2, $3, $4::pg_snapshot, $5::pg_snapshot, $6::bigint, $7::bigint, $8::bigint, $9::integer, $10::text, $11::bigint, $12::oid, \
+             $13::smallint, now() - $14::bigint * interval '1 microsecond', fence.shards FROM fence"
+        );
+        SettleSql {
+            sequence_value: format!("SELECT {}", sequence_value_sql(&schema)),
+            record: format!("{fence} {cursor} RETURNING seq"),
+            record_held: record_held(&schema, &fence, &cursor),
+        }
+    }
+}
+
+/// Held rows and, where the mark moves ($27), the cursor's row; both or neither. What an operator has done with a row since
+/// its event was taken stands, unless that was published. `replay` is said of new letters only, and their event has died again.
+/// A row that belongs to another event with the same id must not be overwritten: `event_id` becomes null, which fails the statement.
+fn record_held(schema: &str, fence: &str, cursor: &str) -> String {
+    format!(
+        "{fence}, held AS (INSERT INTO {schema}.held AS h (stream, shard, relay, id, key, aggregate_type, aggregate_id, event_id, event_type, \
+         event_created_at, state, attempts, due_at, error, sent_at, replay, act, failing) \
+         SELECT $1, $2, $10, u.id, u.key, u.at, u.ai, u.eid::uuid, u.et, timestamptz '1970-01-01 00:00:00+00' + u.made * interval '1 microsecond', \
+         u.state, u.attempts, coalesce((SELECT o.available_at FROM {schema}.outbox o WHERE u.state = 'delayed' AND o.id = u.id ORDER BY o.id LIMIT 1), \
+         clock_timestamp() + u.due * interval '1 microsecond'), u.error, \
+         now() - u.sent * interval '1 microsecond', u.replay, u.act, u.failing * interval '1 microsecond' \
+         FROM fence, unnest($15::bigint[], $16::bigint[], $17::text[], $18::text[], $19::text[], $20::text[], $21::bigint[], $22::text[], \
+         $23::integer[], $24::bigint[], $25::text[], $26::bigint[], $28::bigint[], $29::bigint[], $30::bigint[]) \
+         AS u (id, key, at, ai, eid, et, made, state, attempts, due, error, sent, replay, act, failing) \
+         ON CONFLICT (stream, id, replay) DO UPDATE SET shard = excluded.shard, state = excluded.state, attempts = excluded.attempts, failing = excluded.failing, due_at = excluded.due_at, \
+         error = coalesce(excluded.error, h.error), sent_at = coalesce(excluded.sent_at, h.sent_at), relay = excluded.relay, \
+         event_id = CASE WHEN h.event_id = excluded.event_id THEN h.event_id END, \
+         changed_at = clock_timestamp() WHERE h.event_id <> excluded.event_id OR h.act = excluded.act OR excluded.state IN ('done', 'replay')), moved AS ({cursor} WHERE $27::boolean) SELECT 1 FROM fence"
+    )
+}
