@@ -1,4 +1,5 @@
-//! What the guide tells readers to type and to write works as it stands there. Pages with troubles of their own have their own tests.
+//! Runs the manual's code blocks as written, and checks the documented limits against the source.
+//! The runbook has its own tests, which first reproduce each failure.
 
 use crate::harness::{Folder, comes, until};
 use crate::postgres::{execute, fresh};
@@ -6,7 +7,7 @@ use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-/// The listings of a page in this language.
+/// Returns the page's code blocks in `language`. Panics if there are none.
 pub(crate) fn listings<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
     let begin = format!("```{language}\n");
     let all: Vec<&str> = page.split(&*begin).skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
@@ -14,7 +15,7 @@ pub(crate) fn listings<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
     all
 }
 
-/// By psql, as its reader types it; what it prints.
+/// Runs `sql` through psql, as a reader would, and returns the output.
 fn psql(folder: &Folder, url: &str, sql: &str) -> String {
     std::fs::write(folder.file("listing.sql"), sql).unwrap();
     let ended = folder.shell(&format!("psql -v ON_ERROR_STOP=1 '{url}' -f listing.sql"));
@@ -27,8 +28,8 @@ fn the_tutorial_leads_to_an_event_consumed_once() {
     let page = include_str!("../../../../docs/guide/tutorial.md");
     let (folder, database) = fresh();
     let url = Postgres::shared(PgVersion::V15).url(&database);
-    let [install, migrate, relay] = &listings(page, "sh")[..] else { panic!("other commands") };
-    assert!(install.contains("cargo install --path crates/postbox-relay")); // as CI does it for the README
+    let [install, migrate, relay] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
+    assert!(install.contains("cargo install --path crates/postbox-relay")); // CI runs this command for the README
     let create = install
         .lines()
         .find(|line| line.starts_with("createdb "))
@@ -37,7 +38,7 @@ fn the_tutorial_leads_to_an_event_consumed_once() {
     let server = Postgres::shared(PgVersion::V15).port();
     assert_eq!(folder.shell(&format!("PGHOST=127.0.0.1 PGPORT={server} PGUSER=postgres {create}")).code, Some(0));
     assert_eq!(folder.shell(migrate).code, Some(0));
-    let [write, consume] = &listings(page, "sql")[..] else { panic!("other listings") };
+    let [write, consume] = &listings(page, "sql")[..] else { panic!("unexpected number of code blocks") };
     psql(&folder, &url, write);
 
     let mut shell = Command::new("sh");
@@ -47,16 +48,16 @@ fn the_tutorial_leads_to_an_event_consumed_once() {
     let mut relay = shell.stdout(Stdio::null()).process_group(0).spawn().unwrap();
     let printed =
         comes(|| std::fs::read_to_string(folder.file("events.jsonl")).is_ok_and(|events| events.ends_with('\n')));
-    // Ctrl-C is a signal to all of the pipe.
+    // Ctrl-C signals every process in the pipeline.
     let stopped = Command::new("kill").args(["-INT", "--", &format!("-{}", relay.id())]).status();
     assert!(stopped.unwrap().success());
     relay.wait().unwrap();
     assert!(printed, "no event");
 
-    let told = listings(page, "text").remove(0);
+    let expected = listings(page, "text").remove(0);
     for _ in 0..2 {
         let spent = psql(&folder, &url, consume);
-        assert!(spent.contains(told), "{spent}");
+        assert!(spent.contains(expected), "{spent}");
     }
 }
 
@@ -81,7 +82,12 @@ fn the_guides_sql_runs() {
 
 #[test]
 fn the_guides_configurations_are_read() {
-    for page in [include_str!("../../../../docs/guide/relay.md"), include_str!("../../../../docs/sinks/kafka.md")] {
+    for page in [
+        include_str!("../../../../docs/guide/streams.md"),
+        include_str!("../../../../docs/guide/failures.md"),
+        include_str!("../../../../docs/guide/monitoring.md"),
+        include_str!("../../../../docs/sinks/kafka.md"),
+    ] {
         for listing in listings(page, "toml") {
             let folder = Folder::with_config(listing);
             let ended = folder.run(&["config", "print"]);
@@ -90,10 +96,61 @@ fn the_guides_configurations_are_read() {
     }
 }
 
+const LIMITS: &str = include_str!("../../../../docs/reference/limits.md");
+
+#[test]
+fn documented_limits_match_the_default_configuration() {
+    let defaults = Folder::new().ok(&["config", "default"]).stdout;
+    let section = LIMITS.split("\n## ").find(|section| section.starts_with("Configurable limits")).unwrap();
+    let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
+    assert!(!rows.is_empty());
+    for row in rows {
+        let cells: Vec<&str> = row.split(" | ").collect();
+        let key = cells[2].trim_matches('`').rsplit('.').next().unwrap();
+        let assignment = format!("{key} = ");
+        let line = defaults.lines().find(|line| line.trim_start_matches("# ").starts_with(&assignment)).expect(row);
+        if cells[1] == "none" {
+            assert!(line.starts_with('#'), "{key} has a default: {line}");
+        } else {
+            let value = line.split_once(" = ").unwrap().1.split_whitespace().next().unwrap();
+            assert_eq!(cells[1].replace(',', ""), value.trim_matches('"'), "{key}");
+        }
+    }
+}
+
+#[test]
+fn documented_limits_match_constants_and_schema() {
+    let value = |limit: &str| {
+        let rest = LIMITS.split_once(&format!("| {limit} | ")).expect(limit).1;
+        rest.split(" | ").next().unwrap().replace(',', "")
+    };
+    let number = |limit: &str| value(limit).split(' ').next().unwrap().parse::<usize>().unwrap();
+    assert_eq!(number("Payload size"), postbox::PAYLOAD_BYTES_MAX);
+    assert_eq!(number("Events per admin transaction"), postbox_sources::acts::PIECE);
+    assert_eq!(number("Duplicates per crash") * 8192, postbox_engine::repeated_max(8192));
+
+    let outbox = include_str!("../../../postbox/schema/postgres/0001_log.sql");
+    let inbox = include_str!("../../../postbox/schema/postgres/0001_inbox.sql");
+    let requests = include_str!("../../../postbox/schema/postgres/0001_requests.sql");
+    let mysql = include_str!("../../../postbox/schema/mysql/0001_inbox.sql");
+    for (schema, expected) in [
+        (outbox, format!("RETURN 1000000 - {};", 1_000_000 - number("Payload size"))),
+        (outbox, format!("(shards BETWEEN 1 AND {})", number("Shards per stream on PostgreSQL"))),
+        (outbox, format!("LIMIT {} / shards", number("Exact count of pending events"))),
+        (inbox, format!("RETURN interval '{}'", value("Inbox retention"))),
+        (requests, format!("RETURN interval '{}'", value("Receipt retention"))),
+        (requests, format!("patience interval DEFAULT '{}'", value("Wait for a concurrent request"))),
+        (requests, format!("octet_length(key) > {} THEN", number("Idempotency key"))),
+        (mysql, format!("aggregate_id   varbinary({})", number("MySQL aggregate id"))),
+    ] {
+        assert!(schema.contains(&expected), "the schema does not contain `{expected}`");
+    }
+}
+
 #[test]
 fn the_guides_commands_for_kept_events_work() {
     let page = include_str!("../../../../docs/guide/retention.md");
-    let [look, replay] = &listings(page, "sh")[..] else { panic!("other commands") };
+    let [replay, search] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]);
@@ -105,16 +162,16 @@ fn the_guides_commands_for_kept_events_work() {
     }
     relay.stdout.wait_until(|lines| lines.len() == 2);
     relay.stop();
-    // A file as the relay's archive has it.
+    // A file in the archive's format.
     let archived = r#"{"aggregate_id":"42","payload":"{\"total\": 10}"}"#;
     folder.shell(&format!("mkdir 2026-12; echo '{archived}' | gzip > 2026-12/shop.jsonl.gz"));
-    assert!(folder.shell(look).stdout.contains("\"total\": 10"), "{look}");
+    assert!(folder.shell(search).stdout.contains("\"total\": 10"), "{search}");
 }
 
 #[test]
 fn the_guides_tables_for_consumers_are_made() {
     let page = include_str!("../../../../docs/guide/consumers.md");
-    let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("other commands") };
+    let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
     let ended = fresh().0.shell(postgres);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     let server = MariaDb::start().unwrap();
@@ -133,13 +190,14 @@ fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration()
         assert_eq!(ended.code, Some(0), "{line}: {}", ended.stderr);
         assert!(folder.file("postbox.db").exists());
     }
-    std::fs::write(folder.file("prometheus.yml"), listings(page, "yaml")[0]).unwrap();
+    let monitoring = include_str!("../../../../docs/guide/monitoring.md");
+    std::fs::write(folder.file("prometheus.yml"), listings(monitoring, "yaml")[0]).unwrap();
     std::fs::write(folder.file("postbox.yml"), include_str!("../../../../deploy/alerts/postbox.yml")).unwrap();
     let ended = folder.shell("promtool check config prometheus.yml");
     assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
 }
 
-/// Of the examples: the commands that all of them need first.
+/// Runs the setup commands that all examples share.
 #[test]
 fn the_examples_tables_and_relay_are_made_as_their_page_says() {
     let page = include_str!("../../../../examples/README.md");
@@ -157,7 +215,7 @@ fn the_examples_tables_and_relay_are_made_as_their_page_says() {
 #[test]
 fn the_examples_calls_by_orms_publish() {
     let page = include_str!("../../../../examples/README.md");
-    let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("other listings") };
+    let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("unexpected number of code blocks") };
     let (folder, database) = fresh();
     folder.ok(&["migrate"]);
     let write = |name: &str, text: &str| std::fs::write(folder.file(name), text).unwrap();
