@@ -1,5 +1,7 @@
-//! Adds up what each account was paid: `DATABASE_URL=.. BROKERS=localhost:9092 cargo run --example ledger -- TOPIC`, after
-//! `postbox migrate inbox` and `CREATE TABLE ledger (account text PRIMARY KEY, events bigint NOT NULL)`.
+//! Counts the events of each account.
+//!
+//! Run `postbox migrate inbox` and `CREATE TABLE ledger (account text PRIMARY KEY, events bigint NOT NULL)`, then
+//! `DATABASE_URL=.. BROKERS=localhost:9092 cargo run --example ledger -- TOPIC`.
 
 use postbox_consumer::{Consumer, Delivery, Error, Handler, Tx};
 
@@ -15,12 +17,12 @@ impl Handler for Ledger {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt::init(); // the consumer says by it what fails, and what is dead
-    let topic = std::env::args().nth(1).ok_or("which topic?")?;
+    tracing_subscriber::fmt::init(); // shows the consumer's retries and dead letters
+    let topic = std::env::args().nth(1).ok_or("usage: ledger TOPIC")?;
     let pool = sqlx::PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     let stop = async { tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C") };
     let consumer = Consumer::new(&std::env::var("BROKERS")?, "ledger", &[&topic]).batch_max(5);
-    // A process that takes a dead one's place under its name has its partitions at once.
+    // With static membership, a restarted process gets its partitions back immediately.
     consumer.option("group.instance.id", "ledger-1").run(pool, Ledger, stop).await?;
     Ok(())
 }

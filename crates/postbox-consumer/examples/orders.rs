@@ -37,10 +37,11 @@ impl TypedEvent for OrderPlaced {
     }
 }
 
-/// `once` around this route begins the transaction, commits it with the answer, and gives that again to who repeats the request.
+/// `once` around this route begins and commits the transaction, and answers a repeated request without running this
+/// again.
 async fn place(mut tx: Tx, Json(order): Json<Order>) -> Result<(StatusCode, Json<Value>), StatusCode> {
     if order.customer.len() > 200 || order.customer.contains('\0') {
-        return Err(StatusCode::BAD_REQUEST); // no table takes it
+        return Err(StatusCode::BAD_REQUEST); // too long or invalid for the table
     }
     let id = insert(&mut tx, order).await.map_err(|error| {
         eprintln!("{error}");
@@ -62,7 +63,7 @@ async fn insert(tx: &mut Tx, Order { customer, total }: Order) -> Result<String,
 struct Billing;
 
 impl Handler for Billing {
-    /// Adds the order to what its customer has spent. Only the first time that an event comes it is given to this.
+    /// Adds the order to what its customer has spent. The consumer ignores events that it has already applied.
     async fn apply(&self, tx: &mut postbox_consumer::Tx<'_>, event: &Delivery) -> Result<(), Error> {
         let Some(data) = event.typed::<OrderPlaced>()? else { return Ok(()) }; // another type
         let add = "INSERT INTO spent VALUES ($1, $2) ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total";
@@ -77,7 +78,7 @@ fn setting(name: &str, otherwise: &str) -> String {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt::init(); // the consumer says by it what fails, and what is dead
+    tracing_subscriber::fmt::init(); // the consumer uses tracing to warn about failed and dead events
     let pool = sqlx::PgPool::connect(&setting("DATABASE_URL", "postgres://localhost/shop")).await?;
     sqlx::raw_sql(TABLES).execute(&pool).await?;
     let receipts = Receipts::new(pool.clone(), "order.place");
@@ -88,7 +89,7 @@ async fn main() -> Result<(), Error> {
     let topic = setting("TOPIC", "order");
     let consumer = Consumer::new(&setting("KAFKA", "localhost:9092"), &setting("GROUP", "billing"), &[&topic])
         .attempts_max(10) // then an event is dead, and later ones of its key go on
-        .option("session.timeout.ms", "6000"); // for so long after a crash nobody has the events of the dead process
+        .option("session.timeout.ms", "6000"); // Kafka reassigns a crashed consumer's events after this timeout
     let stop = async { tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C") };
     consumer.run(pool, Billing, stop).await?;
     Ok(())

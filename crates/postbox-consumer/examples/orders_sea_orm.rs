@@ -46,14 +46,14 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: S
     let fits = |order: &Order| order.customer.len() <= 200 && !order.customer.contains('\0');
     let order = serde_json::from_str(&body).ok().filter(fits);
     let Some(order) = order else {
-        return (StatusCode::BAD_REQUEST, "an order has a customer and a total".into());
+        return (StatusCode::BAD_REQUEST, "an order needs a customer and a total".into());
     };
     let receipt = Receipt::new("order.place", key, &body).patience(Duration::from_secs(10));
     match place_once(&db, &receipt, order).await {
         Ok(answer) => (StatusCode::CREATED, answer),
         Err(error) => {
             let status = match error.downcast_ref() {
-                Some(ReceiptError::Running) => StatusCode::CONFLICT, // the first request with this key is still being worked on
+                Some(ReceiptError::Running) => StatusCode::CONFLICT, // the original request is still in progress
                 Some(ReceiptError::Reused) => StatusCode::UNPROCESSABLE_ENTITY, // the key was used for another body
                 Some(ReceiptError::Database(error)) if error.sqlstate() == Some("PB007") => StatusCode::BAD_REQUEST, // no key
                 _ => StatusCode::SERVICE_UNAVAILABLE, // rolled back: the client tries again
@@ -63,9 +63,9 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: S
     }
 }
 
-/// However often the request comes, the order is placed once, and the answer is the same.
+/// Places the order once. A retry of the request gets the stored response.
 async fn place_once(db: &DatabaseConnection, receipt: &Receipt, order: Order) -> Result<String, Error> {
-    let tx = db.begin().await?; // dropped without a commit, it rolls back
+    let tx = db.begin().await?; // rolls back if dropped without a commit
     if let Some(answer) = receipt.begin(&tx).await? {
         return Ok(answer);
     }
@@ -83,12 +83,12 @@ async fn place_once(db: &DatabaseConnection, receipt: &Receipt, order: Order) ->
 struct Billing;
 
 impl Handler for Billing {
-    /// Adds the order to what its customer has spent. Only the first time that an event comes it is given to this.
+    /// Adds the order to what its customer has spent. The consumer skips events that it has already applied.
     async fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<(), Error> {
         if event.event_type.is_empty() {
-            return Err("no event_type".into()); // it may be an order
+            return Err("no event_type".into()); // skipping the event could lose an order
         } else if event.event_type != "order.placed" {
-            return Ok(()); // the topic has all that happens to orders
+            return Ok(()); // the topic carries every event type of an order
         }
         let order: Order = event.json()?;
         let add = "INSERT INTO spent VALUES ($1, $2) ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total";
@@ -103,7 +103,7 @@ fn setting(name: &str, otherwise: &str) -> String {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt::init(); // the consumer says by it what fails, and what is dead
+    tracing_subscriber::fmt::init(); // shows the consumer's retries and dead letters
     let db = Database::connect(setting("DATABASE_URL", "postgres://localhost/shop")).await?;
     db.execute_unprepared(TABLES).await?;
     let pool = db.get_postgres_connection_pool().clone();
@@ -113,7 +113,7 @@ async fn main() -> Result<(), Error> {
 
     let topic = setting("TOPIC", "order");
     let consumer = Consumer::new(&setting("KAFKA", "localhost:9092"), &setting("GROUP", "billing"), &[&topic])
-        .option("session.timeout.ms", "6000"); // for so long after a crash nobody has the events of the dead process
+        .option("session.timeout.ms", "6000"); // Kafka reassigns a crashed consumer's partitions after this timeout
     let stop = async { tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C") };
     consumer.run(pool, Billing, stop).await?;
     Ok(())

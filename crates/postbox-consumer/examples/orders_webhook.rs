@@ -1,5 +1,5 @@
-//! An order service: POST /orders places an order, and the events that the relay sends as signed requests add up what each customer
-//! has spent.
+//! An order service: POST /orders places an order, and a signed webhook from the relay adds up what each customer has
+//! spent.
 //!
 //! Kill it at any instant and start it again: no order is lost, and none is placed or billed twice.
 
@@ -27,10 +27,11 @@ struct Order {
     total: i64,
 }
 
-/// `once` around this route begins the transaction, commits it with the answer, and gives that again to who repeats the request.
+/// `once` around this route begins and commits the transaction, and answers a repeated request without running this
+/// again.
 async fn place(mut tx: Tx, Json(order): Json<Order>) -> Result<(StatusCode, Json<Value>), StatusCode> {
     if order.customer.len() > 200 || order.customer.contains('\0') {
-        return Err(StatusCode::BAD_REQUEST); // no table takes it
+        return Err(StatusCode::BAD_REQUEST); // too long or invalid for the table
     }
     let id = insert(&mut tx, &order).await.map_err(|error| {
         eprintln!("{error}");
@@ -54,7 +55,7 @@ struct Billing {
     webhook: Arc<Webhook>,
 }
 
-/// The relay sends again what is not answered with success.
+/// Answering 401 or 503 makes the relay send the event again.
 async fn receive(State(billing): State<Billing>, headers: HeaderMap, payload: Bytes) -> StatusCode {
     if billing.webhook.verify(&payload, &headers).is_err() {
         return StatusCode::UNAUTHORIZED;
@@ -62,17 +63,17 @@ async fn receive(State(billing): State<Billing>, headers: HeaderMap, payload: By
     match billing.bill(&headers, &payload).await {
         Ok(()) => StatusCode::NO_CONTENT,
         Err(error) => {
-            eprintln!("it will come again: {error}");
+            eprintln!("cannot apply the event, the relay will resend it: {error}");
             StatusCode::SERVICE_UNAVAILABLE
         }
     }
 }
 
 impl Billing {
-    /// Adds the order to what its customer has spent. An event can come again: only the first time a transaction begins with it.
+    /// Adds the order to what its customer has spent. The inbox ignores events that were already applied.
     async fn bill(&self, headers: &HeaderMap, payload: &[u8]) -> Result<(), Error> {
         if headers.get("event-type").ok_or("no event_type")? != "order.placed" {
-            return Ok(()); // all that happens to orders comes here
+            return Ok(()); // this route receives every event type
         }
         let event_id = headers["webhook-id"].to_str()?.parse()?;
         let Some(mut tx) = self.inbox.begin(&self.pool, event_id).await? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! An event as it arrived.
+//! Decodes a Kafka message into the [`Delivery`] that handlers receive. Reads postbox headers and CloudEvents.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox::{EventId, TypedEvent};
@@ -8,85 +8,88 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-/// An event as Kafka delivered it, this time.
+/// One delivery of an event from Kafka.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Delivery {
-    /// The same each time it comes: what others need as idempotency key.
+    /// The event id, which is the same for every redelivery. Use it as the idempotency key for external calls.
+    ///
+    /// It comes from the header `event_id`, `ce_id` or `id`. If none holds a UUID, the id is a hash of the CloudEvents
+    /// source and id, or else of the topic, partition, offset and timestamp.
     #[serde(skip)]
     pub id: EventId,
-    /// What happened, as `order.placed`; empty where the producer does not say.
+    /// The event type, such as `order.placed`. Empty if the producer did not set it.
     pub event_type: String,
-    /// Of the aggregate that it happened to.
+    /// The aggregate type, such as `order`. Empty if the producer did not set it.
     pub aggregate_type: String,
-    /// The message's key; one that is no UTF-8 with escapes, as `a\xff`.
+    /// The message key. A key that is not UTF-8 is escaped, as in `a\xff`.
     pub aggregate_id: String,
-    /// Its number within the aggregate, where the service has one.
+    /// The event's sequence number within its aggregate, if the producer set one.
     pub aggregate_seq: Option<i64>,
-    /// Of the payload; handle this one and the one before it.
+    /// The version of the payload's schema, 1 by default. Handlers should support the current and previous versions.
     pub schema_version: i32,
-    /// All headers whose names and values are text.
+    /// All headers whose name and value are valid UTF-8.
     pub headers: Vec<(String, String)>,
-    /// `None`: a tombstone.
+    /// The payload, or `None` for a tombstone.
     #[serde(skip)]
     pub payload: Option<Vec<u8>>,
-    /// Where it was.
+    /// The Kafka topic.
     pub topic: Arc<str>,
-    /// Where it was.
+    /// The Kafka partition.
     pub partition: i32,
-    /// Where it was.
+    /// The message's offset in the partition.
     pub offset: i64,
-    /// Tries that failed before this one, in this process.
+    /// The number of earlier failed attempts in this process, or the stored number for a retried dead letter.
     #[serde(skip)]
     pub attempts: u32,
-    /// That it waits for one before it was told.
+    /// The event has hit a sequence gap, and the warning has been logged.
     #[serde(skip)]
-    pub(crate) early: bool,
-    /// How often its session ended, and the database was there.
+    pub(crate) awaits_gap: bool,
+    /// How often the connection was lost during this event although the database was healthy.
     #[serde(skip)]
-    pub(crate) lost: u32,
-    /// In which order is kept.
+    pub(crate) disconnects: u32,
+    /// The ordering key: a hash of the topic and the message key.
     #[serde(skip)]
     pub(crate) key: u64,
 }
 
-/// The names that an event's id has: postbox's own, CloudEvents', Debezium's.
-const IDS: [&str; 3] = ["event_id", "ce_id", "id"];
+/// The headers that carry the event id in postbox, CloudEvents and Debezium messages.
+const ID_HEADERS: [&str; 3] = ["event_id", "ce_id", "id"];
 
 impl Delivery {
-    pub(crate) fn of(message: &BorrowedMessage<'_>, topic: Arc<str>, hasher: &RandomState) -> Delivery {
+    pub(crate) fn from_message(message: &BorrowedMessage<'_>, topic: Arc<str>, hasher: &RandomState) -> Delivery {
         let text = |bytes: &[u8]| std::str::from_utf8(bytes).ok().map(str::to_owned);
-        // rdkafka panics at a name that is no UTF-8, and has no other way to read it.
+        // rdkafka panics on a header name that is not UTF-8, and has no fallible accessor.
         let all = message.headers().into_iter().flat_map(|headers| {
-            (0..headers.count()).filter_map(move |place| std::panic::catch_unwind(|| headers.get(place)).ok())
+            (0..headers.count()).filter_map(move |index| std::panic::catch_unwind(|| headers.get(index)).ok())
         });
         let mut headers: Vec<(String, String)> =
             all.filter_map(|header| Some((header.key.to_owned(), text(header.value?)?))).collect();
-        let payload = opened(&mut headers, message.payload());
+        let payload = unwrap_cloudevent(&mut headers, message.payload());
         let find = |name: &str| headers.iter().find(|(known, _)| known == name).map(|(_, value)| &**value);
-        let own = |name: &str| find(name).or_else(|| find(&format!("ce_{}", name.trim_start_matches("event_"))));
+        let find_or_ce = |name: &str| find(name).or_else(|| find(&format!("ce_{}", name.trim_start_matches("event_"))));
         let (partition, offset) = (message.partition(), message.offset());
-        let own_id = IDS.iter().find_map(|name| find(name)?.parse().ok());
-        let id = own_id.unwrap_or_else(|| match (find("ce_source"), find("ce_id")) {
-            // CloudEvents may have any text, which is their source's own.
-            (Some(source), Some(id)) => id_of(&[source, id]),
-            // A message without an id is known by its place and its time, which are the same each time.
+        let header_id = ID_HEADERS.iter().find_map(|name| find(name)?.parse().ok());
+        let id = header_id.unwrap_or_else(|| match (find("ce_source"), find("ce_id")) {
+            // A CloudEvents id is any string that is unique within its source.
+            (Some(source), Some(id)) => derive_id(&[source, id]),
+            // The position and timestamp of a message stay the same across redeliveries.
             _ => {
                 let [partition, offset] = [i64::from(partition), offset].map(|number| number.to_string());
                 let at = message.timestamp().to_millis().unwrap_or_default().to_string();
-                id_of(&[&topic, &partition, &offset, &at])
+                derive_id(&[&topic, &partition, &offset, &at])
             }
         });
-        // Without a key there is no order.
+        // Messages without a key are unordered, so each gets its own ordering key.
         let key = match message.key() {
             Some(key) => hasher.hash_one((&*topic, key)),
             None => hasher.hash_one((&*topic, partition, offset)),
         };
         Delivery {
             id,
-            event_type: own("event_type").unwrap_or_default().to_owned(),
+            event_type: find_or_ce("event_type").unwrap_or_default().to_owned(),
             aggregate_type: match find("aggregate_type") {
-                Some(own) => own.to_owned(),
-                None => find("ce_source").and_then(aggregate_of).unwrap_or_default(),
+                Some(value) => value.to_owned(),
+                None => find("ce_source").and_then(aggregate_type_of).unwrap_or_default(),
             },
             aggregate_id: message
                 .key()
@@ -103,40 +106,42 @@ impl Delivery {
             partition,
             offset,
             attempts: 0,
-            early: false,
-            lost: 0,
+            awaits_gap: false,
+            disconnects: 0,
             key,
         }
     }
 
-    /// The payload as a value.
+    /// Deserializes the JSON payload. A tombstone is read as `null`.
     ///
     /// # Errors
-    /// It is no JSON, or not such a value.
+    /// Fails if the payload is not valid JSON or does not match `T`.
     pub fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(self.payload.as_deref().unwrap_or(b"null"))
     }
 
-    /// The payload as an event of this type; `None` where it is another one.
+    /// Deserializes the payload if the event type is `E::TYPE`, and returns `None` for other types. This method does
+    /// not check `schema_version`, so `E` must be able to read every version in use.
     ///
     /// # Errors
-    /// As [`Delivery::json`]; or the event does not say its type, and so may be of this one. `E` reads the versions that are about, which `schema_version` tells apart.
+    /// Fails like [`Delivery::json`]. Also fails if the message has no event type, because skipping it could lose an
+    /// event of type `E`.
     pub fn typed<E: TypedEvent + serde::de::DeserializeOwned>(&self) -> Result<Option<E>, serde_json::Error> {
         if self.event_type.is_empty() {
-            return Err(serde::de::Error::custom("the message has no header event_type"));
+            return Err(serde::de::Error::custom("the message has no event_type header"));
         }
         if self.event_type == E::TYPE { self.json().map(Some) } else { Ok(None) }
     }
 
-    /// A header's value.
+    /// Returns the value of the first header with this name. Names are case-sensitive.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| &**value)
     }
 }
 
-/// CloudEvents' structured form has all of the event in the payload: its attributes become headers, as the binary form has them, and its data the
-/// payload. What is no such document stays as it is; the handler will not understand it either.
-fn opened(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>) -> Option<Vec<u8>> {
+/// Converts a structured-mode CloudEvent to binary mode: adds its attributes as `ce_*` headers and returns its data.
+/// Any other payload, including a malformed CloudEvent, is returned unchanged.
+fn unwrap_cloudevent(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>) -> Option<Vec<u8>> {
     let is_structured =
         |(name, value): &(String, String)| name == "content-type" && value.starts_with("application/cloudevents+json");
     let whole = payload.filter(|_| headers.iter().any(is_structured));
@@ -145,7 +150,7 @@ fn opened(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>) -> Option
     else {
         return payload.map(<[u8]>::to_vec);
     };
-    // Other producers may write numbers as numbers.
+    // Other producers may encode attributes as JSON numbers instead of strings.
     let text = |value: &RawValue| serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned());
     let data = document.remove("data").map(|data| data.get().into());
     let binary = document.remove("data_base64").and_then(|data| BASE64_STANDARD.decode(text(&data)).ok());
@@ -153,20 +158,20 @@ fn opened(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>) -> Option
     data.or(binary)
 }
 
-/// postbox's source of an event is its aggregate's type: `/order`, with `%` before what is no plain letter.
-fn aggregate_of(source: &str) -> Option<String> {
+/// Extracts the aggregate type from a CloudEvents source. postbox writes it as a percent-encoded path: `/order`.
+fn aggregate_type_of(source: &str) -> Option<String> {
     let (mut bytes, mut rest) = (Vec::new(), source.strip_prefix('/')?.as_bytes());
-    while let [first, behind @ ..] = rest {
-        let digits = behind.first_chunk::<2>().filter(|_| *first == b'%').and_then(|two| std::str::from_utf8(two).ok());
+    while let [first, tail @ ..] = rest {
+        let digits = tail.first_chunk::<2>().filter(|_| *first == b'%').and_then(|two| std::str::from_utf8(two).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
         bytes.push(byte.unwrap_or(*first));
-        rest = if byte.is_some() { &behind[2..] } else { behind };
+        rest = if byte.is_some() { &tail[2..] } else { tail };
     }
     String::from_utf8(bytes).ok()
 }
 
-/// An id for texts: the same in every process and version.
-fn id_of(texts: &[&str]) -> EventId {
+/// Derives an event id from strings. Inboxes store the result, so it must be the same in every process and release.
+fn derive_id(texts: &[&str]) -> EventId {
     // FNV-1a over 128 bits.
     let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     for byte in texts.iter().flat_map(|text| text.bytes().chain([0xff])) {
@@ -188,9 +193,9 @@ mod tests {
             &["orders0", "1"],
             &["bills", "0", "1"],
         ];
-        let distinct: std::collections::BTreeSet<EventId> = texts.into_iter().map(id_of).collect();
+        let distinct: std::collections::BTreeSet<EventId> = texts.into_iter().map(derive_id).collect();
         assert_eq!(distinct.len(), texts.len());
-        assert_eq!(id_of(texts[0]).to_string(), id_of(&["orders", "0", "1"]).to_string());
+        assert_eq!(derive_id(texts[0]).to_string(), derive_id(&["orders", "0", "1"]).to_string());
     }
 
     #[test]
@@ -217,7 +222,7 @@ mod tests {
         let document = r#"{"specversion":"1.0","id":"7","source":"/b%C3%BCro","type":"order.placed","sequence":8,"replay":true,"data":{"total": 10}}"#;
         let open = |document: &str| {
             let mut headers = vec![("content-type".to_owned(), "application/cloudevents+json".to_owned())];
-            let payload = opened(&mut headers, Some(document.as_bytes())).unwrap();
+            let payload = unwrap_cloudevent(&mut headers, Some(document.as_bytes())).unwrap();
             (headers.into_iter().collect::<BTreeMap<_, _>>(), payload)
         };
         let (headers, payload) = open(document);
@@ -227,7 +232,7 @@ mod tests {
             [of("ce_id"), of("ce_type"), of("ce_sequence"), of("ce_replay")],
             ["7", "order.placed", "8", "true"]
         );
-        assert_eq!(aggregate_of(of("ce_source")).unwrap(), "büro");
+        assert_eq!(aggregate_type_of(of("ce_source")).unwrap(), "büro");
         assert_eq!(open(&document.replace(r#""data":{"total": 10}"#, r#""data_base64":"AP8=""#)).1, [0, 255]);
         assert_eq!(open("no document").1, b"no document");
     }

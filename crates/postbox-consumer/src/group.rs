@@ -1,8 +1,8 @@
-//! This process as a member of the consumer group: a thread reads, keeps the membership and acknowledges what is done; workers take
-//! events from what it has read. When partitions go to another member, it first waits for the effects that have begun.
+//! Kafka group membership. A reader thread polls messages, queues them for the workers and commits the offsets of
+//! finished events. Before it gives up partitions in a rebalance, it waits for their in-flight events.
 
-use crate::keys::Keys;
-use crate::offsets::{Offsets, Place};
+use crate::key_queues::KeyQueues;
+use crate::offsets::{Offsets, TopicPartition};
 use crate::{Consumer, Counts, Delivery};
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
@@ -18,53 +18,53 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Between acknowledgements: what was done in between comes again after a crash, and is known then.
-const COMMIT_EVERY: Duration = Duration::from_secs(1);
-/// After so long all is acknowledged anew: nobody says whether brokers took it.
-const TELL_AGAIN: Duration = Duration::from_secs(30);
-/// With a full memory, and nothing done for so long, what waits for events that cannot be read is given up.
-const STUCK: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(100);
+/// The offset commit interval. After a crash, the inbox deduplicates the events finished since the last commit.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// All offsets are committed again at this interval, because asynchronous commits are not confirmed.
+const RECOMMIT_INTERVAL: Duration = Duration::from_secs(30);
+/// When the buffer is full and no event has finished for this long, events that wait on a gap start to fail.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What reader and workers share.
+/// The state shared by the reader and the workers.
 pub(crate) struct Shared {
     state: Mutex<State>,
-    /// There is work, or the end has come.
+    /// Wakes workers for new events or shutdown.
     pub(crate) work: Notify,
-    /// Something was done that the reader waits for.
+    /// Wakes the reader when it waits for buffer space or for in-flight events.
     done: Condvar,
     counts: Arc<Counts>,
     drain_timeout: Duration,
     bytes_max: usize,
-    /// Partitions came or went.
+    /// The partition assignment has changed.
     reassigned: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    keys: Keys,
+    keys: KeyQueues,
     offsets: Offsets,
-    /// Events that workers have.
-    in_hand: HashMap<Place, usize>,
+    /// The number of events that workers hold, per partition.
+    in_flight: HashMap<TopicPartition, usize>,
     stopping: bool,
     left: bool,
-    /// The database is out: nothing is tried before.
-    out_until: Option<Instant>,
-    /// When something was done last.
-    moved: Option<Instant>,
-    /// The reader is to know when less than this is in memory.
+    /// During a database outage, the time of the next attempt.
+    outage_until: Option<Instant>,
+    /// When an event last finished.
+    last_progress: Option<Instant>,
+    /// Wake the reader when fewer bytes than this are buffered.
     wake_below: usize,
 }
 
 /// What a worker does next.
 pub(crate) enum Next {
     Work(Vec<Delivery>),
-    /// Until something comes, or this time does.
+    /// Wait for a notification, or until the given time.
     Wait(Option<Instant>),
     Stop,
 }
 
-fn place(event: &Delivery) -> Place {
+fn partition_of(event: &Delivery) -> TopicPartition {
     (event.topic.clone(), event.partition)
 }
 
@@ -85,165 +85,168 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn next(&self, most: usize) -> Next {
+    pub(crate) fn next(&self, limit: usize) -> Next {
         let (now, mut state) = (Instant::now(), self.lock());
         if state.stopping {
             return Next::Stop;
         }
-        if let Some(until) = state.out_until.filter(|until| *until > now) {
+        if let Some(until) = state.outage_until.filter(|until| *until > now) {
             return Next::Wait(Some(until));
         }
         let due = state.keys.wake(now);
-        let events = state.keys.take(most);
+        let events = state.keys.take(limit);
         if events.is_empty() {
             return Next::Wait(due);
         }
-        if due.is_some() || state.keys.are_ready() {
-            self.work.notify_one(); // another worker can help, or wait in this one's place
+        if due.is_some() || state.keys.has_ready() {
+            self.work.notify_one(); // another worker takes the remaining events or the retry timer
         }
         for event in &events {
-            *state.in_hand.entry(place(event)).or_default() += 1;
+            *state.in_flight.entry(partition_of(event)).or_default() += 1;
         }
         Next::Work(events)
     }
 
-    /// This one needs not come again.
+    /// Marks an event as finished, so that its offset can be committed.
     pub(crate) fn done(&self, event: &Delivery) {
         let mut state = self.lock();
         state.done(event);
-        self.tell(&state);
+        self.wake_reader(&state);
     }
 
-    /// None of these needs come again, and their keys may go on.
+    /// Marks the events as finished and releases their keys.
     pub(crate) fn all_done(&self, events: &[Delivery]) {
         let mut state = self.lock();
         for run in events.chunk_by(|a, b| a.key == b.key) {
             run.iter().for_each(|event| state.done(event));
-            state.keys.give_back(run[0].key, Vec::new(), None);
+            state.keys.release(run[0].key, Vec::new(), None);
         }
-        self.tell(&state);
+        self.wake_reader(&state);
     }
 
-    /// A worker is through with a key; `left` comes again, not before `until`. `sort`: by their numbers.
-    pub(crate) fn give_back(&self, key: u64, mut left: Vec<Delivery>, until: Option<Instant>, sort: bool) {
+    /// Releases a key and requeues the events in `left`, unless their partition was revoked. `until` delays the next
+    /// attempt. `sort` reorders the queue by sequence number.
+    pub(crate) fn release(&self, key: u64, mut left: Vec<Delivery>, until: Option<Instant>, sort: bool) {
         let mut state = self.lock();
         for event in &left {
-            state.let_go(&place(event));
+            state.decrement_in_flight(&partition_of(event));
         }
         left.retain(|event| {
-            let ours = state.offsets.is_open(&place(event), event);
+            let ours = state.offsets.is_pending(&partition_of(event), event);
             if !ours {
-                state.keys.drop(event);
+                state.keys.free(event);
             }
             ours
         });
-        state.keys.give_back(key, left, until);
+        state.keys.release(key, left, until);
         if sort {
             state.keys.sort(key);
         }
-        self.tell(&state);
+        self.wake_reader(&state);
         self.work.notify_one();
     }
 
-    /// The database is out. True: that is news.
-    pub(crate) fn is_out(&self, until: Instant) -> bool {
-        self.lock().out_until.replace(until).is_none()
+    /// Pauses all workers until `until`. Returns `true` if the outage is new.
+    pub(crate) fn begin_outage(&self, until: Instant) -> bool {
+        self.lock().outage_until.replace(until).is_none()
     }
 
-    /// It is back. True: that is news.
-    pub(crate) fn is_well(&self) -> bool {
-        self.lock().out_until.take().is_some()
+    /// Clears the outage. Returns `true` if there was one.
+    pub(crate) fn end_outage(&self) -> bool {
+        self.lock().outage_until.take().is_some()
     }
 
-    /// Workers end when they have finished what they have.
+    /// Makes the workers exit after their current events.
     pub(crate) fn stop(&self) {
         self.lock().stopping = true;
         self.work.notify_waiters();
     }
 
-    /// Nothing more is read, and nothing makes room.
+    /// Whether the buffer is full and no event has finished recently.
     pub(crate) fn is_stuck(&self) -> bool {
         let state = self.lock();
-        state.keys.bytes() >= self.bytes_max && state.moved.is_none_or(|at| at.elapsed() > STUCK)
+        state.keys.bytes() >= self.bytes_max && state.last_progress.is_none_or(|at| at.elapsed() > STALL_TIMEOUT)
     }
 
-    /// Where memory is full, waits a while for a quarter of it: waking the reader takes as long as reading some events.
-    fn has_room(&self, patience: Duration) -> bool {
+    /// Whether the buffer has room. If it is full, waits up to `timeout` for a quarter to become free, because waking
+    /// the reader costs as much as reading several events.
+    fn has_room(&self, timeout: Duration) -> bool {
         let mut state = self.lock();
         if state.keys.bytes() >= self.bytes_max {
             state.wake_below = self.bytes_max / 4 * 3;
-            state = self.wait(state, patience, |state| state.keys.bytes() >= state.wake_below);
+            state = self.wait(state, timeout, |state| state.keys.bytes() >= state.wake_below);
         }
         state.keys.bytes() < self.bytes_max || state.left
     }
 
-    /// The reader waits for workers, as long as this is so.
+    /// Blocks the reader while `condition` holds, for at most `timeout`.
     fn wait<'s>(
         &self,
         state: MutexGuard<'s, State>,
-        patience: Duration,
-        so: impl Fn(&State) -> bool,
+        timeout: Duration,
+        condition: impl Fn(&State) -> bool,
     ) -> MutexGuard<'s, State> {
-        let waited = self.done.wait_timeout_while(state, patience, |state| so(state) && !state.left);
+        let waited = self.done.wait_timeout_while(state, timeout, |state| condition(state) && !state.left);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
         state.wake_below = 0;
         state
     }
 
-    /// Something was done.
-    fn tell(&self, state: &State) {
+    /// Wakes the reader if the buffer has shrunk below its threshold.
+    fn wake_reader(&self, state: &State) {
         if state.keys.bytes() < state.wake_below {
             self.done.notify_all();
         }
     }
 
-    fn admit(&self, event: Delivery) {
+    fn enqueue(&self, event: Delivery) {
         let mut state = self.lock();
-        if !state.stopping && state.offsets.begin(&place(&event), &event) {
-            state.keys.admit(event);
+        if !state.stopping && state.offsets.begin(&partition_of(&event), &event) {
+            state.keys.enqueue(event);
             drop(state);
             self.work.notify_one();
         }
     }
 
-    /// Waits for the effects of these partitions that have begun, and forgets all else of them. What is to be acknowledged.
-    fn revoke(&self, places: &HashSet<Place>) -> Vec<(Place, i64)> {
+    /// Drops the queued events of these partitions, waits for their in-flight events, and returns the offsets to
+    /// commit.
+    fn revoke(&self, revoked: &HashSet<TopicPartition>) -> Vec<(TopicPartition, i64)> {
         let mut state = self.lock();
-        state.keys.forget(|event| places.contains(&place(event)));
+        state.keys.forget(|event| revoked.contains(&partition_of(event)));
         state.wake_below = usize::MAX;
-        let busy = |state: &State| places.iter().any(|place| state.in_hand.contains_key(place));
+        let busy = |state: &State| revoked.iter().any(|partition| state.in_flight.contains_key(partition));
         let mut state = self.wait(state, self.drain_timeout, busy);
         if state.left {
-            return Vec::new(); // it was told before
+            return Vec::new(); // `read` makes the final commit
         }
-        state.keys.forget(|event| places.contains(&place(event))); // what was given back meanwhile
-        state.offsets.doubt();
-        let news = state.offsets.news();
-        places.iter().for_each(|place| state.offsets.forget(place));
-        news
+        state.keys.forget(|event| revoked.contains(&partition_of(event))); // events requeued during the wait
+        state.offsets.resend_all();
+        let changed = state.offsets.take_changed();
+        revoked.iter().for_each(|partition| state.offsets.forget(partition));
+        changed
     }
 }
 
 impl State {
     fn done(&mut self, event: &Delivery) {
-        let place = place(event);
-        self.moved = Some(Instant::now());
-        self.offsets.done(&place, event);
-        self.keys.drop(event);
-        self.let_go(&place);
+        let partition = partition_of(event);
+        self.last_progress = Some(Instant::now());
+        self.offsets.done(&partition, event);
+        self.keys.free(event);
+        self.decrement_in_flight(&partition);
     }
 
-    fn let_go(&mut self, place: &Place) {
-        if let Some(events) = self.in_hand.get_mut(place) {
+    fn decrement_in_flight(&mut self, partition: &TopicPartition) {
+        if let Some(events) = self.in_flight.get_mut(partition) {
             *events -= 1;
             if *events == 0 {
-                self.in_hand.remove(place);
+                self.in_flight.remove(partition);
             }
         }
     }
 }
 
-/// What librdkafka calls, on the reader's thread.
+/// The librdkafka callbacks. They run on the reader thread.
 struct Context(Arc<Shared>);
 
 impl ClientContext for Context {
@@ -251,7 +254,7 @@ impl ClientContext for Context {
         tracing::debug!(target: "librdkafka", facility, "{message}");
     }
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(%error, reason, "Kafka");
+        tracing::warn!(%error, reason, "Kafka client error");
     }
     fn stats(&self, statistics: Statistics) {
         let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
@@ -265,34 +268,34 @@ impl ConsumerContext for Context {
         self.0.reassigned.store(true, SeqCst);
         match rebalance {
             Rebalance::Revoke(partitions) => {
-                let places = partitions.elements().iter().map(|p| (Arc::from(p.topic()), p.partition())).collect();
-                let acknowledged = commit(consumer, self.0.revoke(&places), CommitMode::Sync);
-                tracing::info!(partitions = places.len(), "partitions go to another member of the group");
+                let revoked = partitions.elements().iter().map(|p| (Arc::from(p.topic()), p.partition())).collect();
+                let acknowledged = commit(consumer, self.0.revoke(&revoked), CommitMode::Sync);
+                tracing::info!(partitions = revoked.len(), "partitions revoked");
                 if let Err(error) = acknowledged {
-                    tracing::debug!(%error, "not acknowledged: what was done comes again there, and is known");
+                    tracing::debug!(%error, "offset commit failed; the next owner will deduplicate redelivered events");
                 }
             }
-            Rebalance::Assign(partitions) => tracing::info!(partitions = partitions.count(), "partitions are ours"),
-            Rebalance::Error(error) => tracing::warn!(%error, "the consumer group"),
+            Rebalance::Assign(partitions) => tracing::info!(partitions = partitions.count(), "partitions assigned"),
+            Rebalance::Error(error) => tracing::warn!(%error, "consumer group rebalance failed"),
         }
     }
 }
 
-fn commit(consumer: &BaseConsumer<Context>, news: Vec<(Place, i64)>, mode: CommitMode) -> KafkaResult<()> {
-    if news.is_empty() {
+fn commit(consumer: &BaseConsumer<Context>, changed: Vec<(TopicPartition, i64)>, mode: CommitMode) -> KafkaResult<()> {
+    if changed.is_empty() {
         return Ok(());
     }
     let mut offsets = TopicPartitionList::new();
-    for ((topic, partition), next) in news {
+    for ((topic, partition), next) in changed {
         offsets.add_partition_offset(&topic, partition, Offset::Offset(next))?;
     }
     consumer.commit(&offsets, mode)
 }
 
-/// The reader's thread.
+/// A handle to the reader thread.
 pub(crate) struct Group {
     shared: Arc<Shared>,
-    /// With why, where it was not told to.
+    /// Resolves when the thread exits, with the error if it failed.
     ended: oneshot::Receiver<Option<KafkaError>>,
 }
 
@@ -304,25 +307,25 @@ impl Group {
         for (name, value) in &consumer.options {
             config.set(name, value);
         }
-        // What is promised rests on it.
+        // Set last, because the delivery guarantee depends on these properties.
         config.set("group.id", &consumer.group).set("enable.auto.commit", "false");
         let reader: BaseConsumer<Context> = config.create_with_context(Context(shared.clone()))?;
         reader.subscribe(&consumer.topics.iter().map(|topic| &**topic).collect::<Vec<&str>>())?;
-        let ((end, ended), theirs) = (oneshot::channel(), shared.clone());
+        let ((end, ended), reader_shared) = (oneshot::channel(), shared.clone());
         std::thread::spawn(move || {
-            let failure = read(&reader, &theirs).err();
-            drop(reader); // it tells the group
+            let failure = read(&reader, &reader_shared).err();
+            drop(reader); // leaves the consumer group
             let _ = end.send(failure);
         });
         Ok(Group { shared, ended })
     }
 
-    /// Waits until Kafka wants no more of this member, as of one whose `group.instance.id` another one has.
+    /// Waits for a fatal Kafka error, such as being fenced by a member with the same `group.instance.id`.
     pub(crate) async fn failure(&mut self) -> KafkaError {
         (&mut self.ended).await.ok().flatten().unwrap_or(KafkaError::Canceled)
     }
 
-    /// Acknowledges what was done, and leaves.
+    /// Commits the offsets of finished events and leaves the group.
     pub(crate) async fn leave(mut self) {
         self.end();
         let _ = (&mut self.ended).await;
@@ -335,58 +338,59 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// Also where nobody waits for it.
+    /// Stops the reader thread even if `leave` was not called.
     fn drop(&mut self) {
         self.end();
     }
 }
 
 fn read(reader: &BaseConsumer<Context>, shared: &Shared) -> KafkaResult<()> {
-    let (mut paused, mut committed, mut told, hasher) = (false, Instant::now(), Instant::now(), RandomState::new());
+    let (mut paused, mut committed, mut recommitted, hasher) =
+        (false, Instant::now(), Instant::now(), RandomState::new());
     let mut topics: HashMap<String, Arc<str>> = HashMap::new();
     while !shared.lock().left {
-        // Whoever does not read is no member for long, so there is a pause of the partitions for longer waits.
-        let has_room = shared.has_room(if paused { Duration::ZERO } else { COMMIT_EVERY });
-        // After a change of partitions some are as they were, and others are not.
+        // Kafka evicts a member that stops polling, so a longer wait pauses the partitions and keeps polling.
+        let has_room = shared.has_room(if paused { Duration::ZERO } else { COMMIT_INTERVAL });
+        // A rebalance can leave a mix of paused and active partitions.
         if shared.reassigned.swap(false, SeqCst) || paused == has_room {
             let change =
                 reader.assignment().and_then(|all| if has_room { reader.resume(&all) } else { reader.pause(&all) });
             match change {
                 Ok(()) => paused = !has_room,
                 Err(error) => {
-                    tracing::debug!(%error, "partitions were not paused or resumed");
+                    tracing::debug!(%error, "cannot pause or resume partitions");
                     shared.reassigned.store(true, SeqCst);
                 }
             }
         }
-        match reader.poll(POLL) {
+        match reader.poll(POLL_TIMEOUT) {
             Some(Ok(message)) => {
                 let topic = match topics.get(message.topic()) {
                     Some(topic) => topic.clone(),
                     None => topics.entry(message.topic().to_owned()).or_insert_with(|| message.topic().into()).clone(),
                 };
-                shared.admit(Delivery::of(&message, topic, &hasher));
+                shared.enqueue(Delivery::from_message(&message, topic, &hasher));
             }
             Some(Err(error @ KafkaError::MessageConsumptionFatal(_))) => return Err(error),
-            Some(Err(error)) => tracing::warn!(%error, "Kafka"),
+            Some(Err(error)) => tracing::warn!(%error, "Kafka poll failed"),
             None => {}
         }
-        if committed.elapsed() >= COMMIT_EVERY {
+        if committed.elapsed() >= COMMIT_INTERVAL {
             committed = Instant::now();
-            if told.elapsed() >= TELL_AGAIN {
-                told = committed;
-                shared.lock().offsets.doubt();
+            if recommitted.elapsed() >= RECOMMIT_INTERVAL {
+                recommitted = committed;
+                shared.lock().offsets.resend_all();
             }
-            let news = shared.lock().offsets.news();
-            if let Err(error) = commit(reader, news, CommitMode::Async) {
-                tracing::debug!(%error, "not acknowledged: it is told again");
-                shared.lock().offsets.doubt();
+            let changed = shared.lock().offsets.take_changed();
+            if let Err(error) = commit(reader, changed, CommitMode::Async) {
+                tracing::debug!(%error, "offset commit failed, will retry");
+                shared.lock().offsets.resend_all();
             }
         }
     }
-    let news = shared.lock().offsets.news();
-    if let Err(error) = commit(reader, news, CommitMode::Sync) {
-        tracing::warn!(%error, "not acknowledged: what was done comes again, and is known");
+    let changed = shared.lock().offsets.take_changed();
+    if let Err(error) = commit(reader, changed, CommitMode::Sync) {
+        tracing::warn!(%error, "final offset commit failed; redelivered events will be deduplicated");
     }
     Ok(())
 }

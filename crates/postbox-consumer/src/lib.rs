@@ -1,22 +1,26 @@
-//! Reads events from Kafka and has their effects in your database, each once: the inbox row and the effect are one transaction, and
-//! only what has committed is acknowledged. Events of one key are applied in their order, others beside them. An event that fails is tried
-//! again with growing pauses, and is a dead letter at last, in your database, until somebody has it applied or gives it up.
+//! A Kafka consumer that applies each event to your PostgreSQL database once. Implement [`Handler`] and pass it to
+//! [`Consumer::run`].
+//!
+//! The handler's writes and the inbox row that deduplicates the event commit in one transaction. The Kafka offset is
+//! committed afterwards. Events with the same key are applied in order, and different keys run concurrently.
+//!
+//! A failed event is retried with exponential backoff, then stored as a dead letter in `postbox.inbox_dead`. It stays
+//! there until you call the SQL function `inbox_retry` or `inbox_discard`. Failures are logged with `tracing`.
 
-mod apply;
-mod dead;
+mod dead_letters;
 mod delivery;
+mod error;
 mod group;
-mod keys;
+mod key_queues;
 mod offsets;
 mod session;
-mod trouble;
+mod worker;
 
 pub use delivery::Delivery;
+pub use error::{Error, Reject};
 #[doc(hidden)]
 pub use session::Session;
-pub use trouble::{Error, Reject};
 
-use apply::Worker;
 use group::{Group, Shared};
 use postbox::Inbox;
 use sqlx::{PgPool, Postgres};
@@ -24,23 +28,27 @@ use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use worker::Worker;
 
-/// The transaction that an effect happens in. The consumer begins and commits it.
+/// The transaction that a handler writes in. The consumer begins and commits it.
 pub type Tx<'c> = sqlx::Transaction<'c, Postgres>;
 
-/// What an event does to your data.
+/// Applies events to your database.
 pub trait Handler: Send + Sync + 'static {
-    /// Has the effect of one event, in this transaction alone: it may be rolled back and tried again. What is done elsewhere, as a mail
-    /// or a call of another service, must be told the event's id as its idempotency key. To publish, write to the outbox: `postbox::publish(tx, ..)`.
+    /// Applies one event. Make all changes in `tx`, because the consumer may roll back and retry.
+    ///
+    /// For an external side effect, such as an email or an API call, pass the event id as the idempotency key. To
+    /// publish a follow-up event, call `postbox::publish(tx, ..)`.
     ///
     /// # Errors
-    /// Any: the event comes again after a pause. [`Reject`]: it is a dead letter at once.
+    /// Return [`Reject`] to dead-letter the event immediately. Any other error causes a retry after a backoff.
     fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> impl Future<Output = Result<(), Error>> + Send;
 
-    /// The same for many events, in their order, where one statement can do more than one of them. If it fails, each is tried alone.
+    /// Applies a batch of events in order. Override it if one statement can handle several events. If the batch fails,
+    /// the consumer retries each event separately.
     ///
     /// # Errors
-    /// As [`Handler::apply`].
+    /// See [`Handler::apply`].
     fn apply_all(&self, tx: &mut Tx<'_>, events: &[&Delivery]) -> impl Future<Output = Result<(), Error>> + Send {
         async move {
             for event in events {
@@ -50,31 +58,34 @@ pub trait Handler: Send + Sync + 'static {
         }
     }
 
-    /// Under [`Gap::Fetch`]: an event came without those before it. Replaces the aggregate's state by that of its owner, and returns the
-    /// `aggregate_seq` that it has.
+    /// Called under [`Gap::Fetch`] when earlier events of the aggregate are missing. Fetch the aggregate's current
+    /// state from the service that owns it, store the state in `tx`, and return its `aggregate_seq`.
     ///
     /// # Errors
-    /// As [`Handler::apply`].
+    /// See [`Handler::apply`]. The default implementation rejects the event.
     fn fetch(&self, tx: &mut Tx<'_>, event: &Delivery) -> impl Future<Output = Result<i64, Error>> + Send {
         let _ = tx;
-        let why = format!("event {} came without those before it, and `Handler::fetch` is not there", event.id);
+        let why =
+            format!("sequence gap before event {}; hint: implement `Handler::fetch` to use `Gap::Fetch`", event.id);
         async { Err(Reject(why).into()) }
     }
 }
 
-/// What to do when an event's `aggregate_seq` is not the next one of its aggregate.
+/// What to do when an event's `aggregate_seq` shows that earlier events are missing. See [`Consumer::numbered`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
-    /// It fails, and is tried again as others that fail.
+    /// Fail the event, and retry it like any other failed event.
     Refuse,
-    /// It waits until the missing ones have come, however long: not for a topic that has lost its begin. Later events of its aggregate wait behind it, and are kept in memory: where they fill it, nothing more
-    /// is read, of other aggregates either.
+    /// Wait for the missing events, without a timeout. Do not use this on a topic whose oldest events have expired.
+    ///
+    /// Later events of the aggregate queue in memory. When they reach [`Consumer::bytes_max`], the consumer stops
+    /// reading for all aggregates. After 10 seconds without progress in that state, waiting events count as failed.
     Wait,
-    /// [`Handler::fetch`] gets the aggregate's state from its owner.
+    /// Call [`Handler::fetch`] to load the aggregate's current state.
     Fetch,
 }
 
-/// A consumer and its settings, each with a default.
+/// Configures and runs a consumer. Every setting has a default.
 ///
 /// ```no_run
 /// use postbox_consumer::{Consumer, Delivery, Error, Handler, Tx};
@@ -106,7 +117,7 @@ pub struct Consumer {
     workers: usize,
     batch_max: usize,
     attempts_max: u32,
-    pause: Duration,
+    backoff: Duration,
     drain_timeout: Duration,
     bytes_max: usize,
     effect_timeout: Duration,
@@ -114,7 +125,7 @@ pub struct Consumer {
     counts: Arc<Counts>,
 }
 
-/// What became of events since this process began.
+/// The live counters behind [`Figures`].
 #[derive(Debug, Default)]
 struct Counts {
     applied: AtomicU64,
@@ -125,25 +136,26 @@ struct Counts {
     lag: AtomicU64,
 }
 
-/// See [`Consumer::figures`].
+/// Consumer statistics, counted since the [`Consumer`] was created. See [`Consumer::figures`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Figures {
-    /// Events whose effect has committed.
+    /// Events that were applied and committed.
     pub applied: u64,
-    /// Events that had their effect before.
+    /// Events that were skipped because they had already been applied.
     pub duplicates: u64,
-    /// Times that an event came without those before it.
+    /// Attempts that found a sequence gap.
     pub gaps: u64,
-    /// Tries that failed for the event's sake.
+    /// Failed attempts, excluding database outages.
     pub retries: u64,
-    /// Events that are dead letters now.
+    /// Events that this consumer stored as dead letters. Retrying or discarding them does not lower the count.
     pub dead: u64,
-    /// Messages that the brokers have and this process has not read, as of some seconds ago.
+    /// The consumer lag in messages, as librdkafka reports it every 5 seconds.
     pub lag: u64,
 }
 
 impl Consumer {
-    /// Reads these topics (`host:port,..`) as a member of a consumer group, whose name is also that of the inbox.
+    /// Creates a consumer of `topics`. `brokers` is a comma-separated list of `host:port`. `group` is both the Kafka
+    /// consumer group and the consumer name in the inbox.
     pub fn new(brokers: &str, group: &str, topics: &[&str]) -> Consumer {
         Consumer {
             group: group.into(),
@@ -153,7 +165,7 @@ impl Consumer {
             workers: 8,
             batch_max: 100,
             attempts_max: 10,
-            pause: Duration::from_millis(200),
+            backoff: Duration::from_millis(200),
             drain_timeout: Duration::from_secs(20),
             bytes_max: 64 << 20,
             effect_timeout: Duration::from_secs(60),
@@ -162,97 +174,107 @@ impl Consumer {
         }
     }
 
-    /// A setting of librdkafka, such as `security.protocol`.
+    /// Sets a librdkafka property, such as `security.protocol`. `group.id` and `enable.auto.commit` cannot be
+    /// overridden.
     pub fn option(mut self, name: &str, value: &str) -> Consumer {
         self.options.push((name.into(), value.into()));
         self
     }
 
-    /// The inbox, where its tables are in another schema than `postbox`.
+    /// Replaces the inbox, for example to use a schema other than `postbox`.
     pub fn inbox(mut self, inbox: Inbox) -> Consumer {
         self.inbox = inbox;
         self
     }
 
-    /// Transactions at once, each on a connection of its own, made as the pool makes its own and beside them; 8. For dead letters there are two more.
+    /// Sets the number of concurrent transactions. The default is 8.
+    ///
+    /// Each worker opens its own connection, with the pool's options but outside the pool's limit. Dead letters use up
+    /// to two more connections.
     pub fn workers(mut self, workers: usize) -> Consumer {
         self.workers = workers.max(1);
         self
     }
 
-    /// So many events share a transaction when more are waiting and their effects are quick; 100. With 1, each has its own.
-    /// A batch that waits 100 ms for a lock, as where events of different keys change the same rows, is rolled back, and its worker takes
-    /// single events for ten seconds.
+    /// Sets the maximum number of events per transaction. The default is 100, and 1 disables batching.
+    ///
+    /// Batches grow while events are queued and the handler is fast. A batch that waits 100 ms for a lock, for example
+    /// because different keys update the same rows, is rolled back. Its worker then applies events one at a time for 10
+    /// seconds.
     pub fn batch_max(mut self, events: usize) -> Consumer {
         self.batch_max = events.max(1);
         self
     }
 
-    /// After so many failures an event is a dead letter; 10, which takes some minutes.
+    /// Sets the number of failed attempts after which an event becomes a dead letter. The default is 10, which takes up
+    /// to about 100 seconds with the default backoff.
     pub fn attempts_max(mut self, attempts: u32) -> Consumer {
         self.attempts_max = attempts.max(1);
         self
     }
 
-    /// The longest pause after the first failure; it doubles with each, up to a minute. 200 ms.
+    /// Sets the initial retry backoff. The default is 200 ms. It doubles after each failure, up to one minute. The
+    /// actual delay is random between zero and the backoff.
     pub fn pause(mut self, pause: Duration) -> Consumer {
-        self.pause = pause;
+        self.backoff = pause;
         self
     }
 
-    /// How long effects that have begun may take when the consumer stops, or gives partitions to another; 20 s.
+    /// Sets how long running transactions may take to finish at shutdown or in a rebalance. The default is 20 seconds.
     pub fn drain_timeout(mut self, timeout: Duration) -> Consumer {
         self.drain_timeout = timeout;
         self
     }
 
-    /// A transaction that takes longer is given up, and counts as failed; a minute.
+    /// Sets the handler timeout. The default is one minute. PostgreSQL cancels a statement that runs longer, and the
+    /// consumer aborts a transaction that exceeds the timeout by 5 seconds. Both count as a failed attempt.
     pub fn effect_timeout(mut self, timeout: Duration) -> Consumer {
         self.effect_timeout = timeout;
         self
     }
 
-    /// Events in memory that were read and are not applied, so many bytes of them at most; 64 MiB. Then it reads no more.
+    /// Limits the memory for events that were read but not yet applied. Reading pauses at the limit. The default is 64
+    /// MiB.
     pub fn bytes_max(mut self, bytes: usize) -> Consumer {
         self.bytes_max = bytes;
         self
     }
 
-    /// For effects that add up and need every event in its order: by `aggregate_seq`, which must count 1, 2, 3, .. Events without one are
-    /// applied as they come.
+    /// Applies each aggregate's events strictly in `aggregate_seq` order, and handles missing events as `gap`
+    /// specifies. The producer must number events 1, 2, 3, ... Events without a number are applied as they arrive.
     pub fn numbered(mut self, gap: Gap) -> Consumer {
         self.numbered = Some(gap);
         self
     }
 
-    /// How it does, also while it runs: through a clone made before.
+    /// Returns the current statistics. To read them while the consumer runs, clone it before calling [`Consumer::run`].
     pub fn figures(&self) -> Figures {
-        let of = |count: &AtomicU64| count.load(Relaxed);
+        let load = |count: &AtomicU64| count.load(Relaxed);
         let Counts { applied, duplicates, gaps, retries, dead, lag } = &*self.counts;
         Figures {
-            applied: of(applied),
-            duplicates: of(duplicates),
-            gaps: of(gaps),
-            retries: of(retries),
-            dead: of(dead),
-            lag: of(lag),
+            applied: load(applied),
+            duplicates: load(duplicates),
+            gaps: load(gaps),
+            retries: load(retries),
+            dead: load(dead),
+            lag: load(lag),
         }
     }
 
-    /// Works until `stop` resolves: then what has begun is finished, and the group's others go on at once. While database or brokers are
-    /// away it waits for them.
+    /// Consumes events until `stop` resolves. It then finishes the running transactions and leaves the group, so that
+    /// other members take over immediately. During a database or broker outage, it waits and retries.
     ///
     /// # Errors
-    /// A setting that librdkafka refuses; a database without the inbox; later what no waiting mends, as another member with its
-    /// `group.instance.id`.
+    /// Fails at startup if librdkafka rejects a property or the inbox is unusable. Fails later only on a fatal Kafka
+    /// error, for example when another member uses the same `group.instance.id`.
     pub async fn run(
         self,
         pool: PgPool,
         handler: impl Handler,
         stop: impl Future<Output = ()>,
     ) -> Result<(), RunError> {
-        let pool = session::own(&pool, 2);
-        dead::check(&pool, &self.inbox).await?;
+        let pool = session::dedicated_pool(&pool, 2);
+        dead_letters::check_inbox(&pool, &self.inbox).await?;
         let shared = Arc::new(Shared::new(&self));
         let mut group = Group::join(&self, shared.clone())?;
         let worker = Arc::new(Worker { consumer: self, pool, handler, shared: shared.clone() });
@@ -261,18 +283,20 @@ impl Consumer {
             let worker = worker.clone();
             workers.spawn(async move { worker.run().await });
         }
-        let (mut letters, theirs) = (tokio::task::JoinSet::new(), worker.clone());
-        letters.spawn(async move { theirs.again().await });
+        let (mut poller, poll_worker) = (tokio::task::JoinSet::new(), worker.clone());
+        poller.spawn(async move { poll_worker.poll_dead_letters().await });
         let failure = tokio::select! {
-            biased; // who is stopped is well
+            biased; // a requested stop takes precedence over a failure
             () = stop => None,
             failure = group.failure() => Some(failure),
         };
-        letters.shutdown().await; // what it had in hand is rolled back
+        poller.shutdown().await; // rolls back a dead letter retry that is in flight
         shared.stop();
         let drained = async { while workers.join_next().await.is_some() {} };
         if tokio::time::timeout(worker.consumer.drain_timeout, drained).await.is_err() {
-            tracing::warn!("effects that took longer than drain_timeout are rolled back; their events come again");
+            tracing::warn!(
+                "drain_timeout exceeded, rolling back running transactions; their events will be redelivered"
+            );
             workers.shutdown().await;
         }
         match failure {
@@ -285,14 +309,14 @@ impl Consumer {
     }
 }
 
-/// Why a consumer does not run.
+/// The consumer could not start or continue.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// librdkafka refuses a setting, or brokers this member.
+    /// librdkafka rejected a property, or reported a fatal error.
     #[error("Kafka: {0}")]
     Kafka(#[from] rdkafka::error::KafkaError),
-    /// The database refuses the inbox, and says what mends it.
+    /// The inbox is unusable, for example because tables or privileges are missing.
     #[error(transparent)]
     Database(#[from] postbox::DatabaseError),
 }

@@ -1,13 +1,15 @@
-//! A worker's own connection. The driver sends BEGIN and COMMIT each in a message of its own, and a message more is a tenth of a short
-//! transaction. So the driver is told of one transaction that never ends; those that the server has are begun and ended here, in messages
-//! that also say what must be said anyway.
+//! A worker's dedicated database connection.
+//!
+//! sqlx uses a round trip each for BEGIN and COMMIT, and one round trip costs about 10% of a short transaction. So sqlx
+//! sees a single transaction that never ends, and this module sends the real BEGIN and COMMIT together with statements
+//! that are needed anyway.
 
 use crate::{Error, Tx};
 use postbox::{EventId, InOrder, Inbox};
 use sqlx::{AssertSqlSafe, Executor, PgPool};
 use std::time::{Duration, Instant};
 
-/// For figures of what a transaction costs; not for use.
+/// Public only for benchmarks. Do not use it in applications.
 #[doc(hidden)]
 pub struct Session {
     tx: Tx<'static>,
@@ -15,46 +17,55 @@ pub struct Session {
     prepare: String,
     execute: String,
     inbox: Inbox,
-    /// For so many events the inbox is asked in a message of its own.
-    careful: u32,
-    /// The end of its last transaction.
-    used: Instant,
+    /// How many more events are accepted in a separate round trip, in which a duplicate raises no error.
+    slow_path_events: u32,
+    /// When the last transaction ended.
+    last_used: Instant,
 }
 
-/// Duplicates come in crowds, as after a change of partitions.
-const CAREFUL: u32 = 1_000;
-/// A session that was silent for longer may have been forgotten on the way, and answer nothing.
-const FRESH: Duration = Duration::from_secs(30);
+/// How many events take the slow path after a duplicate. Duplicates arrive in bursts, for example after a rebalance.
+const SLOW_PATH_EVENTS: u32 = 1_000;
+/// A session that was idle for longer is replaced, because the network may have dropped it silently.
+const IDLE_MAX: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// For this transaction alone: a pooler may give the session to others.
+/// Returns the SQL that begins a transaction. It uses `SET LOCAL`, because a pooler may share the session.
 pub(crate) fn begin(effect_timeout: Duration) -> String {
     format!("BEGIN; SET LOCAL statement_timeout = {}", effect_timeout.as_millis().clamp(1, 1_000_000_000))
 }
 
-fn is(error: &sqlx::Error, state: &str) -> bool {
+fn has_sqlstate(error: &sqlx::Error, state: &str) -> bool {
     error.as_database_error().and_then(|error| error.code()).as_deref() == Some(state)
 }
 
-/// Connections made as the pool makes its own, beside them. Those of the application may have a transaction open that nobody knows of: the driver
-/// leaves it there when who begins one is dropped meanwhile.
-pub(crate) fn own(pool: &PgPool, connections: u32) -> PgPool {
+/// Creates a separate pool with the options of `pool`. The application's connections may carry a leaked transaction,
+/// because sqlx leaves one open when a future is dropped during `BEGIN`.
+pub(crate) fn dedicated_pool(pool: &PgPool, connections: u32) -> PgPool {
     let options = pool.options().clone().min_connections(0).max_connections(connections);
     options.connect_lazy_with(pool.connect_options().as_ref().clone())
 }
 
 impl Session {
-    /// On a connection of its own.
+    /// Opens a session on a new connection, with the options of `pool`.
     pub async fn open(pool: &PgPool, inbox: &Inbox, effect_timeout: Duration) -> Result<Session, sqlx::Error> {
-        let mut tx = own(pool, 1).begin().await?;
+        let mut tx = dedicated_pool(pool, 1).begin().await?;
         tx.execute("COMMIT").await?;
         let (name, prepare) = inbox.prepare_statement();
         match tx.execute(AssertSqlSafe(&*prepare)).await {
-            Err(error) if !is(&error, "42P05") => return Err(error), // not where a pooler's session has it
+            // 42P05 is harmless: a pooler's server session already has the prepared statement.
+            Err(error) if !has_sqlstate(&error, "42P05") => return Err(error),
             _ => {}
         }
         let (begin, execute) = (begin(effect_timeout), format!("EXECUTE {name}"));
-        Ok(Session { tx, begin, prepare, execute, inbox: inbox.clone(), careful: 0, used: Instant::now() })
+        Ok(Session {
+            tx,
+            begin,
+            prepare,
+            execute,
+            inbox: inbox.clone(),
+            slow_path_events: 0,
+            last_used: Instant::now(),
+        })
     }
 
     pub fn tx(&mut self) -> &mut Tx<'static> {
@@ -65,41 +76,42 @@ impl Session {
         self.tx.execute(AssertSqlSafe(&*self.begin)).await.map(drop)
     }
 
-    /// For several events. They lock rows in any order, and the server would take a second to find each deadlock, and might end the
-    /// application's own transaction for it: so a batch gives way long before.
+    /// Begins a transaction with a short lock timeout. Batches lock rows in arbitrary order and can deadlock.
+    /// PostgreSQL takes a second to detect that and might abort the application's transaction, so the batch gives up
+    /// first.
     pub(crate) async fn begin_batch(&mut self) -> Result<(), sqlx::Error> {
         self.tx.execute(AssertSqlSafe(format!("{}; SET LOCAL lock_timeout = '100ms'", self.begin))).await.map(drop)
     }
 
-    /// Begins a transaction with the event accepted. False: it is a duplicate, and there is no transaction.
+    /// Begins a transaction and accepts the event. For a duplicate, rolls back and returns `false`.
     pub async fn accept(&mut self, event_id: EventId) -> Result<bool, Error> {
-        let is_new = if self.careful > 0 {
-            self.careful -= 1;
+        let is_new = if self.slow_path_events > 0 {
+            self.slow_path_events -= 1;
             self.begin().await?;
             self.inbox.accept(&mut self.tx, event_id).await?
         } else {
-            self.begin_with(event_id).await?
+            self.begin_and_accept(event_id).await?
         };
         if is_new {
             self.inbox.expire(&mut self.tx, event_id).await?;
         } else {
-            self.careful = CAREFUL;
+            self.slow_path_events = SLOW_PATH_EVENTS;
             self.roll_back().await?;
         }
         Ok(is_new)
     }
 
-    /// In one message. The server takes a duplicate for an error, and writes it into its log.
-    async fn begin_with(&mut self, event_id: EventId) -> Result<bool, sqlx::Error> {
+    /// The fast path: one round trip. PostgreSQL logs a duplicate as a unique violation.
+    async fn begin_and_accept(&mut self, event_id: EventId) -> Result<bool, sqlx::Error> {
         let begin = format!("{}; {} ('{event_id}')", self.begin, self.execute);
         let mut accepted = self.tx.execute(AssertSqlSafe(&*begin)).await;
-        if accepted.as_ref().is_err_and(|error| is(error, "26000")) {
-            // Another session of a pooler.
+        if accepted.as_ref().is_err_and(|error| has_sqlstate(error, "26000")) {
+            // A pooler has switched to a server session that lacks the prepared statement.
             let prepare = format!("ROLLBACK; {}; {begin}", self.prepare);
             accepted = self.tx.execute(AssertSqlSafe(prepare)).await;
         }
         match accepted {
-            Err(error) if is(&error, "23505") => {
+            Err(error) if has_sqlstate(&error, "23505") => {
                 self.inbox.count(InOrder::Duplicate, 1);
                 Ok(false)
             }
@@ -112,29 +124,31 @@ impl Session {
     }
 
     pub(crate) fn is_fresh(&self) -> bool {
-        self.used.elapsed() < FRESH
+        self.last_used.elapsed() < IDLE_MAX
     }
 
-    /// Fails where an effect went on after an error of the database: COMMIT alone would be a ROLLBACK without a word.
+    /// Commits. The extra statement fails if the handler ignored a database error, where a bare COMMIT would silently
+    /// roll back.
     pub async fn commit(&mut self) -> Result<(), sqlx::Error> {
         self.tx.execute("SET CONSTRAINTS ALL IMMEDIATE; COMMIT").await?;
-        self.used = Instant::now();
+        self.last_used = Instant::now();
         Ok(())
     }
 
-    /// Dropped in the middle of a transaction, the session rolls it back as well, at once.
+    /// Rolls back. Dropping the session during a transaction also rolls back immediately.
     pub async fn roll_back(&mut self) -> Result<(), sqlx::Error> {
         self.tx.execute("ROLLBACK").await?;
-        self.used = Instant::now();
+        self.last_used = Instant::now();
         Ok(())
     }
 
-    /// Between two transactions. Else the driver would end the one that it knows of, and the server warn of it.
+    /// Closes the session between transactions. The BEGIN matches the ROLLBACK that sqlx sends, which would otherwise
+    /// cause a server warning.
     pub async fn close(mut self) {
         let closed = async {
             self.tx.execute("BEGIN").await?;
             self.tx.rollback().await
         };
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, closed).await; // where the server is away, it has ended it
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, closed).await; // an unreachable server needs no clean close
     }
 }

@@ -1,4 +1,5 @@
-//! A service with the relay inside: orders go into a SQLite file, their events to stdout. Ctrl-C stops both cleanly.
+//! A service that embeds the relay. It writes orders to a SQLite file, and the relay prints their events to stdout.
+//! Ctrl-C shuts both down gracefully.
 
 use postbox_relay::config::Config;
 use rusqlite::{Connection, TransactionBehavior};
@@ -8,7 +9,7 @@ use tokio::sync::oneshot;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    // A service has its own way to its configuration; `postbox_relay::config::load` reads files and environment.
+    // Build the configuration in code, or read files and the environment with `postbox_relay::config::load`.
     let mut config = Config::default();
     config.source.url = Some("sqlite:shop.db".into());
     postbox_relay::migrate(&config).await?;
@@ -24,17 +25,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for total in [10, 20, 30] {
         place_order(&mut db, total)?;
     }
-    eprintln!("three orders are placed; Ctrl-C stops");
+    eprintln!("placed three orders; press Ctrl-C to stop");
     tokio::signal::ctrl_c().await?;
 
-    // The relay settles what it has in hand and gives its lease back.
+    // The relay finishes its in-flight events and releases its lease.
     let _ = stop.send(());
     let how = relay.await??;
     eprintln!("stopped: {how:?}");
     Ok(())
 }
 
-/// The order and its event: both are there, or neither.
+/// Saves the order and its event in one transaction.
 fn place_order(db: &mut Connection, total: i64) -> Result<(), Box<dyn Error>> {
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     tx.execute("INSERT INTO orders (total) VALUES (?1)", [total])?;

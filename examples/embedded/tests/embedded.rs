@@ -1,4 +1,4 @@
-//! The example, run as a user runs it.
+//! Runs the example binary and checks its output and shutdown.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};

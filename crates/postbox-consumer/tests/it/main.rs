@@ -1,4 +1,4 @@
-//! A consumer between a real broker and a real database.
+//! Integration tests of the consumer against a real Kafka broker and a real PostgreSQL server.
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
 

@@ -1,4 +1,4 @@
-//! Aggregates whose events have numbers, and one of them is missing.
+//! How the consumer handles a gap in an aggregate's sequence numbers.
 
 use crate::scene::{Scene, Totals, event};
 use postbox::Inbox;

@@ -1,4 +1,4 @@
-//! A topic, a database with the inbox, and a handler that adds up.
+//! Test fixture: a topic, a database with an inbox, and a handler that keeps running totals.
 
 use postbox::EventId;
 use postbox_consumer::{Consumer, Delivery, Error, Handler, Reject, Tx};

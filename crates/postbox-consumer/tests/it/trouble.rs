@@ -1,4 +1,4 @@
-//! Events that fail, and a database that goes away.
+//! Handler failures and database outages.
 
 use crate::scene::{Scene, Totals, event};
 use postbox::{EventId, Inbox};

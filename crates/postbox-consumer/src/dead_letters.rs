@@ -1,7 +1,8 @@
-//! Dead letters: events that failed for good, kept in the consumer's database with the reason, until somebody decides.
+//! Stores permanently failed events in the `inbox_dead` table, and applies those that an operator marks with
+//! `inbox_retry`. Also holds the inbox's startup check and periodic cleanup.
 
-use crate::apply::{Early, TIMEOUT_MARGIN, Worker, said};
-use crate::trouble::Trouble;
+use crate::error::ErrorKind;
+use crate::worker::{SequenceGap, TIMEOUT_MARGIN, Worker, panic_message};
 use crate::{Delivery, Error, Handler, session};
 use futures_util::FutureExt;
 use postbox::{DatabaseError, Inbox};
@@ -10,15 +11,15 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Between looks for letters that are to be applied after all.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How often to check for dead letters that are marked for retry.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// At each so many looks what the inbox need not know any more is let go whole.
-pub(crate) const TIDY_AT: u32 = 30;
+/// The cleanup runs about once a minute.
+pub(crate) const POLLS_PER_CLEANUP: u32 = 30;
 
-/// In transactions of their own, which nobody waits for. An event that is dead may come again, as one whose place was not acknowledged, and be
-/// applied then: its letter goes.
-pub(crate) async fn tidy<H>(worker: &Worker<H>) {
+/// Deletes obsolete dead letters and expired inbox rows, in separate transactions that block no worker. A dead letter
+/// is obsolete if Kafka redelivered its event, for example after a lost offset commit, and the event then succeeded.
+pub(crate) async fn clean_up<H>(worker: &Worker<H>) {
     let (schema, consumer) = (worker.consumer.inbox.quoted_schema(), worker.consumer.inbox.consumer());
     let applied = format!(
         "DELETE FROM {schema}.inbox_dead d WHERE consumer = $1
@@ -29,31 +30,34 @@ pub(crate) async fn tidy<H>(worker: &Worker<H>) {
     let expire = format!("SELECT {schema}.inbox_expire() WHERE $1 <> ''");
     for sql in [applied, expire] {
         if let Err(error) = sqlx::query(AssertSqlSafe(sql)).bind(consumer).execute(&worker.pool).await {
-            tracing::debug!(%error, "the inbox was not tidied");
+            tracing::debug!(%error, "inbox cleanup failed");
         }
     }
 }
 
-/// Whether the inbox is there, before anything is read.
-pub(crate) async fn check(pool: &PgPool, inbox: &Inbox) -> Result<(), DatabaseError> {
-    // A database that is away now is waited for later.
+/// Checks at startup that the inbox is installed and writable.
+pub(crate) async fn check_inbox(pool: &PgPool, inbox: &Inbox) -> Result<(), DatabaseError> {
+    // An unavailable database is not a startup error: the workers wait for it.
     let Ok(mut tx) = pool.begin().await else { return Ok(()) };
     inbox.accept_all(&mut tx, &[]).await.map(drop)
 }
 
-pub(crate) async fn bury<H>(worker: &Worker<H>, event: &Delivery, error: &Error) -> Result<(), Error> {
+/// Stores the event and its last error as a dead letter.
+pub(crate) async fn store<H>(worker: &Worker<H>, event: &Delivery, error: &Error) -> Result<(), Error> {
     let inbox = &worker.consumer.inbox;
     let mut delivery = serde_json::to_value(event)?;
     delivery["in_order"] = worker.consumer.numbered.is_some().into();
     let sql = format!("SELECT {}.inbox_bury($1, $2::text::uuid, $3::text::json, $4, $5, $6)", inbox.quoted_schema());
-    let burial = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(event.id.to_string());
-    let burial = burial.bind(readable(delivery)).bind(&event.payload).bind(error.to_string().replace('\0', "")); // which no text of PostgreSQL holds
-    burial.bind(i32::try_from(event.attempts).unwrap_or(i32::MAX)).execute(&worker.pool).await?;
+    let query = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(event.id.to_string());
+    // PostgreSQL text cannot contain NUL.
+    let query = query.bind(queryable_json(delivery)).bind(&event.payload).bind(error.to_string().replace('\0', ""));
+    query.bind(i32::try_from(event.attempts).unwrap_or(i32::MAX)).execute(&worker.pool).await?;
     Ok(())
 }
 
-/// PostgreSQL reads no field of a JSON document with a NUL anywhere. Such a one has U+FFFD instead, and itself as a text in `exact`.
-fn readable(mut delivery: serde_json::Value) -> String {
+/// Serializes the delivery so that SQL can query it. PostgreSQL cannot extract any field from JSON that contains a NUL,
+/// so NULs become U+FFFD and the original document is stored as a string in the field `exact`.
+fn queryable_json(mut delivery: serde_json::Value) -> String {
     let without_nul = |json: &str| {
         let between_backslashes = json.split(r"\\").map(|piece| piece.replace(r"\u0000", r"\ufffd"));
         between_backslashes.collect::<Vec<_>>().join(r"\\")
@@ -65,8 +69,8 @@ fn readable(mut delivery: serde_json::Value) -> String {
     without_nul(&delivery.to_string())
 }
 
-/// Each in a transaction of its own; one that fails is dead again, with what it met now.
-pub(crate) async fn again<H: Handler>(worker: &Worker<H>) -> Result<(), Error> {
+/// Applies each marked dead letter in its own transaction. A failure clears the mark and stores the new error.
+pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), Error> {
     let (pool, inbox) = (&worker.pool, &worker.consumer.inbox);
     let sql = format!(
         "SELECT event_id::text FROM {}.inbox_dead WHERE consumer = $1 AND again ORDER BY at, event_id",
@@ -77,21 +81,21 @@ pub(crate) async fn again<H: Handler>(worker: &Worker<H>) -> Result<(), Error> {
         let timeout = worker.consumer.effect_timeout.saturating_add(TIMEOUT_MARGIN);
         let applied = tokio::time::timeout(timeout, AssertUnwindSafe(apply(worker, &id)).catch_unwind()).await;
         let applied = match applied {
-            Ok(applied) => applied.unwrap_or_else(|panic| Err(said(&*panic).into())),
-            Err(_) => Err("given up after effect_timeout".into()),
+            Ok(applied) => applied.unwrap_or_else(|panic| Err(panic_message(&*panic).into())),
+            Err(_) => Err("the handler exceeded effect_timeout".into()),
         };
         let error = match applied {
             Ok(applied) => {
                 worker.consumer.counts.applied.fetch_add(applied, Relaxed);
                 continue;
             }
-            Err(error) if error.is::<Early>() => continue, // it stays as it is
+            Err(error) if error.is::<SequenceGap>() => continue, // stays marked for the next poll
             Err(error) => error,
         };
-        if Trouble::of(&error) == Trouble::Conflict || worker.is_out(&error).await {
+        if ErrorKind::of(&error) == ErrorKind::Conflict || worker.is_outage(&error).await {
             return Err(error);
         }
-        // Unless another member has applied it meanwhile.
+        // Updates no row if another group member has applied the event in the meantime.
         let sql = format!(
             "UPDATE {}.inbox_dead SET again = false, attempts = attempts + 1, error = $3 \
              WHERE consumer = $1 AND event_id = $2::text::uuid AND again",
@@ -103,23 +107,23 @@ pub(crate) async fn again<H: Handler>(worker: &Worker<H>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Applies the event unless it was, and forgets its letter. How many were applied.
+/// Applies the event unless it is a duplicate, and deletes the dead letter. Returns the number of events applied.
 async fn apply<H: Handler>(worker: &Worker<H>, id: &str) -> Result<u64, Error> {
     let (inbox, schema) = (&worker.consumer.inbox, worker.consumer.inbox.quoted_schema());
     let mut tx = worker.pool.begin_with(AssertSqlSafe(session::begin(worker.consumer.effect_timeout))).await?;
-    // Members of the group go through the letters one behind the other: their order counts.
+    // No SKIP LOCKED: group members must wait for each other to keep the dead letters in order.
     let sql = format!(
         "SELECT coalesce(delivery->>'exact', delivery::text), payload, attempts FROM {schema}.inbox_dead \
          WHERE consumer = $1 AND event_id = $2::text::uuid AND again FOR UPDATE"
     );
     let row = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(id).fetch_optional(&mut *tx).await?;
-    let Some(row) = row else { return Ok(0) }; // another member had it
+    let Some(row) = row else { return Ok(0) }; // another member has handled it
     let mut event: Delivery = serde_json::from_str(row.try_get(0)?)?;
     (event.id, event.payload) = (id.parse()?, row.try_get(1)?);
     event.attempts = row.try_get::<i32, _>(2)?.unsigned_abs();
-    let did = worker.apply_in(&mut tx, &[&event]).await?;
+    let outcome = worker.apply_in(&mut tx, &[&event]).await?;
     let sql = format!("DELETE FROM {schema}.inbox_dead WHERE consumer = $1 AND event_id = $2::text::uuid");
     sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(id).execute(&mut *tx).await?;
     tx.commit().await?;
-    Ok(did.applied)
+    Ok(outcome.applied)
 }
