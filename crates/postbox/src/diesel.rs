@@ -1,4 +1,5 @@
-//! The transactions of diesel 2.4 and diesel-async 0.10. To these a transaction is a state of its connection, which is looked at.
+//! Adapters for diesel 2.4 and diesel-async 0.10. Diesel has no transaction type, so [`Tx`] wraps a connection and
+//! checks at run time that a transaction is open.
 
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use ::diesel::connection::{Connection, LoadConnection, TransactionManager, TransactionManagerStatus};
@@ -12,11 +13,13 @@ use std::ops::{Deref, DerefMut};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// The open transaction of a connection. Over diesel-async:
+/// A diesel connection with an open transaction. With diesel-async:
 ///
 /// ```
 /// # #[cfg(feature = "diesel-async")]
-/// async fn place(connection: &mut diesel_async::AsyncPgConnection) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// async fn place(
+///     connection: &mut diesel_async::AsyncPgConnection,
+/// ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 ///     use diesel_async::AsyncConnection;
 ///     connection.transaction(async |connection| {
 ///         // your own statements
@@ -26,9 +29,11 @@ use std::task::{Context, Poll, Waker};
 ///     }).await
 /// }
 /// ```
-/// Over diesel itself, which waits where it is called, [`now`] gives the result:
+/// With synchronous diesel, wrap the call in [`now`]:
 /// ```
-/// fn place(connection: &mut impl diesel::connection::LoadConnection<Backend = diesel::pg::Pg>) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+/// fn place(
+///     connection: &mut impl diesel::connection::LoadConnection<Backend = diesel::pg::Pg>,
+/// ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 ///     connection.transaction(|connection| {
 ///         let event = postbox::Event::new("order", "42", "order.placed");
 ///         postbox::diesel::now(postbox::publish(postbox::diesel::Tx::of(connection)?, &event))?;
@@ -39,39 +44,46 @@ use std::task::{Context, Poll, Waker};
 pub struct Tx<'c, C>(&'c mut C);
 
 impl<'c, C: LoadConnection<Backend = Pg>> Tx<'c, C> {
+    /// Wraps a synchronous connection inside `connection.transaction(..)`.
+    ///
     /// # Errors
-    /// No transaction is open: an event would be written by itself.
+    /// Fails if no transaction is open, because the event would then commit separately from your data.
     pub fn of(connection: &'c mut C) -> Result<Tx<'c, C>, DatabaseError> {
-        open(C::TransactionManager::transaction_manager_status_mut(connection))?;
+        require_transaction(C::TransactionManager::transaction_manager_status_mut(connection))?;
         Ok(Tx(connection))
     }
 }
 
-fn open(status: &TransactionManagerStatus) -> Result<(), DatabaseError> {
+fn require_transaction(status: &TransactionManagerStatus) -> Result<(), DatabaseError> {
     match status.transaction_depth() {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => {
-            Err(DatabaseError::new(None, "this connection has no open transaction: call it within transaction(..)", ""))
-        }
-        Err(error) => Err(failed(error)),
+        Ok(None) => Err(DatabaseError::new(
+            None,
+            "this connection has no open transaction; hint: call postbox inside `connection.transaction(..)`",
+            "",
+        )),
+        Err(error) => Err(database_error(error)),
     }
 }
 
-/// The result of a call over a driver that blocks: there is nothing to wait for.
+/// Runs a postbox call on a synchronous diesel connection and returns its result. No async runtime is needed.
+///
+/// # Panics
+/// Panics if the future is not ready when first polled, as happens with an asynchronous driver.
 pub fn now<F: Future>(call: F) -> F::Output {
     match pin!(call).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
-        Poll::Pending => panic!("only calls over diesel's own connections are done at once"),
+        Poll::Pending => panic!("postbox::diesel::now needs a synchronous connection; hint: use `.await` instead"),
     }
 }
 
 /// The first column of a row.
-struct Answer(Option<String>);
+struct TextColumn(Option<String>);
 
-impl QueryableByName<Pg> for Answer {
-    fn build<'a>(row: &impl NamedRow<'a, Pg>) -> deserialize::Result<Answer> {
-        let field = Row::get(row, 0).ok_or("the statement gives no column")?;
-        FromSql::<Nullable<Text>, Pg>::from_nullable_sql(field.value()).map(Answer)
+impl QueryableByName<Pg> for TextColumn {
+    fn build<'a>(row: &impl NamedRow<'a, Pg>) -> deserialize::Result<TextColumn> {
+        let field = Row::get(row, 0).ok_or("the statement returned no column")?;
+        FromSql::<Nullable<Text>, Pg>::from_nullable_sql(field.value()).map(TextColumn)
     }
 }
 
@@ -85,21 +97,21 @@ fn query<'v>(sql: &str, values: &[Value<'v>]) -> BoxedSqlQuery<'v, Pg, SqlQuery>
     })
 }
 
-fn first(answers: Result<Vec<Answer>, ::diesel::result::Error>) -> Result<Option<String>, DatabaseError> {
-    answers.map(|mut answers| answers.pop().and_then(|answer| answer.0)).map_err(failed)
+fn single_value(rows: Result<Vec<TextColumn>, ::diesel::result::Error>) -> Result<Option<String>, DatabaseError> {
+    rows.map(|mut rows| rows.pop().and_then(|row| row.0)).map_err(database_error)
 }
 
-fn failed(error: ::diesel::result::Error) -> DatabaseError {
+fn database_error(error: ::diesel::result::Error) -> DatabaseError {
     let (state, message) = match &error {
-        ::diesel::result::Error::DatabaseError(_, said) => {
-            (said.sqlstate().map(|state| state.to_string()), said.message().to_owned())
+        ::diesel::result::Error::DatabaseError(_, info) => {
+            (info.sqlstate().map(|state| state.to_string()), info.message().to_owned())
         }
         _ => (None, error.to_string()),
     };
     DatabaseError::new(state, message, error)
 }
 
-/// Its connection, for your own statements.
+/// Gives access to the connection for your own statements.
 impl<C> Deref for Tx<'_, C> {
     type Target = C;
     fn deref(&self) -> &C {
@@ -123,13 +135,13 @@ impl<C: LoadConnection<Backend = Pg> + Connection + Send> Transaction for Tx<'_,
 
 impl<C: LoadConnection<Backend = Pg> + Connection + Send> Transaction for &mut Tx<'_, C> {
     async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
-        first(::diesel::RunQueryDsl::load(query(sql, values), &mut *self.0))
+        single_value(::diesel::RunQueryDsl::load(query(sql, values), &mut *self.0))
     }
 }
 
 #[cfg(feature = "diesel-async")]
 mod with_async {
-    use super::{DatabaseError, Sealed, Transaction, Tx, Value, first, open, query};
+    use super::{DatabaseError, Sealed, Transaction, Tx, Value, query, require_transaction, single_value};
     use diesel_async::{AsyncPgConnection, RunQueryDsl, TransactionManager};
     use std::ops::{Deref, DerefMut};
 
@@ -137,16 +149,18 @@ mod with_async {
     pub struct AsyncTx<'c>(&'c mut AsyncPgConnection);
 
     impl Tx<'_, AsyncPgConnection> {
+        /// Wraps an asynchronous connection inside `connection.transaction(..)`.
+        ///
         /// # Errors
-        /// No transaction is open: an event would be written by itself.
+        /// Fails if no transaction is open, because the event would then commit separately from your data.
         pub fn of_async(connection: &mut AsyncPgConnection) -> Result<AsyncTx<'_>, DatabaseError> {
             type Manager = <AsyncPgConnection as diesel_async::AsyncConnection>::TransactionManager;
-            open(Manager::transaction_manager_status_mut(connection))?;
+            require_transaction(Manager::transaction_manager_status_mut(connection))?;
             Ok(AsyncTx(connection))
         }
     }
 
-    /// Its connection, for your own statements.
+    /// Gives access to the connection for your own statements.
     impl Deref for AsyncTx<'_> {
         type Target = AsyncPgConnection;
         fn deref(&self) -> &AsyncPgConnection {
@@ -170,7 +184,7 @@ mod with_async {
 
     impl Transaction for &mut AsyncTx<'_> {
         async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
-            first(RunQueryDsl::load(query(sql, values), &mut *self.0).await)
+            single_value(RunQueryDsl::load(query(sql, values), &mut *self.0).await)
         }
     }
 }

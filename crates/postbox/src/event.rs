@@ -1,19 +1,20 @@
-//! An event as the application hands it over. What can be known to be wrong with it is an [`EventError`] before the
-//! database is asked, so that the caller's transaction stays usable. The payload is never parsed for its meaning.
+//! The [`Event`] builder and its validation. Validation runs before any SQL, so an [`EventError`] leaves the caller's
+//! transaction usable. A JSON payload is checked for syntax only.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use uuid::Uuid;
 
-/// Made when the event is born; travels to the broker and is what consumers deduplicate by.
+/// An event's unique id. It is assigned when the event is created and sent with every delivery, so consumers
+/// deduplicate by it.
 pub type EventId = Uuid;
 
-/// The greatest payload in bytes that is taken by default. Most brokers take 1 MiB, envelope and headers included: 16
-/// KiB are left for these.
+/// The default payload size limit, in bytes. Most brokers limit a message to about 1 MB, and this value leaves 16 KiB
+/// of that for the envelope and headers.
 pub const PAYLOAD_BYTES_MAX: usize = 1_000_000 - 16 * 1024;
 
-/// Names of headers that the relay writes itself, in any case of letters and with dashes for underscores too: an event that
-/// brought its own would say two things about itself.
+/// Header names that the relay sets, and that an event therefore must not use. The comparison ignores case and treats
+/// `-` as `_`.
 pub const HEADERS_RESERVED: [&str; 18] = [
     "event_id",
     "event_type",
@@ -35,12 +36,12 @@ pub const HEADERS_RESERVED: [&str; 18] = [
     "ce_replay",
 ];
 
-fn reserved(name: &str) -> bool {
-    let own = name.to_ascii_lowercase().replace('-', "_");
-    HEADERS_RESERVED.contains(&own.as_str())
+fn is_reserved(name: &str) -> bool {
+    let normalized = name.to_ascii_lowercase().replace('-', "_");
+    HEADERS_RESERVED.contains(&normalized.as_str())
 }
 
-/// An event to publish. Without a payload it is a tombstone.
+/// An event to publish. An event without a payload is a tombstone (a deletion marker).
 ///
 /// ```
 /// use postbox::Event;
@@ -65,7 +66,8 @@ pub struct Event {
     pub(crate) ordered: bool,
 }
 
-/// A type of yours whose values are events: its names stand in one place, for those who publish it and those who apply it.
+/// Declares the event type, aggregate type and schema version of a payload struct, so that producers and consumers
+/// share one definition.
 ///
 /// ```
 /// #[derive(serde::Serialize, serde::Deserialize)]
@@ -88,26 +90,29 @@ pub struct Event {
 /// # Ok::<(), postbox::EventError>(())
 /// ```
 pub trait TypedEvent: serde::Serialize {
-    /// What happened.
+    /// The event type, such as `order.placed`.
     const TYPE: &str;
-    /// The type of the aggregate that it happened to.
+    /// The aggregate type, such as `order`.
     const AGGREGATE: &str;
-    /// The version of its schema.
+    /// The version of the payload's schema.
     const VERSION: i32 = 1;
-    /// Which one it happened to.
+    /// Returns the id of the aggregate that this event belongs to.
     fn aggregate_id(&self) -> String;
 }
 
-/// Not before.
+/// The earliest delivery time of a delayed event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Available {
     At(SystemTime),
-    /// From the database's now.
+    /// Relative to the database clock at the time of publishing.
     After(Duration),
 }
 
 impl Event {
-    /// What happened (`event_type`) to which aggregate. Events of one aggregate are delivered in commit order.
+    /// Creates an event with a new UUIDv7 and no payload.
+    ///
+    /// The aggregate is the entity that changed, such as order 42. Events of one aggregate are delivered in commit
+    /// order, provided that concurrent writers lock the aggregate first (see [`Event::ordered`]).
     pub fn new(
         aggregate_type: impl Into<String>,
         aggregate_id: impl Into<String>,
@@ -130,87 +135,88 @@ impl Event {
         }
     }
 
-    /// A value of a type that says of itself what it is.
+    /// Creates an event from a [`TypedEvent`], which becomes the JSON payload.
     ///
     /// # Errors
-    /// As [`Event::json`].
+    /// See [`Event::json`].
     pub fn of<E: TypedEvent>(event: &E) -> Result<Event, EventError> {
         Event::new(E::AGGREGATE, event.aggregate_id(), E::TYPE).schema_version(E::VERSION).json(event)
     }
 
-    /// The id, from birth: the same each time this value is published.
+    /// Returns the event id. Publishing this value again, or a clone of it, reuses the id.
     pub fn id(&self) -> EventId {
         self.id
     }
-    /// The domain's own id instead of a new UUIDv7.
+    /// Replaces the generated UUIDv7 with your own id. It must be unique, because consumers deduplicate by it.
     pub fn with_id(mut self, id: EventId) -> Event {
         self.id = id;
         self
     }
-    /// The payload: a value written as JSON.
+    /// Sets the payload to `value`, serialized as JSON.
     ///
     /// # Errors
-    /// `Json`: the value cannot be written as JSON, such as a map whose keys are not strings.
+    /// [`EventError::Json`] if serialization fails, for example for a map whose keys cannot be written as strings.
     pub fn json(self, value: &(impl serde::Serialize + ?Sized)) -> Result<Event, EventError> {
         Ok(self.json_text(serde_json::to_string(value).map_err(EventError::Json)?))
     }
-    /// The payload: JSON text, kept byte for byte.
+    /// Sets the payload to JSON text, which is stored byte for byte.
     pub fn json_text(mut self, text: impl Into<String>) -> Event {
         self.payload = Some(text.into());
         self
     }
-    /// The payload: bytes of any kind. Their content type is `application/octet-stream` unless it is set.
+    /// Sets a binary payload. The content type defaults to `application/octet-stream`.
     pub fn binary(mut self, bytes: impl Into<Vec<u8>>) -> Event {
         self.payload_binary = Some(bytes.into());
         self
     }
-    /// The media type of the payload.
+    /// Sets the media type of the payload.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Event {
         self.content_type = Some(content_type.into());
         self
     }
-    /// The aggregate's version after this event.
+    /// Sets the sequence number: the aggregate's version after this event. It must be greater than every number already
+    /// published for the aggregate. See [`crate::Outbox::next_seq`].
     pub fn aggregate_seq(mut self, seq: i64) -> Event {
         self.aggregate_seq = Some(seq);
         self
     }
-    /// The version of the payload's schema; 1 unless set.
+    /// Sets the version of the payload's schema. The default is 1.
     pub fn schema_version(mut self, version: i32) -> Event {
         self.schema_version = version;
         self
     }
-    /// A header: correlation id, traceparent, tenant. The same name again replaces the value. The names in
-    /// [`HEADERS_RESERVED`] are refused when the event is published.
+    /// Sets a header, such as a correlation id, `traceparent` or tenant. Setting a name again replaces its value.
+    /// Publishing fails if the name is in [`HEADERS_RESERVED`].
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Event {
         self.headers.insert(name.into(), value.into());
         self
     }
-    /// Overrides the configured route.
+    /// Sets the destination, such as a Kafka topic, which overrides the relay's configured route.
     pub fn destination(mut self, destination: impl Into<String>) -> Event {
         self.destination = Some(destination.into());
         self
     }
-    /// Not to be delivered before.
+    /// Delays delivery until `at`.
     pub fn available_at(mut self, at: SystemTime) -> Event {
         self.available = Some(Available::At(at));
         self
     }
-    /// Not to be delivered before this has passed from now, by the database's clock.
+    /// Delays delivery by `delay`, measured on the database clock from the time of publishing.
     pub fn available_after(mut self, delay: Duration) -> Event {
         self.available = Some(Available::After(delay));
         self
     }
-    /// Takes the aggregate's lock before the event is written, and keeps it to the end of the transaction: the order
-    /// of the aggregate's events is then that of the commits, without a row lock of the application's own.
+    /// Takes an advisory lock on the aggregate before writing the event, and holds it until the transaction ends. Use
+    /// it to get commit order when your transaction does not already lock the aggregate's row.
     pub fn ordered(mut self) -> Event {
         self.ordered = true;
         self
     }
 
-    /// Whether it can be published, as far as can be known without the database.
+    /// Runs the validation that needs no database. Publishing calls this method for you.
     ///
     /// # Errors
-    /// The first thing wrong with it.
+    /// Returns the first problem found.
     pub fn check(&self, payload_bytes_max: usize) -> Result<(), EventError> {
         for (field, text) in [("aggregate type", &self.aggregate_type), ("event type", &self.event_type)] {
             if text.is_empty() {
@@ -231,7 +237,7 @@ impl Event {
             return Err(EventError::PayloadTooLarge { bytes, bytes_max: payload_bytes_max });
         }
         if let Some(text) = &self.payload {
-            // A raw value is scanned, not built: numbers out of range and lone surrogates are nobody's business here.
+            // `RawValue` checks only the syntax, so out-of-range numbers and lone surrogates are accepted.
             serde_json::from_str::<&serde_json::value::RawValue>(text).map_err(EventError::Json)?;
         }
         for (name, value) in &self.headers {
@@ -271,12 +277,13 @@ impl Event {
         serde_json::to_string(&self.headers).expect("a map of strings is JSON")
     }
 
-    /// Microseconds, and whether they count from the database's now rather than from 1970.
+    /// Returns the earliest delivery time in microseconds, and whether it is relative to the database clock rather than
+    /// to the Unix epoch.
     pub(crate) fn available_micros(&self) -> Result<(Option<i64>, bool), EventError> {
         let (after, relative) = match self.available {
             None => return Ok((None, false)),
             Some(Available::After(delay)) => (delay, true),
-            // What was available before 1970 is available.
+            // A time before 1970 means "immediately".
             Some(Available::At(at)) => (at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), false),
         };
         match i64::try_from(after.as_micros()) {
@@ -287,90 +294,89 @@ impl Event {
 }
 
 impl std::fmt::Debug for Event {
-    /// Never the payload nor the headers: they may be secret.
+    /// Omits the payload and headers, which may contain secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Event({} {}/{} {})", self.id, self.aggregate_type, self.aggregate_id, self.event_type)
     }
 }
 
-/// 8,000 years: databases know time until the year 9999 at least.
+/// 8,000 years, which keeps an absolute time within the year 9999 that all databases support.
 const AVAILABLE_MAX: Duration = Duration::from_secs(8_000 * 365 * 86_400);
 
-/// Names that can be header names anywhere: tokens of HTTP. Values without what would end a header.
+/// Requires the name to be an HTTP token, which every sink accepts, and the value to be a single line.
 fn check_header(name: &str, value: &str) -> Result<(), EventError> {
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     let reason = if name.is_empty() || !name.bytes().all(token) {
-        "its name is not one of ASCII letters, digits and -_. and the like"
-    } else if reserved(name) {
-        "postbox writes a header of this name itself; choose another name"
+        "the name is not an HTTP token; hint: use ASCII letters, digits, `-`, `_` and `.`"
+    } else if is_reserved(name) {
+        "the name is reserved by postbox; hint: choose another name"
     } else if value.contains(['\r', '\n', '\0']) {
-        "its value holds a line break or a zero byte"
+        "the value contains a line break or a NUL byte; hint: remove or encode it"
     } else {
         return Ok(());
     };
     Err(EventError::Header { name: name.escape_debug().to_string(), reason })
 }
 
-/// What is wrong with an event, known before the database was asked.
+/// The event is invalid. No SQL was run, so the transaction is still usable.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EventError {
-    /// A name is empty that must say something.
+    /// The aggregate type or the event type is empty.
     #[error("the event has no {field}")]
     MissingName {
-        /// Which, in words.
+        /// The field's name, such as `event type`.
         field: &'static str,
     },
-    /// A destination that leads nowhere.
-    #[error("the event's destination is empty; leave it out, and the relay's routes say where it goes")]
+    /// The destination is an empty string.
+    #[error("the event's destination is empty; hint: omit it to use the relay's routes")]
     EmptyDestination,
-    /// A text holds a zero byte, which PostgreSQL cannot store.
-    #[error("the event's {field} holds a zero byte")]
+    /// A text field contains a NUL byte, which PostgreSQL cannot store.
+    #[error("the event's {field} contains a NUL byte; hint: remove or encode it")]
     ZeroByte {
-        /// Which, in words.
+        /// The field's name, such as `aggregate id`.
         field: &'static str,
     },
     /// Both a JSON and a binary payload are set.
-    #[error("the event has two payloads: give JSON or bytes, not both")]
+    #[error("the event has both a JSON and a binary payload; hint: set only one")]
     TwoPayloads,
-    /// The payload is larger than what is taken, see [`PAYLOAD_BYTES_MAX`].
+    /// The payload exceeds the size limit. See [`PAYLOAD_BYTES_MAX`].
     #[error(
-        "the payload has {bytes} bytes, at most {bytes_max} are taken: keep large content elsewhere and publish a \
-         reference to it"
+        "the payload is {bytes} bytes, over the limit of {bytes_max}; hint: store large content elsewhere and \
+         publish a reference to it"
     )]
     PayloadTooLarge {
-        /// Of the payload.
+        /// The size of the payload.
         bytes: usize,
-        /// That are taken.
+        /// The limit.
         bytes_max: usize,
     },
-    /// The payload was given as JSON and is none, or a value could not be written as JSON.
-    #[error("the payload is no JSON")]
+    /// The payload is not valid JSON, or a value could not be serialized.
+    #[error("the payload is not valid JSON")]
     Json(#[source] serde_json::Error),
-    /// A header that cannot be sent, or that postbox writes itself, see [`HEADERS_RESERVED`]. The value is not told: it
-    /// may be secret.
+    /// A header is malformed or its name is in [`HEADERS_RESERVED`]. The error omits the value, which may be secret.
     #[error("header \"{name}\" cannot be sent: {reason}")]
     Header {
-        /// With what cannot be printed escaped.
+        /// The header name, with unprintable characters escaped.
         name: String,
-        /// What is wrong with it.
+        /// Why the header is invalid.
         reason: &'static str,
     },
-    /// It breaks a rule of its JSON Schema.
+    /// The payload violates its JSON Schema.
     #[error("{why}")]
     Schema {
-        /// Names the schema and the rule, and nothing of the payload.
+        /// Names the schema and the violated rule. Never contains payload data.
         why: String,
     },
-    /// The media type could not stand in a header.
-    #[error("the content type is empty or holds a control character")]
+    /// The content type is not a valid header value.
+    #[error("the content type is empty or contains a control character")]
     ContentType,
-    /// The delay reaches beyond the times that databases know.
-    #[error("the event would not be available for thousands of years")]
+    /// The delivery time is outside the range that databases support.
+    #[error("the event is delayed by thousands of years; hint: check the unit of available_at or available_after")]
     AvailableTooLate,
 }
 
-/// Of the current span of `tracing`, if an OpenTelemetry layer follows it, as "Trace Context" (W3C) has it.
+/// Returns the W3C Trace Context header of the current `tracing` span, if an OpenTelemetry layer records the span.
 #[cfg(feature = "opentelemetry")]
 fn traceparent() -> Option<String> {
     use opentelemetry::trace::TraceContextExt;
@@ -387,31 +393,34 @@ mod tests {
     fn event() -> Event {
         Event::new("order", "42", "order.placed")
     }
-    fn wrong(event: &Event) -> EventError {
+    fn error_of(event: &Event) -> EventError {
         event.check(100).expect_err("a bad event")
     }
 
     #[test]
     fn case_w5_what_can_be_known_is_known_at_the_write() {
-        assert!(matches!(wrong(&Event::new("", "42", "x")), EventError::MissingName { field: "aggregate type" }));
-        assert!(matches!(wrong(&Event::new("order", "42", "")), EventError::MissingName { field: "event type" }));
-        assert!(matches!(wrong(&event().destination("")), EventError::EmptyDestination));
-        assert!(matches!(wrong(&Event::new("a", "\0", "x")), EventError::ZeroByte { field: "aggregate id" }));
-        assert!(matches!(wrong(&event().json_text("1").binary([1])), EventError::TwoPayloads));
-        assert!(matches!(wrong(&event().binary([0; 101])), EventError::PayloadTooLarge { bytes: 101, bytes_max: 100 }));
+        assert!(matches!(error_of(&Event::new("", "42", "x")), EventError::MissingName { field: "aggregate type" }));
+        assert!(matches!(error_of(&Event::new("order", "42", "")), EventError::MissingName { field: "event type" }));
+        assert!(matches!(error_of(&event().destination("")), EventError::EmptyDestination));
+        assert!(matches!(error_of(&Event::new("a", "\0", "x")), EventError::ZeroByte { field: "aggregate id" }));
+        assert!(matches!(error_of(&event().json_text("1").binary([1])), EventError::TwoPayloads));
+        assert!(matches!(
+            error_of(&event().binary([0; 101])),
+            EventError::PayloadTooLarge { bytes: 101, bytes_max: 100 }
+        ));
         event().binary([0; 100]).check(100).expect("exactly the limit");
-        assert!(matches!(wrong(&event().content_type("a\r\nb: c")), EventError::ContentType));
-        assert!(matches!(wrong(&event().available_after(Duration::MAX)), EventError::AvailableTooLate));
+        assert!(matches!(error_of(&event().content_type("a\r\nb: c")), EventError::ContentType));
+        assert!(matches!(error_of(&event().available_after(Duration::MAX)), EventError::AvailableTooLate));
         for name in ["", "naïve", "a b", "a:b", "a\n"] {
-            assert!(matches!(wrong(&event().header(name, "v")), EventError::Header { .. }), "{name:?}");
+            assert!(matches!(error_of(&event().header(name, "v")), EventError::Header { .. }), "{name:?}");
         }
         for value in ["a\r\nb: c", "a\n", "\0"] {
-            let error = wrong(&event().header("name", value));
+            let error = error_of(&event().header("name", value));
             assert!(matches!(&error, EventError::Header { name, .. } if name == "name"), "{value:?}");
         }
         for name in HEADERS_RESERVED.into_iter().chain(["Event_ID", "event-id", "Content-Type", "CE-Id"]) {
-            let error = wrong(&event().header(name, "v"));
-            assert!(matches!(&error, EventError::Header { reason, .. } if reason.contains("itself")), "{error}");
+            let error = error_of(&event().header(name, "v"));
+            assert!(matches!(&error, EventError::Header { reason, .. } if reason.contains("reserved")), "{error}");
         }
         event().header("traceparent", "ünïcode values are fine").check(100).expect("a good event");
     }
@@ -433,7 +442,7 @@ mod tests {
         let deep = "[".repeat(5_000) + &"]".repeat(5_000);
         event().json_text(deep).check(10_000).expect("deep nesting");
         for text in ["", "{", "{} {}", "'a'", "NaN", "\"\n\""] {
-            assert!(matches!(wrong(&event().json_text(text)), EventError::Json(_)), "{text:?}");
+            assert!(matches!(error_of(&event().json_text(text)), EventError::Json(_)), "{text:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The consumer's side: an event has its effect once, however often it is delivered.
+//! Consumer-side deduplication on PostgreSQL: records each event in the transaction that applies it.
 
 use crate::schema::quote;
 use crate::{DatabaseError, EventId, Transaction};
@@ -6,16 +6,23 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// What a consumer has applied, in the database of its effects. Cheap to clone; make it once.
+/// Records which events a consumer has applied, so that redeliveries can be skipped.
+///
+/// The inbox lives in the database that the consumer writes to. Create its tables with `postbox migrate inbox`. Event
+/// ids are kept for 30 days by default. Create one `Inbox` and clone it; clones share their counters.
 ///
 /// ```
 /// # #[cfg(feature = "sqlx")]
-/// async fn paid(pool: &sqlx::PgPool, inbox: &postbox::Inbox, event_id: postbox::EventId) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn paid(
+///     pool: &sqlx::PgPool,
+///     inbox: &postbox::Inbox,
+///     event_id: postbox::EventId,
+/// ) -> Result<(), Box<dyn std::error::Error>> {
 ///     let mut tx = pool.begin().await?;
 ///     if inbox.accept(&mut tx, event_id).await? {
 ///         sqlx::query("INSERT INTO payments (invoice) VALUES (42)").execute(&mut *tx).await?;
 ///     }
-///     Ok(tx.commit().await?) // and only now acknowledge the event
+///     Ok(tx.commit().await?) // acknowledge the event only after the commit
 /// }
 /// ```
 #[derive(Clone, Debug)]
@@ -25,7 +32,7 @@ pub struct Inbox {
     counts: Arc<Counts>,
 }
 
-/// What became of events since this process began, committed or not.
+/// In-memory outcome counters. They include transactions that later rolled back.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     applied: AtomicU64,
@@ -33,58 +40,60 @@ pub(crate) struct Counts {
     gaps: AtomicU64,
 }
 
-/// What to do with an event of an aggregate whose events have numbers.
+/// The result of checking an event's sequence number. See [`Inbox::accept_in_order`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InOrder {
-    /// It is the next one: have its effect, in this transaction.
+    /// The event is next in sequence. Apply it in this transaction.
     Apply,
-    /// It had its effect.
+    /// The event was already applied. Skip it.
     Duplicate,
-    /// One before it is missing, and nothing was changed. Have it delivered again, wait for the missing one, or fetch the aggregate's
-    /// state from its owner and say so with [`Inbox::accept_newer`].
+    /// An earlier event is missing, and nothing was recorded. Request a redelivery, wait for the missing event, or
+    /// fetch the aggregate's current state and record its version with [`Inbox::accept_newer`].
     Gap,
 }
 
 impl Inbox {
-    /// The inbox of a consumer, in the schema `postbox`. Consumers know nothing of each other's events; all instances of one have its name.
+    /// Creates the inbox of the named consumer. Each name deduplicates independently, so all instances of a consumer
+    /// must use the same name.
     pub fn new(consumer: impl Into<String>) -> Inbox {
         Inbox { consumer: consumer.into(), schema: quote("postbox"), counts: Arc::default() }
     }
 
-    /// In another schema, whatever characters its name has.
+    /// Sets the database schema, `postbox` by default. Pass the name unquoted.
     pub fn schema(mut self, schema: &str) -> Inbox {
         self.schema = quote(schema);
         self
     }
 
-    /// Its consumer's name.
+    /// Returns the consumer name.
     pub fn consumer(&self) -> &str {
         &self.consumer
     }
 
-    /// Its schema's name as SQL has it, for statements of one's own.
+    /// Returns the schema name as a quoted SQL identifier, for use in your own statements.
     pub fn quoted_schema(&self) -> &str {
         &self.schema
     }
 
-    /// True the first time: have the event's effect in this transaction. False: it had its effect, there is nothing to do. Where two
-    /// transactions ask at once, the second waits for the first.
+    /// Records the event id. Returns `true` if the event is new: apply it in this transaction. Returns `false` for a
+    /// duplicate. If two transactions accept the same event concurrently, the second waits for the first.
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn accept(&self, tx: impl Transaction, event_id: EventId) -> Result<bool, DatabaseError> {
-        // What the function `accept` does: called, it would cost half as much again.
+        // Inlines the SQL function `accept`, because calling it costs about 50% more.
         let sql = format!(
             "INSERT INTO {}.inbox (consumer, event_id) VALUES ($1, $2::text::uuid) ON CONFLICT DO NOTHING RETURNING 'new'",
             self.schema
         );
-        let first = self.ask(tx, &sql, &[(&*self.consumer).into(), (&*event_id.to_string()).into()]).await? == "new";
+        let first = self.query(tx, &sql, &[(&*self.consumer).into(), (&*event_id.to_string()).into()]).await? == "new";
         self.count(if first { InOrder::Apply } else { InOrder::Duplicate }, 1);
         Ok(first)
     }
 
-    /// The name of a prepared statement that accepts the event whose id it is given, or fails with `unique_violation` where that is a duplicate, and
-    /// what prepares it: for the consumer of Kafka, which sends it in the message that begins the transaction. It lets nothing go.
+    /// Returns the name and the `PREPARE` command of a statement that accepts an event id, or fails with
+    /// `unique_violation` for a duplicate. Callers execute it in the same round trip as `BEGIN`. The statement does not
+    /// expire old rows, so they also call [`Inbox::expire`].
     #[doc(hidden)]
     pub fn prepare_statement(&self) -> (String, String) {
         let consumer = self.consumer.replace('\\', r"\\").replace('\'', "''");
@@ -94,42 +103,47 @@ impl Inbox {
         );
         let mut hasher = DefaultHasher::new();
         statement.hash(&mut hasher);
-        let name = format!("postbox_accept_{:x}", hasher.finish()); // a pooler's session may have those of others
+        // The hash keeps the name unique in a pooled session that other consumers also use.
+        let name = format!("postbox_accept_{:x}", hasher.finish());
         let prepare = format!("PREPARE {name} (uuid) AS {statement}");
         (name, prepare)
     }
 
-    /// Has events that need not be known any more let go, at one event in a thousand: for who accepts them by the prepared statement.
+    /// Deletes some expired inbox rows, for one event in a thousand. For callers of [`Inbox::prepare_statement`].
     #[doc(hidden)]
     pub async fn expire(&self, tx: impl Transaction, event_id: EventId) -> Result<(), DatabaseError> {
         if event_id.as_u128().is_multiple_of(1_000) {
-            self.ask(tx, &format!("SELECT {}.inbox_expire(false)::text", self.schema), &[]).await?;
+            self.query(tx, &format!("SELECT {}.inbox_expire(false)::text", self.schema), &[]).await?;
         }
         Ok(())
     }
 
-    /// The same for many events in one statement: those that are new.
+    /// Like [`Inbox::accept`], for many events in one statement. Returns the ids that are new.
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn accept_all(&self, tx: impl Transaction, event_ids: &[EventId]) -> Result<Vec<EventId>, DatabaseError> {
         let sql =
             format!("SELECT array_to_string({}.accept_all($1, string_to_array($2, ',')::uuid[]), ',')", self.schema);
         let ids: Vec<String> = event_ids.iter().map(EventId::to_string).collect();
-        let fresh = self.ask(tx, &sql, &[(&*self.consumer).into(), (&*ids.join(",")).into()]).await?;
+        let fresh = self.query(tx, &sql, &[(&*self.consumer).into(), (&*ids.join(",")).into()]).await?;
         let fresh = fresh.split(',').filter(|id| !id.is_empty());
-        let fresh: Vec<EventId> = fresh.map(|id| id.parse().expect("the database gives ids as it got them")).collect();
+        let fresh: Vec<EventId> = fresh.map(|id| id.parse().expect("accept_all returns UUIDs")).collect();
         self.count(InOrder::Apply, fresh.len());
         self.count(InOrder::Duplicate, event_ids.len() - fresh.len());
         Ok(fresh)
     }
 
-    /// Has the effect if the event is new, and gives what it returns; `None`: it had its effect before. Where the effect fails, roll
-    /// the transaction back, and the event will be new again.
+    /// Runs `effect` if the event is new and returns its result. Returns `None` for a duplicate. If `effect` fails,
+    /// roll the transaction back, so that the next delivery counts as new.
     ///
     /// ```
     /// # #[cfg(feature = "sqlx")]
-    /// async fn paid(pool: &sqlx::PgPool, inbox: &postbox::Inbox, event_id: postbox::EventId) -> Result<(), Box<dyn std::error::Error>> {
+    /// async fn paid(
+    ///     pool: &sqlx::PgPool,
+    ///     inbox: &postbox::Inbox,
+    ///     event_id: postbox::EventId,
+    /// ) -> Result<(), Box<dyn std::error::Error>> {
     ///     let mut tx = pool.begin().await?;
     ///     let effect = async |tx: &mut sqlx::Transaction<'_, sqlx::Postgres>| {
     ///         sqlx::query("INSERT INTO payments (invoice) VALUES (42)").execute(&mut **tx).await?;
@@ -141,7 +155,7 @@ impl Inbox {
     /// ```
     ///
     /// # Errors
-    /// What the database said, or the effect.
+    /// Returns the database error or the error of `effect`.
     pub async fn once<T, R, E>(
         &self,
         tx: &mut T,
@@ -158,10 +172,12 @@ impl Inbox {
         effect(tx).await.map(Some)
     }
 
-    /// For effects that add up, and whose order counts: the aggregate's events have the numbers 1, 2, 3, .. (`aggregate_seq`).
+    /// Accepts the event only if `seq` is the aggregate's next sequence number. Use it for incremental updates that
+    /// need every event in order. The producer must set `aggregate_seq` to 1, 2, 3, ... without gaps.
     ///
     /// # Errors
-    /// What the database said. `unique_violation` (23505): another event had this number. PB005: it is below 1.
+    /// Returns the database error. SQLSTATE 23505 means that the last applied event has the same number but a different
+    /// id. PB005 means that `seq` is below 1.
     pub async fn accept_in_order(
         &self,
         tx: impl Transaction,
@@ -172,21 +188,23 @@ impl Inbox {
         let sql = format!("SELECT {}.accept_in_order($1, $2, $3, $4, $5::text::uuid)", self.schema);
         let (seq, id) = (crate::Value::BigInt(Some(seq)), event_id.to_string());
         let values = [(&*self.consumer).into(), aggregate_type.into(), aggregate_id.into(), seq, (&*id).into()];
-        let what = match &*self.ask(tx, &sql, &values).await? {
+        let outcome = match &*self.query(tx, &sql, &values).await? {
             "apply" => InOrder::Apply,
             "duplicate" => InOrder::Duplicate,
             _ => InOrder::Gap,
         };
-        self.count(what, 1);
-        Ok(what)
+        self.count(outcome, 1);
+        Ok(outcome)
     }
 
-    /// For effects that replace the whole state: true if this version is newer than all that the consumer has applied of the aggregate,
-    /// so that an old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and
-    /// 58 is the next one.
+    /// Records `seq` and returns `true` if it is greater than every version applied for the aggregate. Use it for
+    /// events that replace the whole state, so that a late event cannot overwrite a newer one.
+    ///
+    /// It also closes a gap: after you fetch the state at version 57 and pass 57, [`Inbox::accept_in_order`] expects
+    /// 58.
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn accept_newer(
         &self,
         tx: impl Transaction,
@@ -196,42 +214,50 @@ impl Inbox {
         let sql = format!("SELECT {}.accept_newer($1, $2, $3, $4)::text", self.schema);
         let seq = crate::Value::BigInt(Some(seq));
         let values = [(&*self.consumer).into(), aggregate_type.into(), aggregate_id.into(), seq];
-        let newer = self.ask(tx, &sql, &values).await? == "true";
+        let newer = self.query(tx, &sql, &values).await? == "true";
         self.count(if newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
         Ok(newer)
     }
 
-    /// How often this process was told so, through this value and its clones; what was rolled back is in it.
-    pub fn count_of(&self, what: InOrder) -> u64 {
-        self.counts.get(what)
+    /// Returns how often this inbox and its clones produced the given outcome, including in rolled-back transactions.
+    pub fn count_of(&self, outcome: InOrder) -> u64 {
+        self.counts.get(outcome)
     }
 
-    /// For who asked without this value.
+    /// Adds to a counter, for callers that accept events with their own SQL.
     #[doc(hidden)]
-    pub fn count(&self, what: InOrder, events: usize) {
-        self.counts.add(what, events as u64);
+    pub fn count(&self, outcome: InOrder, events: usize) {
+        self.counts.add(outcome, events as u64);
     }
 
-    async fn ask(&self, tx: impl Transaction, sql: &str, values: &[crate::Value<'_>]) -> Result<String, DatabaseError> {
-        Ok(tx.ask(sql, values).await.map_err(|error| self.told(error))?.unwrap_or_default())
+    async fn query(
+        &self,
+        tx: impl Transaction,
+        sql: &str,
+        values: &[crate::Value<'_>],
+    ) -> Result<String, DatabaseError> {
+        Ok(tx.ask(sql, values).await.map_err(|error| self.add_context(error))?.unwrap_or_default())
     }
 
-    pub(crate) fn told(&self, error: DatabaseError) -> DatabaseError {
-        error.of(format_args!("the inbox of {} in {}", self.consumer, self.schema), "inbox")
+    pub(crate) fn add_context(&self, error: DatabaseError) -> DatabaseError {
+        error.context(
+            format_args!("the inbox of {} in {}", self.consumer, self.schema),
+            "cannot update the inbox of consumer {} in schema {}",
+        )
     }
 }
 
 impl Counts {
-    pub(crate) fn add(&self, what: InOrder, events: u64) {
-        self.of(what).fetch_add(events, Relaxed);
+    pub(crate) fn add(&self, outcome: InOrder, events: u64) {
+        self.counter(outcome).fetch_add(events, Relaxed);
     }
 
-    pub(crate) fn get(&self, what: InOrder) -> u64 {
-        self.of(what).load(Relaxed)
+    pub(crate) fn get(&self, outcome: InOrder) -> u64 {
+        self.counter(outcome).load(Relaxed)
     }
 
-    fn of(&self, what: InOrder) -> &AtomicU64 {
-        match what {
+    fn counter(&self, outcome: InOrder) -> &AtomicU64 {
+        match outcome {
             InOrder::Apply => &self.applied,
             InOrder::Duplicate => &self.duplicates,
             InOrder::Gap => &self.gaps,

@@ -1,8 +1,14 @@
-//! Write an event in the transaction that saves your data: the application's side of the transactional outbox.
-//! The event exists when the transaction commits, and never if it does not; the relay `postbox` delivers it. Consumers
-//! apply it once ([`Inbox`]), and whoever repeats a request gets the first answer ([`Receipt`]).
+//! The application side of the transactional outbox: publish an event in the transaction that saves your data. The
+//! event exists if and only if that transaction commits. The `postbox` relay then delivers it at least once.
+//!
+//! - [`publish`] writes an [`Event`] to the outbox. See [`Outbox::publish`] for an example.
+//! - [`Inbox`] deduplicates deliveries, so that a consumer applies each event once.
+//! - [`Receipt`] makes a request idempotent: a retry gets the stored response.
+//!
+//! Create the tables with `postbox migrate` and enable the Cargo feature of your driver (see [`Transaction`]). The
+//! types above work on PostgreSQL. For SQLite, use the `rusqlite` feature and module.
 
-// Without a driver there is nothing but the schema to use.
+// Without a PostgreSQL driver, the helpers that those drivers share are unused.
 #![cfg_attr(
     not(any(
         feature = "sqlx",

@@ -1,32 +1,32 @@
-//! What a service writes in the transaction that it owns: events, by the SQL function `publish`; the aggregate's next number;
-//! the audit trail.
+//! The producer API on PostgreSQL: publishes events, allocates sequence numbers and writes audit entries. Each call
+//! runs one statement in the caller's transaction.
 
 use crate::event::PAYLOAD_BYTES_MAX;
 use crate::schema::quote;
 use crate::{DatabaseError, Event, EventError, EventId, Transaction, Value};
 use std::sync::LazyLock;
 
-/// [`Outbox::publish`] for the schema `postbox`.
+/// Publishes an event to the outbox in the default schema, `postbox`, and returns the event id.
 ///
 /// # Errors
-/// As there.
+/// See [`Outbox::publish`].
 pub async fn publish(tx: impl Transaction, event: &Event) -> Result<EventId, PublishError> {
     static DEFAULT: LazyLock<Outbox> = LazyLock::new(Outbox::default);
     DEFAULT.publish(tx, event).await
 }
 
-/// [`Outbox::next_seq`] for the schema `postbox`.
+/// Allocates the aggregate's next sequence number in the default schema, `postbox`.
 ///
 /// # Errors
-/// As there.
+/// See [`Outbox::next_seq`].
 pub async fn next_seq(tx: impl Transaction, aggregate_type: &str, aggregate_id: &str) -> Result<i64, DatabaseError> {
     Outbox::default().next_seq(tx, aggregate_type, aggregate_id).await
 }
 
-/// [`Outbox::audit`] for the schema `postbox`.
+/// Appends an entry to the audit trail in the default schema, `postbox`.
 ///
 /// # Errors
-/// As there.
+/// See [`Outbox::audit`].
 pub async fn audit(
     tx: impl Transaction,
     (entity, id): (&str, &str),
@@ -36,7 +36,7 @@ pub async fn audit(
     Outbox::default().audit(tx, (entity, id), action, data).await
 }
 
-/// An outbox of a database, known by its schema's name. Cheap; make it once.
+/// A handle to the outbox in one PostgreSQL schema. It holds no connection. Create it once and reuse it.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     schema: String,
@@ -45,17 +45,17 @@ pub struct Outbox {
 }
 
 impl Default for Outbox {
-    /// The schema `postbox`.
+    /// Uses the schema `postbox`.
     fn default() -> Outbox {
         Outbox::new("postbox")
     }
 }
 
 impl Outbox {
-    /// The outbox in the schema of this name, whatever characters it has.
+    /// Creates a handle to the outbox in `schema`. Pass the name unquoted.
     pub fn new(schema: &str) -> Outbox {
         let schema = quote(schema);
-        // Casts from text, so that no driver needs its own features for json and uuid. All parameters have exact types.
+        // Casting from text avoids the drivers' JSON and UUID features. Every parameter has an exact type.
         let sql = format!(
             "SELECT {schema}.publish($1, $2, $3, $4::text::json, $5, $6::text::jsonb, $7::text::uuid, $8, $9, $10, $11, \
              CASE WHEN $13 THEN clock_timestamp() ELSE timestamptz 'epoch' END + $12 * interval '1 microsecond', $14)::text"
@@ -63,16 +63,17 @@ impl Outbox {
         Outbox { schema, sql, payload_bytes_max: PAYLOAD_BYTES_MAX }
     }
 
-    /// Takes larger or smaller payloads than [`PAYLOAD_BYTES_MAX`], for a broker that does. The database has a limit of
-    /// its own, its function `payload_max`: the smaller one counts.
+    /// Sets the payload size limit to match your broker. The default is [`PAYLOAD_BYTES_MAX`]. The SQL function
+    /// `payload_max` sets a second limit in the database, and the smaller limit applies.
     pub fn payload_bytes_max(mut self, bytes: usize) -> Outbox {
         self.payload_bytes_max = bytes;
         self
     }
 
-    /// Writes the event in the caller's transaction: it exists when that commits, and never if it does not.
+    /// Writes the event in the caller's transaction and returns its id. The event is delivered if and only if the
+    /// transaction commits.
     ///
-    /// It takes `&mut sqlx::Transaction` (feature `sqlx`) or `&tokio_postgres::Transaction` (feature `tokio-postgres`).
+    /// [`Transaction`] lists what to pass as `tx` for each driver.
     /// ```
     /// # #[cfg(feature = "sqlx")]
     /// async fn place(pool: &sqlx::PgPool, outbox: &postbox::Outbox) -> Result<(), Box<dyn std::error::Error>> {
@@ -95,7 +96,8 @@ impl Outbox {
     /// ```
     ///
     /// # Errors
-    /// [`PublishError::Event`] before the database was asked; the transaction is as it was. Else what the database said.
+    /// - [`PublishError::Event`] if the event is invalid. The transaction is still usable.
+    /// - [`PublishError::Database`] if the statement fails. Roll the transaction back.
     pub async fn publish(&self, tx: impl Transaction, event: &Event) -> Result<EventId, PublishError> {
         event.check(self.payload_bytes_max)?;
         let (available, relative) = event.available_micros()?;
@@ -117,15 +119,19 @@ impl Outbox {
             Value::Bool(event.ordered),
         ];
         let published = tx.ask(&self.sql, &values).await;
-        published.map_err(|e| e.of(format_args!("the event was not written to {}", self.schema), "outbox"))?;
+        published
+            .map_err(|e| e.context(format_args!("cannot publish the event in schema {}", self.schema), "outbox"))?;
         Ok(event.id)
     }
 
-    /// The next number of this aggregate, for [`Event::aggregate_seq`]: 1, 2, 3, .. without gaps if each is published. Whoever else asks for one of the same aggregate
-    /// waits until this transaction ends. A service whose own row has a version, raised in the same transaction, publishes that instead.
+    /// Allocates the aggregate's next sequence number, for [`Event::aggregate_seq`].
+    ///
+    /// The numbers are 1, 2, 3, ... without gaps, provided that you publish each one. Other callers for the same
+    /// aggregate wait until this transaction ends. If the transaction increments a version column in your own row,
+    /// publish that version instead.
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn next_seq(
         &self,
         tx: impl Transaction,
@@ -133,29 +139,31 @@ impl Outbox {
         aggregate_id: &str,
     ) -> Result<i64, DatabaseError> {
         let sql = format!("SELECT {}.next_seq($1, $2)::text", self.schema);
-        let drawn = tx.ask(&sql, &[aggregate_type.into(), aggregate_id.into()]).await;
-        let drawn = drawn.map_err(|e| e.of(format_args!("no number from {}", self.schema), "outbox"))?;
-        Ok(drawn.and_then(|seq| seq.parse().ok()).expect("the function gives a number"))
+        let seq = tx.ask(&sql, &[aggregate_type.into(), aggregate_id.into()]).await;
+        let seq = seq.map_err(|e| {
+            e.context(format_args!("cannot allocate a sequence number in schema {}", self.schema), "outbox")
+        })?;
+        Ok(seq.and_then(|seq| seq.parse().ok()).expect("next_seq returns a number"))
     }
 
-    /// What this transaction has published so far, in its order: for tests of what publishes.
+    /// Returns the events that this transaction has published so far, in order. Intended for your tests.
     ///
     /// ```
     /// # #[cfg(feature = "sqlx")]
     /// # async fn place(_: &mut sqlx::Transaction<'_, sqlx::Postgres>) -> Result<(), postbox::DatabaseError> { Ok(()) }
     /// # #[cfg(feature = "sqlx")]
-    /// async fn placing_an_order_says_so(pool: &sqlx::PgPool) -> Result<(), Box<dyn std::error::Error>> {
+    /// async fn placing_an_order_publishes_an_event(pool: &sqlx::PgPool) -> Result<(), Box<dyn std::error::Error>> {
     ///     let mut tx = pool.begin().await?;
-    ///     place(&mut tx).await?; // yours
+    ///     place(&mut tx).await?; // the code under test
     ///     let published = postbox::Outbox::default().published(&mut tx).await?;
     ///     assert_eq!(published[0].event_type, "order.placed");
-    ///     Ok(tx.rollback().await?) // nothing is left
+    ///     Ok(tx.rollback().await?) // leaves no rows behind
     /// }
     /// ```
     ///
     /// # Errors
-    /// What the database said: writers may not read the outbox, so the role of the tests needs `GRANT SELECT` on it. An event that no
-    /// [`serde_json::Value`] can hold, such as the number 1e400.
+    /// Fails if the role cannot read the outbox. The writer role cannot, so the test role needs `GRANT SELECT`. Also
+    /// fails if [`serde_json::Value`] cannot represent a payload, such as the number 1e400.
     pub async fn published(&self, tx: impl Transaction) -> Result<Vec<Published>, DatabaseError> {
         let sql = format!(
             "SELECT coalesce(json_agg(o ORDER BY id), '[]')::text FROM {}.outbox o WHERE txid = pg_current_xact_id()",
@@ -163,17 +171,18 @@ impl Outbox {
         );
         let rows = tx.ask(&sql, &[]).await.map_err(|error| match error.sqlstate() {
             Some("42501") => {
-                let text = format!("{error}: the role of tests needs GRANT SELECT ON {}.outbox", self.schema);
+                let text = format!("{error}; hint: the test role needs `GRANT SELECT ON {}.outbox`", self.schema);
                 DatabaseError::new(Some("42501".into()), text, error)
             }
-            _ => error.of(format_args!("the outbox {}", self.schema), "outbox"),
+            _ => error.context(format_args!("cannot read the outbox in schema {}", self.schema), "outbox"),
         })?;
         serde_json::from_str(&rows.unwrap_or_default())
-            .map_err(|error| DatabaseError::new(None, format!("an event that this cannot show: {error}"), error))
+            .map_err(|error| DatabaseError::new(None, format!("cannot decode a published event: {error}"), error))
     }
 
-    /// Writes an entry of the audit trail in the caller's transaction, which nobody changes afterwards. It tells also which events the same transaction
-    /// publishes, before or after.
+    /// Appends an immutable entry to the audit trail in the caller's transaction. At commit, the transaction's first
+    /// entry receives the ids of all events that the transaction published, before or after this call. Create the table
+    /// with `postbox migrate audit`.
     ///
     /// ```
     /// # #[cfg(feature = "sqlx")]
@@ -184,7 +193,7 @@ impl Outbox {
     /// ```
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn audit(
         &self,
         tx: impl Transaction,
@@ -195,13 +204,15 @@ impl Outbox {
         let sql = format!("SELECT {}.audit($1, $2, $3, $4::text::json)::text", self.schema);
         let data = data.to_string();
         let written = tx.ask(&sql, &[entity.into(), id.into(), action.into(), (&*data).into()]).await;
-        written.map(drop).map_err(|e| e.of(format_args!("the audit trail in {}", self.schema), "audit"))
+        written
+            .map(drop)
+            .map_err(|e| e.context(format_args!("cannot write the audit entry in schema {}", self.schema), "audit"))
     }
 }
 
-/// An event as it stands in the outbox. See [`Outbox::published`].
+/// An event read back from the outbox. See [`Outbox::published`].
 #[derive(Clone, Debug, serde::Deserialize)]
-#[allow(missing_docs)] // as in `Event`
+#[allow(missing_docs)] // the fields mirror `Event`
 pub struct Published {
     pub event_id: EventId,
     pub event_type: String,
@@ -209,27 +220,30 @@ pub struct Published {
     pub aggregate_id: String,
     pub aggregate_seq: Option<i64>,
     pub schema_version: i32,
-    /// `None`: it has none, or a binary one.
+    /// The JSON payload. `None` for a tombstone or a binary payload.
     pub payload: Option<serde_json::Value>,
     pub headers: std::collections::BTreeMap<String, String>,
     pub destination: Option<String>,
 }
 
-/// Why an event was not written.
+/// An event could not be written to the outbox.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// Known before the database was asked; the transaction is as it was.
+    /// The event is invalid. No SQL was run, so the transaction is still usable.
     #[error(transparent)]
     Event(#[from] EventError),
-    /// The database refused; its transaction is to be rolled back.
+    /// The statement failed. Roll the transaction back.
     #[error(transparent)]
     Database(#[from] DatabaseError),
 }
 
 impl PublishError {
-    /// PostgreSQL's code: 40001 and 40P01 mean that the transaction is to be tried again, 23505 that the aggregate's number was taken, PB001 to PB004 are
-    /// ours.
+    /// Returns the SQLSTATE of a PostgreSQL error.
+    ///
+    /// - 40001, 40P01: serialization failure or deadlock. Retry the transaction.
+    /// - 23505: the aggregate already has this sequence number or a greater one.
+    /// - PB001 to PB004: the SQL function `publish` rejected the event. See `docs/reference/sql.md`.
     pub fn sqlstate(&self) -> Option<&str> {
         match self {
             PublishError::Database(error) => error.sqlstate(),

@@ -1,10 +1,13 @@
-//! Receipts of requests: who repeats a request gets the first answer, and the effect happens once.
+//! Idempotent requests on PostgreSQL. Wraps the SQL functions `begin_request` and `finish_request`.
 
 use crate::schema::quote;
 use crate::{DatabaseError, Transaction, Value};
 use std::time::Duration;
 
-/// One request, known by the operation that it asks for, the client's key (`Idempotency-Key`) and a hash of what it asked.
+/// The idempotency record of one request: the work runs once, and a retry gets the stored response.
+///
+/// The record commits together with your changes, so a rollback frees the key. Responses are kept for 7 days by
+/// default. Create the table with `postbox migrate requests`.
 ///
 /// ```
 /// # #[cfg(feature = "sqlx")]
@@ -12,7 +15,7 @@ use std::time::Duration;
 ///     let mut tx = pool.begin().await?;
 ///     let receipt = postbox::Receipt::new("order.place", key, body);
 ///     if let Some(answer) = receipt.begin(&mut tx).await? {
-///         return Ok(answer); // it was done
+///         return Ok(answer); // a retry: return the stored response
 ///     }
 ///     sqlx::query("INSERT INTO orders VALUES (42)").execute(&mut *tx).await?;
 ///     postbox::publish(&mut tx, &postbox::Event::new("order", "42", "order.placed")).await?;
@@ -29,12 +32,14 @@ pub struct Receipt {
     tenant: String,
     key: String,
     request_hash: String,
-    patience: Option<Duration>,
+    lock_timeout: Option<Duration>,
 }
 
 impl Receipt {
-    /// The same key for another operation is another one. `request_hash` tells two requests apart that a client gave the same key by mistake:
-    /// a hash of the body, or the body itself where it is short.
+    /// Identifies a request by the client's idempotency `key`, which is scoped to `operation`.
+    ///
+    /// `request_hash` detects a key that is reused for a different request. Pass a hash of the body, or the body itself
+    /// if it is short.
     pub fn new(operation: impl Into<String>, key: impl Into<String>, request_hash: impl Into<String>) -> Receipt {
         Receipt {
             schema: quote("postbox"),
@@ -42,82 +47,85 @@ impl Receipt {
             tenant: String::new(),
             key: key.into(),
             request_hash: request_hash.into(),
-            patience: None,
+            lock_timeout: None,
         }
     }
 
-    /// Whose key it is, so that tenants cannot see each other's answers.
+    /// Scopes the key to a tenant, so that tenants cannot see each other's responses.
     pub fn tenant(mut self, tenant: impl Into<String>) -> Receipt {
         self.tenant = tenant.into();
         self
     }
 
-    /// How long to wait while the same request is being worked on, ten seconds by default.
+    /// Sets the timeout for waiting on a concurrent request with the same key. The default is 10 seconds.
     pub fn patience(mut self, patience: Duration) -> Receipt {
-        self.patience = Some(patience);
+        self.lock_timeout = Some(patience);
         self
     }
 
-    /// In another schema than `postbox`, whatever characters its name has.
+    /// Sets the database schema, `postbox` by default. Pass the name unquoted.
     pub fn schema(mut self, schema: &str) -> Receipt {
         self.schema = quote(schema);
         self
     }
 
-    /// To be asked first in the transaction. `None`: do what is asked for. `Some`: it was done, and this is the answer of then, as JSON; `null`
-    /// where none was kept.
+    /// Claims the key. Call this first in the transaction.
+    ///
+    /// Returns `None` for a new request: do the work, then call [`Receipt::finish`]. For a completed request, returns
+    /// the stored response as JSON text (`null` if none was stored).
     ///
     /// # Errors
-    /// `Running` and `Reused` say what to answer instead; else what the database said.
+    /// - [`ReceiptError::Running`] if a concurrent request still holds the key after the timeout.
+    /// - [`ReceiptError::Reused`] if the key was used with a different `request_hash`.
+    /// - [`ReceiptError::Database`] otherwise. SQLSTATE PB007 means that the key is empty or over 1,000 bytes.
     pub async fn begin(&self, tx: impl Transaction) -> Result<Option<String>, ReceiptError> {
         let sql = format!(
             "SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END \
              FROM {}.begin_request($1, $2, $3, $4{})",
             self.schema,
-            self.patience.map_or("", |_| ", $5 * interval '1 millisecond'") // the function has its default
+            self.lock_timeout.map_or("", |_| ", $5 * interval '1 millisecond'") // otherwise the SQL default applies
         );
         let [operation, key, hash, tenant] = [&self.operation, &self.key, &self.request_hash, &self.tenant];
         let mut values: Vec<Value<'_>> = [operation, key, hash, tenant].map(|text| text.as_str().into()).into();
-        if let Some(patience) = self.patience {
+        if let Some(patience) = self.lock_timeout {
             values.push(Value::BigInt(Some(i32::try_from(patience.as_millis()).unwrap_or(i32::MAX).into())));
         }
-        tx.ask(&sql, &values).await.map_err(|e| self.failed(e))
+        tx.ask(&sql, &values).await.map_err(|e| self.map_error(e))
     }
 
-    /// Keeps the answer, JSON, for whoever repeats the request. To be called last in the transaction.
+    /// Stores `response`, which must be JSON, for retries of the request. Call this last, before the commit.
     ///
     /// # Errors
-    /// What the database said: it was not begun in this transaction, or the answer is no JSON.
+    /// [`ReceiptError::Database`] if the request was not begun, already has a response, or `response` is not JSON.
     pub async fn finish(&self, tx: impl Transaction, response: &str) -> Result<(), ReceiptError> {
         let sql = format!("SELECT {}.finish_request($1, $2, $3::text::json, $4)::text", self.schema);
         let values = [(&*self.operation).into(), (&*self.key).into(), response.into(), (&*self.tenant).into()];
-        tx.ask(&sql, &values).await.map(drop).map_err(|e| self.failed(e))
+        tx.ask(&sql, &values).await.map(drop).map_err(|e| self.map_error(e))
     }
 
-    fn failed(&self, error: DatabaseError) -> ReceiptError {
+    fn map_error(&self, error: DatabaseError) -> ReceiptError {
         match error.sqlstate() {
             Some("PB006") => ReceiptError::Reused,
             Some("55P03") => ReceiptError::Running,
-            _ => ReceiptError::Database(
-                error.of(format_args!("the receipt of {} in {}", self.operation, self.schema), "requests"),
-            ),
+            _ => ReceiptError::Database(error.context(
+                format_args!("the receipt of {} in {}", self.operation, self.schema),
+                "cannot record request {} in schema {}",
+            )),
         }
     }
 }
 
-/// Why there is neither work to do nor an answer.
+/// An idempotent request could not be started or finished. Roll the transaction back.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiptError {
-    /// The same request is being worked on; of HTTP it is a 409.
-    #[error("a request with this key is being worked on: try again later")]
+    /// A request with the same key is in progress. Respond with HTTP 409.
+    #[error("a request with this idempotency key is in progress; hint: retry later")]
     Running,
-    /// The client used the key for another request; of HTTP it is a 422.
-    #[error(
-        "this key was used for another request: make a new key for each request, and send it again with each try only"
-    )]
+    /// The client used the key for a different request. Respond with HTTP 422.
+    #[error("this idempotency key was used for another request; hint: reuse a key only to retry the same request")]
     Reused,
-    /// The database refused.
+    /// A database statement failed.
     #[error(transparent)]
     Database(#[from] DatabaseError),
 }

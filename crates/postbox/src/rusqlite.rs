@@ -1,5 +1,5 @@
-//! The application's side on SQLite: an event written in the application's own transaction, by a plain INSERT. It opens
-//! no connection, begins and commits nothing, and repeats nothing: errors of the transaction are the caller's.
+//! The outbox, inbox and idempotent requests on SQLite. Every call runs in the caller's transaction. This module never
+//! connects, begins, commits or retries.
 
 mod inbox;
 mod receipt;
@@ -12,12 +12,12 @@ use crate::{DatabaseError, Event, EventId, PAYLOAD_BYTES_MAX, PublishError};
 use ::rusqlite::{Connection, Savepoint, Transaction, params};
 use std::ops::Deref;
 
-/// Milliseconds that the table takes as a time: from 2001 to 5138.
+/// The timestamps that the outbox accepts, in milliseconds since the Unix epoch: the years 2001 to 5138.
 const MS_MIN: i64 = 1_000_000_000_000;
 const MS_MAX: i64 = 99_999_999_999_999;
 
-/// Writes the event in the caller's transaction, into the tables `postbox_*`: it exists when that commits, and never
-/// if it does not. Begin the transaction IMMEDIATE, so that it waits for its turn to write rather than fails.
+/// Writes the event to `postbox_outbox` in the caller's transaction and returns its id. The event is delivered if and
+/// only if the transaction commits. Use an `IMMEDIATE` transaction, which waits for the write lock instead of failing.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -40,12 +40,13 @@ const MS_MAX: i64 = 99_999_999_999_999;
 /// ```
 ///
 /// # Errors
-/// [`PublishError::Event`] before the database was asked; the transaction is as it was. Else what SQLite said.
+/// - [`PublishError::Event`] if the event is invalid. The transaction is still usable.
+/// - [`PublishError::Database`] if the `INSERT` fails.
 pub fn publish(tx: &impl InTransaction, event: &Event) -> Result<EventId, PublishError> {
     Outbox::default().publish(tx, event)
 }
 
-/// An outbox in a SQLite file, known by the prefix of its tables. Cheap; make it once.
+/// A handle to a SQLite outbox, identified by its table prefix. It holds no connection. Create it once and reuse it.
 #[derive(Clone, Debug)]
 pub struct Outbox {
     schema: String,
@@ -54,14 +55,15 @@ pub struct Outbox {
 }
 
 impl Default for Outbox {
-    /// The tables `postbox_*`.
+    /// Uses the tables `postbox_*`.
     fn default() -> Outbox {
         Outbox::new("postbox")
     }
 }
 
 impl Outbox {
-    /// The outbox whose tables have this prefix, whatever characters it has.
+    /// Creates a handle to the outbox whose table prefix is `schema`: `shop` selects `shop_outbox`. Pass the prefix
+    /// unquoted.
     pub fn new(schema: &str) -> Outbox {
         let table = crate::schema::quote(&format!("{schema}_outbox"));
         let sql = format!(
@@ -73,21 +75,21 @@ impl Outbox {
         Outbox { schema: schema.into(), sql, payload_bytes_max: PAYLOAD_BYTES_MAX }
     }
 
-    /// Takes larger or smaller payloads than [`PAYLOAD_BYTES_MAX`], for a broker that does.
+    /// Sets the payload size limit to match your broker. The default is [`PAYLOAD_BYTES_MAX`].
     pub fn payload_bytes_max(mut self, bytes: usize) -> Outbox {
         self.payload_bytes_max = bytes;
         self
     }
 
-    /// See [`publish`]. `Event::ordered` needs nothing here: SQLite has one writer at a time.
+    /// Like [`publish`], for this outbox. [`Event::ordered`] has no effect, because SQLite has one writer at a time.
     ///
     /// # Errors
-    /// As [`publish`].
+    /// See [`publish`].
     pub fn publish(&self, tx: &impl InTransaction, event: &Event) -> Result<EventId, PublishError> {
         event.check(self.payload_bytes_max)?;
         let (micros, relative) = event.available_micros()?;
         let ms = micros.map(|micros| (micros + 999) / 1000);
-        // What was available before 2001 is available.
+        // A time before 2001 means "immediately".
         let available = ms.filter(|ms| relative || *ms >= MS_MIN).map(|ms| ms.min(MS_MAX));
         let binary = event.payload_binary.is_some();
         let content_type = if binary { "application/octet-stream" } else { "application/json" };
@@ -106,14 +108,14 @@ impl Outbox {
             available,
             relative,
         ];
-        tx.execute(&self.sql, values).map_err(|e| failed("the event was not written", "outbox", e))?;
+        tx.execute(&self.sql, values).map_err(|e| database_error("cannot publish the event", "outbox", e))?;
         Ok(event.id)
     }
 
-    /// The next number of this aggregate, for [`Event::aggregate_seq`]: 1, 2, 3, .. without gaps.
+    /// Allocates the aggregate's next sequence number, for [`Event::aggregate_seq`]: 1, 2, 3, ... without gaps.
     ///
     /// # Errors
-    /// What SQLite said.
+    /// Returns the SQLite error if the statement fails.
     pub fn next_seq(
         &self,
         tx: &impl InTransaction,
@@ -126,13 +128,13 @@ impl Outbox {
             table(&self.schema, "sequence")
         );
         tx.query_row(&sql, [aggregate_type, aggregate_id], |row| row.get(0))
-            .map_err(|e| failed("no number", "outbox", e))
+            .map_err(|e| database_error("cannot allocate a sequence number", "outbox", e))
     }
 
-    /// Writes an entry of the audit trail, which nobody changes afterwards, with the events that this transaction publishes.
+    /// Appends an immutable entry to the audit trail. Pass the events that this transaction publishes as `event_ids`.
     ///
     /// # Errors
-    /// What SQLite said.
+    /// Returns the SQLite error if the statement fails.
     pub fn audit(
         &self,
         tx: &impl InTransaction,
@@ -146,9 +148,9 @@ impl Outbox {
             table(&self.schema, "audit")
         );
         let ids: Vec<String> = event_ids.iter().map(EventId::to_string).collect();
-        let ids = serde_json::to_string(&ids).expect("a list of texts is JSON");
+        let ids = serde_json::to_string(&ids).expect("a list of strings is JSON");
         let written = tx.execute(&sql, params![entity, id, action, data.to_string(), ids]);
-        written.map(drop).map_err(|e| failed("the audit trail", "audit", e))
+        written.map(drop).map_err(|e| database_error("cannot write the audit entry", "audit", e))
     }
 }
 
@@ -156,16 +158,16 @@ fn table(schema: &str, name: &str) -> String {
     crate::schema::quote(&format!("{schema}_{name}"))
 }
 
-/// What SQLite said, and what mends it.
-fn failed(what: &str, part: &str, e: ::rusqlite::Error) -> DatabaseError {
+/// Wraps a SQLite error, with a hint to install the schema `part` if a table is missing.
+fn database_error(what: &str, part: &str, e: ::rusqlite::Error) -> DatabaseError {
     let text = e.to_string();
-    let remedy = if text.contains("no such table") { crate::transaction::missing(part) } else { String::new() };
-    // SQLite's text, without the statement that the driver adds.
+    let remedy = if text.contains("no such table") { crate::transaction::migrate_hint(part) } else { String::new() };
+    // Strip the SQL statement that the driver appends to the message.
     let text = text.split(" in INSERT INTO").next().unwrap_or_default();
     DatabaseError::new(None, format!("{what}: {text}{remedy}"), e)
 }
 
-/// A transaction of the caller's, or a savepoint in one. Implemented here only.
+/// A rusqlite transaction or savepoint. This trait is sealed.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a transaction that an event can be written in",
     note = "begin a transaction, write your data in it, and pass `&tx`"

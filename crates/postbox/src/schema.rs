@@ -1,21 +1,22 @@
-//! The schema as numbered SQL, for whoever applies it: `postbox migrate`, `migrate --print`, a service's own migrations.
-//! `{schema}` in the text stands for the quoted name of the schema. A step that was released never changes.
+//! The SQL migrations. `postbox migrate` applies or prints them, and an application can run them with its own migration
+//! tool. A released migration never changes.
 
-/// What can be installed by itself: a service that only consumes needs no outbox.
+/// A separately installable part of the schema. For example, a consumer needs the inbox but no outbox.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
-    /// As `postbox migrate --part` has it.
+    /// The name to pass to `postbox migrate`, such as `inbox`.
     pub name: &'static str,
-    /// In their order.
+    /// The migrations, in version order.
     pub steps: &'static [Migration],
 }
 
-/// One step of a part.
+/// One migration of a [`Part`].
 #[derive(Clone, Copy, Debug)]
 pub struct Migration {
-    /// 1, 2, 3, .. without gaps.
+    /// The version within the part: 1, 2, 3, ... without gaps.
     pub version: i32,
-    /// Statements with `{schema}` in place of the schema's name; see [`Migration::sql`] and [`Migration::mysql`]. On SQLite they run as they stand.
+    /// The SQL, with `{schema}` as a placeholder for the quoted schema name. See [`Migration::sql`] and
+    /// [`Migration::mysql`]. SQLite migrations have no placeholder and run unchanged.
     pub template: &'static str,
 }
 
@@ -31,7 +32,7 @@ impl Migration {
         declared.and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(self.version)
     }
 
-    /// The statements for a schema of this name, on PostgreSQL.
+    /// Returns the PostgreSQL statements for the given schema.
     ///
     /// ```
     /// let outbox = &postbox::schema::POSTGRES[0];
@@ -42,7 +43,7 @@ impl Migration {
         self.template.replace("{schema}", &quote(schema))
     }
 
-    /// The script for the command line client of MySQL or MariaDB, which makes a database of this name.
+    /// Returns a script for the MySQL or MariaDB command-line client. The script creates `database` if necessary.
     ///
     /// ```
     /// let inbox = &postbox::schema::MYSQL[0];
@@ -62,7 +63,7 @@ macro_rules! part {
     };
 }
 
-/// PostgreSQL 14 and later: the outbox; what consumers need; receipts of requests; the audit trail.
+/// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests and audit trail.
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql"),
     part!("inbox", 1 => "postgres/0001_inbox.sql"),
@@ -70,7 +71,7 @@ pub const POSTGRES: &[Part] = &[
     part!("audit", 1 => "postgres/0001_audit.sql"),
 ];
 
-/// SQLite 3.38 and later: the same. Another prefix takes the place of `"postbox_` everywhere.
+/// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
 pub const SQLITE: &[Part] = &[
     part!("outbox", 1 => "sqlite/0001_log.sql"),
     part!("inbox", 1 => "sqlite/0001_inbox.sql"),
@@ -78,11 +79,11 @@ pub const SQLITE: &[Part] = &[
     part!("audit", 1 => "sqlite/0001_audit.sql"),
 ];
 
-/// MySQL 8.0 and MariaDB 10.6 and later: what consumers need, and receipts of requests. There is no outbox yet.
+/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox and idempotent requests. There is no outbox yet.
 pub const MYSQL: &[Part] =
     &[part!("inbox", 1 => "mysql/0001_inbox.sql"), part!("requests", 1 => "mysql/0001_requests.sql")];
 
-/// A name as a quoted SQL identifier. Names with a quote, a space or capital letters are the same to it.
+/// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.
 ///
 /// ```
 /// assert_eq!(postbox::schema::quote(r#"My-App"x"#), r#""My-App""x""#);

@@ -1,12 +1,12 @@
-//! The schemas of a folder, compiled once.
+//! Validates payloads against a directory of JSON Schemas. Used by applications before publishing, and by the relay.
 
 use crate::{Event, EventError};
 use boon::{Compiler, ErrorKind, OutputError, SchemaIndex, ValidationError};
 use std::collections::HashMap;
 use std::path::Path;
 
-/// JSON Schemas of events, one for each type and version. What has none passes unseen, and so does a tombstone. No text here
-/// holds a part of a payload.
+/// Compiled JSON Schemas, one per event type and schema version. Tombstones and events without a schema always pass.
+/// Error messages never contain payload data.
 ///
 /// ```
 /// # let folder = tempfile::tempdir()?;
@@ -15,36 +15,36 @@ use std::path::Path;
 /// let schemas = postbox::Schemas::read(folder)?; // once, at the start
 /// let event = postbox::Event::new("order", "42", "order.placed").json_text("{}");
 /// let error = schemas.check(&event).unwrap_err(); // before it is published
-/// assert_eq!(error.to_string(), "the payload does not fit order.placed.1.json: /required total");
+/// assert_eq!(error.to_string(), "the payload does not match order.placed.1.json: /required total");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Schemas {
-    all: boon::Schemas,
+    compiled: boon::Schemas,
     /// By event type, then by version.
-    found: HashMap<String, HashMap<i32, SchemaIndex>>,
+    by_type: HashMap<String, HashMap<i32, SchemaIndex>>,
 }
 
-/// The folder cannot be used.
+/// The schema directory could not be loaded.
 #[derive(Debug, thiserror::Error)]
-#[error("{what}; mend: {remedy}")]
+#[error("{what}; hint: {remedy}")]
 pub struct SchemasError {
-    /// What is wrong with it.
+    /// A description of the problem.
     pub what: String,
-    /// What mends it.
+    /// How to fix the problem.
     pub remedy: &'static str,
 }
 
 impl Schemas {
-    /// Those of each file `TYPE.VERSION.json` in the folder. Folders below hold what these refer to.
+    /// Compiles every `TYPE.VERSION.json` file in `folder`. Put shared `$ref` targets in subdirectories.
     ///
     /// # Errors
-    /// The folder cannot be read, or has none; a file is no schema, or its name says no type and version.
+    /// Fails if the directory is unreadable or has no schemas, or if a `.json` file is misnamed or not a valid schema.
     pub fn read(folder: &Path) -> Result<Schemas, SchemasError> {
-        let wrong = |what: String, remedy| SchemasError { what, remedy };
+        let invalid = |what: String, remedy| SchemasError { what, remedy };
         let listed = std::fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let listed =
-            listed.map_err(|error| wrong(format!("{}: {error}", folder.display()), "name a folder that is there"))?;
-        let (mut all, mut compiler, mut found) = (boon::Schemas::new(), Compiler::new(), HashMap::new());
+        let listed = listed
+            .map_err(|error| invalid(format!("{}: {error}", folder.display()), "specify a readable directory"))?;
+        let (mut compiled, mut compiler, mut by_type) = (boon::Schemas::new(), Compiler::new(), HashMap::new());
         for path in
             listed.into_iter().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "json"))
         {
@@ -53,54 +53,53 @@ impl Schemas {
             let Some((event_type, version)) =
                 name.and_then(|(name, version)| Some((name, version.parse::<i32>().ok()?)))
             else {
-                let remedy = "name it as in order.placed.1.json; what schemas share goes into a folder below";
-                return Err(wrong(format!("{shown} names no event type and version"), remedy));
+                let remedy = "use a name like order.placed.1.json, or move a shared schema into a subdirectory";
+                return Err(invalid(format!("{shown} has no event type and version in its name"), remedy));
             };
-            let index = compiler.compile(&path.to_string_lossy(), &mut all);
+            let index = compiler.compile(&path.to_string_lossy(), &mut compiled);
             let index = index.map_err(|error| {
-                let what = format!("{shown} is no JSON Schema that can be used: {error:#}");
-                wrong(what, "mend the file, or take it away")
+                let what = format!("{shown} is not a valid JSON Schema: {error:#}");
+                invalid(what, "fix or remove the file")
             })?;
-            found.entry(event_type.to_owned()).or_insert_with(HashMap::new).insert(version, index);
+            by_type.entry(event_type.to_owned()).or_insert_with(HashMap::new).insert(version, index);
         }
-        if found.is_empty() {
-            let remedy = "a file for each type and version, as order.placed.1.json";
-            return Err(wrong(format!("{} has no schema", folder.display()), remedy));
+        if by_type.is_empty() {
+            let remedy = "add one file per event type and version, such as order.placed.1.json";
+            return Err(invalid(format!("{} has no schema files", folder.display()), remedy));
         }
-        Ok(Schemas { all, found })
+        Ok(Schemas { compiled, by_type })
     }
 
-    /// Whether the event fits the schema of its type and version.
+    /// Validates the event's payload against the schema for its type and version.
     ///
     /// # Errors
-    /// `Schema`, with the rule that its payload breaks.
+    /// [`EventError::Schema`], which names the violated rule.
     pub fn check(&self, event: &Event) -> Result<(), EventError> {
         let payload = event.payload.as_ref().map(String::as_bytes).or(event.payload_binary.as_deref());
         self.check_payload(&event.event_type, event.schema_version, payload).map_err(|why| EventError::Schema { why })
     }
 
-    /// Whether a payload of this event type and schema version does.
+    /// Validates a raw payload against the schema for `event_type` and `version`.
     ///
     /// # Errors
-    /// In words, the rule that it breaks.
+    /// Returns a message that names the violated rule.
     pub fn check_payload(&self, event_type: &str, version: i32, payload: Option<&[u8]>) -> Result<(), String> {
-        let Some(schema) = self.found.get(event_type).and_then(|versions| versions.get(&version)) else {
+        let Some(schema) = self.by_type.get(event_type).and_then(|versions| versions.get(&version)) else {
             return Ok(());
         };
         let Some(payload) = payload else { return Ok(()) }; // a tombstone has no content
-        let told = |what: String| format!("the payload does not fit {event_type}.{version}.json: {what}");
-        let value =
-            serde_json::from_slice(payload).map_err(|error| told(format!("it cannot be read as JSON: {error}")))?;
-        self.all.validate(&value, *schema).map_err(|error| told(rule(&error)))
+        let mismatch = |what: String| format!("the payload does not match {event_type}.{version}.json: {what}");
+        let value = serde_json::from_slice(payload).map_err(|error| mismatch(format!("invalid JSON: {error}")))?;
+        self.compiled.validate(&value, *schema).map_err(|error| mismatch(violated_rule(&error)))
     }
 }
 
-/// Where the schema stands that the payload breaks, as in `/properties/total/type`. By the schema's own words alone: a path within the payload
-/// can hold names that are somebody's data.
-fn rule(error: &ValidationError<'_, '_>) -> String {
+/// Returns the location of the violated rule in the schema, such as `/properties/total/type`. The location in the
+/// payload is omitted, because object keys can be personal data.
+fn violated_rule(error: &ValidationError<'_, '_>) -> String {
     let output = error.basic_output();
-    let OutputError::Branch(rules) = &output.error else { return "it takes nothing".into() };
-    let Some(first) = rules.first() else { return "it takes nothing".into() };
+    let OutputError::Branch(rules) = &output.error else { return "the schema rejects every value".into() };
+    let Some(first) = rules.first() else { return "the schema rejects every value".into() };
     match &first.error {
         OutputError::Leaf(ErrorKind::Required { want }) => format!("{} {}", first.keyword_location, want.join(", ")),
         _ => first.keyword_location.clone(),
@@ -132,10 +131,10 @@ mod tests {
             (r#"{"total": "secret"}"#, "/properties/total/$ref/type"),
             (r#"{"secret": 1}"#, "/required total"),
             (r#"{"total": 1, "by": {"secret": "secret"}}"#, "/properties/by/additionalProperties/type"),
-            ("secret", "it cannot be read as JSON"),
+            ("secret", "invalid JSON"),
         ] {
             let said = check(2, payload).unwrap_err();
-            let whole = format!("the payload does not fit order.placed.2.json: {rule}");
+            let whole = format!("the payload does not match order.placed.2.json: {rule}");
             assert!(said.starts_with(&whole) && !said.contains("secret"), "{said}");
         }
     }
@@ -143,9 +142,9 @@ mod tests {
     #[test]
     fn a_file_that_is_no_schema_or_says_no_version_is_refused_by_name() {
         for (name, text, why) in [
-            ("a.1.json", r#"{"type": "strnig"}"#, "no JSON Schema"),
-            ("a.1.json", "{", "no JSON Schema"),
-            ("a.1.json", r#"{"$ref": "https://example.com/money.json"}"#, "no JSON Schema"),
+            ("a.1.json", r#"{"type": "strnig"}"#, "not a valid JSON Schema"),
+            ("a.1.json", "{", "not a valid JSON Schema"),
+            ("a.1.json", r#"{"$ref": "https://example.com/money.json"}"#, "not a valid JSON Schema"),
             ("placed.json", "{}", "no event type and version"),
             ("README", "", "has no schema"),
         ] {

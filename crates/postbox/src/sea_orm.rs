@@ -1,4 +1,4 @@
-//! The transaction of sea-orm 2, on PostgreSQL.
+//! Implements [`Transaction`] for sea-orm 2 on PostgreSQL.
 
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use ::sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, DbErr, RuntimeErr, Statement};
@@ -22,19 +22,19 @@ impl Transaction for &DatabaseTransaction {
             Value::Bool(yes) => yes.into(),
         });
         let statement = Statement::from_sql_and_values(DbBackend::Postgres, sql, values);
-        let row = self.query_one_raw(statement).await.map_err(failed)?;
-        row.map_or(Ok(None), |row| row.try_get_by_index(0)).map_err(failed)
+        let row = self.query_one_raw(statement).await.map_err(database_error)?;
+        row.map_or(Ok(None), |row| row.try_get_by_index(0)).map_err(database_error)
     }
 }
 
-fn failed(error: DbErr) -> DatabaseError {
-    let refused = match &error {
+fn database_error(error: DbErr) -> DatabaseError {
+    let server_error = match &error {
         DbErr::Exec(RuntimeErr::SqlxError(error)) | DbErr::Query(RuntimeErr::SqlxError(error)) => {
             error.as_database_error()
         }
         _ => None,
     };
-    let state = refused.and_then(|error| error.code()).map(|code| code.into_owned());
-    let message = refused.map_or_else(|| error.to_string(), |error| error.message().to_owned());
+    let state = server_error.and_then(|error| error.code()).map(|code| code.into_owned());
+    let message = server_error.map_or_else(|| error.to_string(), |error| error.message().to_owned());
     DatabaseError::new(state, message, error)
 }

@@ -1,10 +1,10 @@
-//! The transactions of sqlx 0.9, and of 0.8 for those who have not moved yet.
+//! Implements [`Transaction`] for sqlx 0.9 and 0.8, and the sqlx-only shortcut `Inbox::begin`.
 
 #[cfg(feature = "sqlx")]
 use crate::InOrder;
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 
-/// The two versions differ in how a text becomes a statement.
+/// The two versions differ only in how they accept a dynamic SQL string.
 macro_rules! sqlx {
     ($sqlx:ident, $statement:expr, $error:ident) => {
         fn $error(error: ::$sqlx::Error) -> DatabaseError {
@@ -32,7 +32,8 @@ macro_rules! sqlx {
                         Value::Bool(yes) => query.bind(yes),
                     };
                 }
-                // Kept where the application's own statements are: behind a pooler in transaction mode, none may be.
+                // Cache the statement only if the application caches its own. Named statements can fail behind a pooler
+                // in transaction mode.
                 let query = query.persistent(self.cached_statements_size() > 0);
                 Ok(query.fetch_optional(&mut **self).await.map_err($error)?.flatten())
             }
@@ -40,35 +41,38 @@ macro_rules! sqlx {
     };
 }
 
-// Safe: the one thing put into the text is the schema's name, quoted.
+// `AssertSqlSafe` holds because the only interpolated value is the quoted schema name.
 #[cfg(feature = "sqlx")]
 sqlx!(sqlx, ::sqlx::AssertSqlSafe, error_of);
 #[cfg(feature = "sqlx-08")]
 sqlx!(sqlx_08, std::convert::identity, error_of_08);
 
-/// Begins a transaction by this statement. A caller that is dropped meanwhile, as a handler whose client has gone, would have the driver give its
-/// connection back with a transaction open, for others to go on in. So another task waits for it then, and rolls back what nobody wants any more.
+/// Begins a transaction with `statement`, safely under cancellation.
+///
+/// If a future is dropped during `BEGIN`, for example because the HTTP client disconnected, sqlx returns the connection
+/// to the pool with the transaction open. Here a background task finishes the call and rolls back instead.
 #[cfg(feature = "sqlx")]
 pub(crate) async fn begin_transaction(
     pool: &::sqlx::PgPool,
     statement: String,
 ) -> Result<::sqlx::Transaction<'static, ::sqlx::Postgres>, ::sqlx::Error> {
     let pool = pool.clone();
-    // The application's own may have left one there: what others wrote in it since, and took for committed, is.
+    // The application may have leaked a transaction on this connection in the same way. Commit it first, because later
+    // users of the connection believe that their writes were committed.
     let statement = format!("BEGIN; COMMIT; {statement}");
     let mut unfinished =
-        Unfinished(Some(Box::pin(async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await })));
-    let begun = unfinished.0.as_mut().expect("it was put there").await;
+        FinishOnDrop(Some(Box::pin(async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await })));
+    let begun = unfinished.0.as_mut().expect("the future was just stored").await;
     unfinished.0 = None;
     begun
 }
 
-/// Dropped, it leaves its future to a task. A task from the start would cost each transaction two more wake-ups.
+/// Spawns its future when dropped. Always spawning would cost every transaction two more wake-ups.
 #[cfg(feature = "sqlx")]
-struct Unfinished<F: Future<Output: Send> + Send + 'static>(Option<F>);
+struct FinishOnDrop<F: Future<Output: Send> + Send + 'static>(Option<F>);
 
 #[cfg(feature = "sqlx")]
-impl<F: Future<Output: Send> + Send + 'static> Drop for Unfinished<F> {
+impl<F: Future<Output: Send> + Send + 'static> Drop for FinishOnDrop<F> {
     fn drop(&mut self) {
         if let Some(future) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
@@ -80,36 +84,43 @@ impl<F: Future<Output: Send> + Send + 'static> Drop for Unfinished<F> {
 
 #[cfg(feature = "sqlx")]
 impl crate::Inbox {
-    /// Begins a transaction that has accepted the event: have its effect in it. `None`: it had its effect, there is nothing to do. It costs one
-    /// message less than to begin and then to [accept](Self::accept). The server takes a duplicate for an error, and writes it into its log.
+    /// Begins a transaction and accepts the event in it. Apply the event in the returned transaction. Returns `None`
+    /// for a duplicate.
+    ///
+    /// This saves one round trip compared with `BEGIN` followed by [`accept`](Self::accept). In exchange, PostgreSQL
+    /// logs each duplicate as a unique violation.
     ///
     /// ```
-    /// async fn paid(pool: &sqlx::PgPool, inbox: &postbox::Inbox, event_id: postbox::EventId) -> Result<(), Box<dyn std::error::Error>> {
+    /// async fn paid(
+    ///     pool: &sqlx::PgPool,
+    ///     inbox: &postbox::Inbox,
+    ///     event_id: postbox::EventId,
+    /// ) -> Result<(), Box<dyn std::error::Error>> {
     ///     let Some(mut tx) = inbox.begin(pool, event_id).await? else { return Ok(()) };
     ///     sqlx::query("INSERT INTO payments (invoice) VALUES (42)").execute(&mut *tx).await?;
-    ///     Ok(tx.commit().await?) // and only now acknowledge the event
+    ///     Ok(tx.commit().await?) // acknowledge the event only after the commit
     /// }
     /// ```
     ///
     /// # Errors
-    /// What the database said.
+    /// Returns the database error if the statement fails.
     pub async fn begin(
         &self,
         pool: &::sqlx::PgPool,
         event_id: crate::EventId,
     ) -> Result<Option<::sqlx::Transaction<'static, ::sqlx::Postgres>>, DatabaseError> {
         let (name, prepare) = self.prepare_statement();
-        // BEGIN takes what stood before it in the message into its transaction. Where that fails, none was begun.
+        // BEGIN adopts the earlier statements of the same query. If EXECUTE fails, no transaction is left open.
         let begin = format!("EXECUTE {name} ('{event_id}'); BEGIN");
         let mut begun = begin_transaction(pool, begin.clone()).await;
-        let database = |error: &::sqlx::Error, state| {
+        let table_if_sqlstate = |error: &::sqlx::Error, state| {
             error
                 .as_database_error()
                 .filter(|error| error.code().as_deref() == Some(state))
                 .map(|error| error.table().map(str::to_owned))
         };
-        if begun.as_ref().is_err_and(|error| database(error, "26000").is_some()) {
-            // A connection that has not prepared it; the next one of the pool may have.
+        if begun.as_ref().is_err_and(|error| table_if_sqlstate(error, "26000").is_some()) {
+            // This connection lacks the prepared statement. The retry may get a connection that has it.
             let prepare = prepare.replace('\\', r"\\").replace('\'', "''");
             let prepare = format!(
                 "DO ${name}$ BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE name = '{name}') THEN \
@@ -123,12 +134,14 @@ impl crate::Inbox {
                 self.expire(&mut tx, event_id).await?;
                 Ok(Some(tx))
             }
-            // Of the inbox, and not of a transaction that somebody had left open.
-            Err(error) if database(&error, "23505").flatten().is_some_and(|table| table.starts_with("inbox")) => {
+            // Check the table, because committing a leaked transaction can also raise a unique violation.
+            Err(error)
+                if table_if_sqlstate(&error, "23505").flatten().is_some_and(|table| table.starts_with("inbox")) =>
+            {
                 self.count(InOrder::Duplicate, 1);
                 Ok(None)
             }
-            Err(error) => Err(self.told(error_of(error))),
+            Err(error) => Err(self.add_context(error_of(error))),
         }
     }
 }

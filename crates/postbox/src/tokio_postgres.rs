@@ -1,4 +1,4 @@
-//! The transaction of tokio-postgres, and of the pools whose transactions deref to it.
+//! Implements [`Transaction`] for tokio-postgres. This also covers pools whose transactions dereference to its type.
 
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use ::tokio_postgres::types::{ToSql, Type};
@@ -25,7 +25,7 @@ impl Transaction for &mut ::tokio_postgres::Transaction<'_> {
 impl Transaction for &::tokio_postgres::Transaction<'_> {
     async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
         let values: Vec<_> = values.iter().map(typed).collect();
-        // Types given: one round trip, no named statement, so it works behind a transaction pooler.
+        // Explicit types need one round trip and no named statement, so this works behind a transaction pooler.
         match self.query_typed(sql, &values).await {
             Ok(rows) => Ok(rows.first().and_then(|row| row.get(0))),
             Err(e) => {

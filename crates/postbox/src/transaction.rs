@@ -1,13 +1,27 @@
-//! One statement of ours in the transaction that the caller owns, whatever driver it has. Nothing here opens a connection, begins
-//! or commits, or repeats: errors of the transaction are the caller's.
+//! The driver abstraction: runs one statement in the caller's PostgreSQL transaction. It never connects, begins,
+//! commits or retries. Each driver module implements [`Transaction`].
 
 use std::future::Future;
 
-/// A transaction of the caller's, of a driver whose feature is on. Implemented here only, and not for what would write
-/// on its own:
+/// An open PostgreSQL transaction of a supported driver.
+///
+/// | Cargo feature | What to pass |
+/// |---|---|
+/// | `sqlx` (0.9), `sqlx-08` | `&mut sqlx::Transaction` |
+/// | `tokio-postgres` | `&tokio_postgres::Transaction` |
+/// | `sea-orm` | `&sea_orm::DatabaseTransaction` |
+/// | `diesel` | `postbox::diesel::Tx::of(connection)?` |
+/// | `diesel-async` | `postbox::diesel::Tx::of_async(connection)?` |
+/// | `axum` | `&mut postbox::axum::Tx` |
+///
+/// The trait is sealed. Pools and plain connections do not implement it, because they would commit the event separately
+/// from your data. The second example therefore does not compile.
 /// ```
 /// # #[cfg(feature = "tokio-postgres")]
-/// async fn place(client: &mut tokio_postgres::Client, outbox: &postbox::Outbox) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn place(
+///     client: &mut tokio_postgres::Client,
+///     outbox: &postbox::Outbox,
+/// ) -> Result<(), Box<dyn std::error::Error>> {
 ///     let tx = client.transaction().await?;
 ///     outbox.publish(&tx, &postbox::Event::new("order", "42", "order.placed")).await?;
 ///     Ok(tx.commit().await?)
@@ -15,7 +29,10 @@ use std::future::Future;
 /// ```
 /// ```compile_fail
 /// # #[cfg(feature = "tokio-postgres")]
-/// async fn place(client: &mut tokio_postgres::Client, outbox: &postbox::Outbox) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn place(
+///     client: &mut tokio_postgres::Client,
+///     outbox: &postbox::Outbox,
+/// ) -> Result<(), Box<dyn std::error::Error>> {
 ///     outbox.publish(&*client, &postbox::Event::new("order", "42", "order.placed")).await?;
 ///     Ok(())
 /// }
@@ -23,10 +40,10 @@ use std::future::Future;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a transaction that postbox can write in",
-    note = "begin a transaction, write your data in it, and pass `&mut tx`; switch on the feature of your driver"
+    note = "begin a transaction, write your data in it, and pass `&mut tx`; enable the Cargo feature of your driver"
 )]
 pub trait Transaction: sealed::Sealed + Send {
-    /// Runs a statement and gives the first column of its first row, which is a text.
+    /// Runs a statement and returns the first column of the first row, which must be text.
     #[doc(hidden)]
     fn ask(self, sql: &str, values: &[Value<'_>])
     -> impl Future<Output = Result<Option<String>, DatabaseError>> + Send;
@@ -36,7 +53,7 @@ pub(crate) mod sealed {
     pub trait Sealed {}
 }
 
-/// What statements are given. Few kinds, so that no driver needs its own features for JSON and UUIDs.
+/// A statement parameter. Only basic types are used, so that no driver needs its JSON or UUID feature.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
@@ -53,15 +70,15 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// What is said where a part of the schema is not there.
-pub(crate) fn missing(part: &str) -> String {
+/// Returns the error suffix for a schema part that is not installed.
+pub(crate) fn migrate_hint(part: &str) -> String {
     match part {
-        "outbox" => ": there is no outbox of this version, run `postbox migrate`".into(),
-        part => format!(": its tables are not there, run `postbox migrate {part}`"),
+        "outbox" => "; hint: the outbox is missing or outdated, run `postbox migrate`".into(),
+        part => format!("; hint: the tables are missing, run `postbox migrate {part}`"),
     }
 }
 
-/// The database refused; its transaction is to be rolled back.
+/// A database statement failed. Roll the transaction back. The driver's error is available as the `source`.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct DatabaseError {
@@ -80,26 +97,27 @@ impl DatabaseError {
         DatabaseError { message: message.into(), sqlstate, source: source.into() }
     }
 
-    /// Says what was not done, and what mends it: `part` is that of the schema.
-    pub(crate) fn of(mut self, what: impl std::fmt::Display, part: &str) -> DatabaseError {
+    /// Prefixes the message with the failed operation. Adds a hint if the schema `part` or a privilege is missing.
+    pub(crate) fn context(mut self, what: impl std::fmt::Display, part: &str) -> DatabaseError {
         let remedy = match self.sqlstate() {
             // No such schema, table or function.
-            Some("3F000" | "42P01" | "42883") => missing(part),
-            Some("42501") => format!(
-                ": this role lacks the rights for it, run the SQL of `postbox migrate {part} --print --roles WRITER,RELAY`"
-            ),
+            Some("3F000" | "42P01" | "42883") => migrate_hint(part),
+            Some("42501") => {
+                format!("; hint: grant the privileges printed by `postbox migrate {part} --print --roles WRITER,RELAY`")
+            }
             _ => String::new(),
         };
         self.message = format!("{what}: {}{remedy}", self.message);
         self
     }
 
-    /// PostgreSQL's code, or one of ours, which begin with PB.
+    /// Returns the SQLSTATE, if there is one. Codes that start with `PB` come from postbox and are listed in
+    /// `docs/reference/sql.md`.
     pub fn sqlstate(&self) -> Option<&str> {
         self.sqlstate.as_deref()
     }
 
-    /// Another transaction was in the way (40001, 40P01): begin this one again, from its first statement.
+    /// Returns `true` for a serialization failure (40001) or a deadlock (40P01). Retry the whole transaction.
     pub fn is_conflict(&self) -> bool {
         matches!(self.sqlstate(), Some("40001" | "40P01"))
     }

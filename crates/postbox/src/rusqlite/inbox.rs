@@ -1,12 +1,12 @@
-//! The consumer's side on SQLite: an event has its effect once, however often it is delivered.
+//! Consumer-side deduplication on SQLite: records each event in the transaction that applies it.
 
-use super::{InTransaction, failed, table};
+use super::{InTransaction, database_error, table};
 use crate::inbox::Counts;
 use crate::{DatabaseError, EventId, InOrder};
 use ::rusqlite::{OptionalExtension, params};
 use std::sync::Arc;
 
-/// What a consumer has applied, in the file of its effects. See [`crate::Inbox`].
+/// Records which events a consumer has applied, in the SQLite file that the consumer writes to. See [`crate::Inbox`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -30,40 +30,47 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Inbox {
     consumer: String,
-    accepted: String,
-    position: String,
+    inbox_table: String,
+    position_table: String,
     counts: Arc<Counts>,
 }
 
 impl Inbox {
-    /// The inbox of a consumer, in the tables `postbox_*`.
+    /// Creates the inbox of the named consumer, in the tables `postbox_*`.
     pub fn new(consumer: impl Into<String>) -> Inbox {
-        Inbox { consumer: consumer.into(), accepted: String::new(), position: String::new(), counts: Arc::default() }
-            .schema("postbox")
+        Inbox {
+            consumer: consumer.into(),
+            inbox_table: String::new(),
+            position_table: String::new(),
+            counts: Arc::default(),
+        }
+        .schema("postbox")
     }
 
-    /// In the tables with this prefix.
+    /// Sets the table prefix, `postbox` by default.
     pub fn schema(mut self, schema: &str) -> Inbox {
-        (self.accepted, self.position) = (table(schema, "inbox"), table(schema, "inbox_position"));
+        (self.inbox_table, self.position_table) = (table(schema, "inbox"), table(schema, "inbox_position"));
         self
     }
 
-    /// True the first time: have the event's effect in this transaction. False: it had its effect, there is nothing to do.
+    /// Records the event id. Returns `true` if the event is new: apply it in this transaction. Returns `false` for a
+    /// duplicate.
     ///
     /// # Errors
-    /// What SQLite said.
+    /// Returns the SQLite error if the statement fails.
     pub fn accept(&self, tx: &impl InTransaction, event_id: EventId) -> Result<bool, DatabaseError> {
-        let sql = format!("INSERT INTO {} (consumer, event_id) VALUES (?1, ?2) ON CONFLICT DO NOTHING", self.accepted);
-        let new = tx.execute(&sql, params![self.consumer, event_id.to_string()]).map_err(|e| self.failed(e))? == 1;
+        let sql =
+            format!("INSERT INTO {} (consumer, event_id) VALUES (?1, ?2) ON CONFLICT DO NOTHING", self.inbox_table);
+        let new = tx.execute(&sql, params![self.consumer, event_id.to_string()]).map_err(|e| self.map_error(e))? == 1;
         self.counts.add(if new { InOrder::Apply } else { InOrder::Duplicate }, 1);
         Ok(new)
     }
 
-    /// Has the effect if the event is new, and gives what it returns; `None`: it had its effect before. Where the effect fails, roll
-    /// the transaction back, and the event will be new again.
+    /// Runs `effect` if the event is new and returns its result. Returns `None` for a duplicate. If `effect` fails,
+    /// roll the transaction back, so that the next delivery counts as new.
     ///
     /// # Errors
-    /// What SQLite said, or the effect.
+    /// Returns the SQLite error or the error of `effect`.
     pub fn once<T: InTransaction, R, E: From<DatabaseError>>(
         &self,
         tx: &T,
@@ -73,10 +80,11 @@ impl Inbox {
         if self.accept(tx, event_id)? { effect(tx).map(Some) } else { Ok(None) }
     }
 
-    /// For effects that add up, and whose order counts. See [`crate::Inbox::accept_in_order`].
+    /// Accepts the event only if `seq` is the aggregate's next sequence number. See [`crate::Inbox::accept_in_order`].
     ///
     /// # Errors
-    /// What SQLite said; that another event had this number, or that it is below 1.
+    /// Fails with SQLSTATE 23505 if the last applied event has the same number but a different id, with PB005 if `seq`
+    /// is below 1, or with the SQLite error.
     pub fn accept_in_order(
         &self,
         tx: &impl InTransaction,
@@ -84,9 +92,11 @@ impl Inbox {
         seq: i64,
         event_id: EventId,
     ) -> Result<InOrder, DatabaseError> {
-        let (table, id) = (&self.position, event_id.to_string());
+        let (table, id) = (&self.position_table, event_id.to_string());
         if seq < 1 {
-            let text = format!("event {id} of {aggregate_type}/{aggregate_id} has the number {seq}: they count from 1");
+            let text = format!(
+                "event {id} of {aggregate_type}/{aggregate_id} has sequence number {seq}; hint: number events from 1"
+            );
             return Err(DatabaseError::new(Some("PB005".into()), text.clone(), text));
         }
         let sql =
@@ -94,8 +104,8 @@ impl Inbox {
         let key = params![self.consumer, aggregate_type, aggregate_id];
         let row = |row: &::rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
         let last: Option<(i64, Option<String>)> =
-            tx.query_row(&sql, key, row).optional().map_err(|e| self.failed(e))?;
-        let what = match last {
+            tx.query_row(&sql, key, row).optional().map_err(|e| self.map_error(e))?;
+        let outcome = match last {
             Some((last, Some(other))) if last == seq && !other.eq_ignore_ascii_case(&id) => {
                 let text =
                     format!("{aggregate_type}/{aggregate_id} has two events with the number {seq}: {other} and {id}");
@@ -104,20 +114,20 @@ impl Inbox {
             _ if last.as_ref().map_or(0, |(last, _)| *last).max(0) == seq - 1 => {
                 let sql = format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2, ?3, ?4, ?5)");
                 let written = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq, id]);
-                written.map_err(|e| self.failed(e))?;
+                written.map_err(|e| self.map_error(e))?;
                 InOrder::Apply
             }
             Some((last, _)) if last >= seq => InOrder::Duplicate,
             _ => InOrder::Gap,
         };
-        self.counts.add(what, 1);
-        Ok(what)
+        self.counts.add(outcome, 1);
+        Ok(outcome)
     }
 
-    /// For effects that replace the whole state. See [`crate::Inbox::accept_newer`].
+    /// Records `seq` and returns `true` if it is the aggregate's newest version. See [`crate::Inbox::accept_newer`].
     ///
     /// # Errors
-    /// What SQLite said.
+    /// Returns the SQLite error if the statement fails.
     pub fn accept_newer(
         &self,
         tx: &impl InTransaction,
@@ -127,20 +137,20 @@ impl Inbox {
         let sql = format!(
             "INSERT INTO {} AS p VALUES (?1, ?2, ?3, ?4, NULL)
              ON CONFLICT DO UPDATE SET seq = excluded.seq, event_id = NULL WHERE p.seq < excluded.seq",
-            self.position
+            self.position_table
         );
         let newer = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq]);
-        let newer = newer.map_err(|e| self.failed(e))? == 1;
+        let newer = newer.map_err(|e| self.map_error(e))? == 1;
         self.counts.add(if newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
         Ok(newer)
     }
 
-    /// How often this process was told so, through this value and its clones; what was rolled back is in it.
-    pub fn count_of(&self, what: InOrder) -> u64 {
-        self.counts.get(what)
+    /// Returns how often this inbox and its clones produced the given outcome, including in rolled-back transactions.
+    pub fn count_of(&self, outcome: InOrder) -> u64 {
+        self.counts.get(outcome)
     }
 
-    fn failed(&self, e: ::rusqlite::Error) -> DatabaseError {
-        failed(&format!("the inbox of {}", self.consumer), "inbox", e)
+    fn map_error(&self, e: ::rusqlite::Error) -> DatabaseError {
+        database_error(&format!("cannot update the inbox of consumer {}", self.consumer), "inbox", e)
     }
 }

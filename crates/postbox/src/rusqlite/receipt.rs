@@ -1,10 +1,10 @@
-//! Receipts of requests on SQLite. It has one writer at a time, so nobody waits here for a request that is being worked on.
+//! Idempotent requests on SQLite. SQLite has one writer at a time, so two requests never hold a key concurrently.
 
-use super::{InTransaction, failed, table};
+use super::{InTransaction, database_error, table};
 use crate::{DatabaseError, ReceiptError};
 use ::rusqlite::params;
 
-/// One request, known by operation, key and a hash of what it asked. See [`crate::Receipt`].
+/// The idempotency record of one request: a retry gets the stored response. See [`crate::Receipt`].
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,7 +16,7 @@ use ::rusqlite::params;
 ///     let answer = match receipt.begin(&tx)? {
 ///         Some(answer) => answer,
 ///         None => {
-///             let answer = r#"{"id": 42}"#; // here the order is saved
+///             let answer = r#"{"id": 42}"#; // save the order here
 ///             receipt.finish(&tx, answer)?;
 ///             answer.into()
 ///         }
@@ -48,68 +48,75 @@ impl Receipt {
         }
     }
 
-    /// Whose key it is, so that tenants cannot see each other's answers.
+    /// Scopes the key to a tenant, so that tenants cannot see each other's responses.
     pub fn tenant(mut self, tenant: impl Into<String>) -> Receipt {
         self.tenant = tenant.into();
         self
     }
 
-    /// In the tables with this prefix.
+    /// Sets the table prefix, `postbox` by default.
     pub fn schema(mut self, schema: &str) -> Receipt {
         self.table = table(schema, "request");
         self
     }
 
-    /// `None`: do what is asked for, in this transaction. `Some`: it was done, and this is the answer of then.
+    /// Claims the key. Returns `None` for a new request: do the work in this transaction, then call
+    /// [`Receipt::finish`]. For a completed request, returns the stored response.
     ///
     /// # Errors
-    /// `Reused`; else what SQLite said, or that the request was committed without its answer.
+    /// - [`ReceiptError::Reused`] if the key was used with a different `request_hash`.
+    /// - [`ReceiptError::Database`] if a statement fails, or the original request committed without a response.
     pub fn begin(&self, tx: &impl InTransaction) -> Result<Option<String>, ReceiptError> {
         let sql = format!(
             "INSERT INTO {} (operation, tenant, key, request_hash) VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING",
             self.table
         );
         let new = tx.execute(&sql, params![self.operation, self.tenant, self.key, self.request_hash]);
-        if new.map_err(|e| self.failed(e))? == 1 {
+        if new.map_err(|e| self.map_error(e))? == 1 {
             return Ok(None);
         }
         let sql =
             format!("SELECT request_hash, response FROM {} WHERE (operation, tenant, key) = (?1, ?2, ?3)", self.table);
         let row = |row: &::rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
         let found = tx.query_row(&sql, params![self.operation, self.tenant, self.key], row);
-        let (hash, answer): (String, Option<String>) = found.map_err(|e| self.failed(e))?;
+        let (hash, answer): (String, Option<String>) = found.map_err(|e| self.map_error(e))?;
         if hash != self.request_hash {
             return Err(ReceiptError::Reused);
         }
         answer.map(Some).ok_or_else(|| {
             let text = format!(
-                "the receipt of {} was committed without an answer: `finish` comes before COMMIT",
+                "request {} was committed without a response; hint: call `finish` before committing",
                 self.operation
             );
             DatabaseError::new(None, text.clone(), text).into()
         })
     }
 
-    /// Keeps the answer, JSON, for whoever repeats the request.
+    /// Stores `response`, which must be JSON, for retries of the request.
     ///
     /// # Errors
-    /// What SQLite said: it was not begun, or the answer is no JSON.
+    /// [`ReceiptError::Database`] if the request was not begun, already has a response, or `response` is not JSON.
     pub fn finish(&self, tx: &impl InTransaction, response: &str) -> Result<(), ReceiptError> {
         let sql = format!(
             "UPDATE {} SET response = ?4 WHERE (operation, tenant, key) = (?1, ?2, ?3) AND response IS NULL",
             self.table
         );
-        match tx.execute(&sql, params![self.operation, self.tenant, self.key, response]).map_err(|e| self.failed(e))? {
+        match tx
+            .execute(&sql, params![self.operation, self.tenant, self.key, response])
+            .map_err(|e| self.map_error(e))?
+        {
             1 => Ok(()),
             _ => {
-                let text =
-                    format!("the receipt of {} was not begun in this transaction, or has its answer", self.operation);
+                let text = format!(
+                    "request {} was not begun or already has a response; hint: call `begin`, then `finish` once",
+                    self.operation
+                );
                 Err(DatabaseError::new(None, text.clone(), text).into())
             }
         }
     }
 
-    fn failed(&self, e: ::rusqlite::Error) -> ReceiptError {
-        failed(&format!("the receipt of {}", self.operation), "requests", e).into()
+    fn map_error(&self, e: ::rusqlite::Error) -> ReceiptError {
+        database_error(&format!("cannot record request {}", self.operation), "requests", e).into()
     }
 }

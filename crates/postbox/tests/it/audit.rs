@@ -1,4 +1,4 @@
-//! One transaction carries the business write, its audit entry, the receipt and the events: all, or none.
+//! The business write, audit entry, idempotency record and events commit atomically.
 
 use crate::db::Db;
 use postbox::{Event, Receipt, audit, publish};
@@ -61,7 +61,7 @@ async fn what_a_transaction_published_can_be_asked_in_it() {
     assert_eq!((&*stock.event_type, &stock.payload), ("stock.reserved", &None));
     publish(&mut tx, &Event::new("stock", "1", "stock.counted").json_text("1e400")).await.unwrap();
     let error = outbox.published(&mut tx).await.unwrap_err();
-    assert!(error.to_string().contains("cannot show"), "{error}");
+    assert!(error.to_string().contains("cannot decode"), "{error}");
     let nobody =
         "CREATE ROLE reads_no_outbox; GRANT USAGE ON SCHEMA postbox TO reads_no_outbox; SET LOCAL ROLE reads_no_outbox";
     sqlx::raw_sql(nobody).execute(&mut *tx).await.unwrap();

@@ -1,4 +1,4 @@
-//! A fresh database with an outbox for each test, and connections to it by both drivers.
+//! Test fixture: a fresh PostgreSQL database with the full schema, and tokio-postgres and sqlx connections to it.
 
 use postbox::schema::POSTGRES;
 use postbox_testkit::services::{PgVersion, Postgres};

@@ -1,4 +1,4 @@
-//! An event is written by each driver that has a feature, and shares the fate of its transaction.
+//! Every supported driver publishes events that commit or roll back with the transaction.
 
 use crate::db::Db;
 use postbox::{DatabaseError, Event, EventId, Inbox, PublishError};

@@ -1,4 +1,4 @@
-//! Handlers of axum that clients call more than once.
+//! The axum idempotency middleware under repeated and concurrent requests.
 
 use crate::db::Db;
 use axum::body::{Body, to_bytes};
@@ -108,7 +108,7 @@ async fn case_i4_while_the_first_request_is_worked_on_others_are_told() {
     crate::db::wait_for(&client, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)")
         .await;
     let (status, _, problem, _) = told(&app, wait()).await;
-    assert!(status == 409 && problem.contains("being worked on"), "{problem}");
+    assert!(status == 409 && problem.contains("in progress"), "{problem}");
     client.batch_execute("SELECT pg_advisory_unlock(7)").await.unwrap();
     assert_eq!(first.await.unwrap().0, 201);
     let (status, location, _, again) = told(&app, wait()).await;

@@ -1,4 +1,4 @@
-//! Events come more than once, at once, late and without those before them; their effect happens once.
+//! The inbox applies each event once despite duplicate, concurrent, late and out-of-order deliveries.
 
 use crate::db::Db;
 use postbox::{DatabaseError, Event, EventId, InOrder, Inbox};

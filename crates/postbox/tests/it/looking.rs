@@ -1,4 +1,4 @@
-//! `trace` and `lag` tell the truth about what a relay recorded, and work without one.
+//! The `trace` function and the `lag` view report what a relay recorded, and work while no relay runs.
 
 use crate::db::Db;
 use postbox_testkit::services::PgVersion;

@@ -1,4 +1,4 @@
-//! The inbox and the receipts on MariaDB, as a service in any language has them: its SQL, by the database's own client.
+//! The inbox and idempotent requests on MariaDB, called as plain SQL through the command-line client.
 
 use postbox_testkit::services::MariaDb;
 use std::thread;

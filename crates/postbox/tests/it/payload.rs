@@ -1,4 +1,4 @@
-//! Bytes in are bytes in the table, and stay what they are under any setting of the database.
+//! Payloads are stored byte for byte, whatever the database settings are.
 
 use crate::db::Db;
 use postbox::{Event, Outbox};

@@ -1,4 +1,4 @@
-//! Clients repeat what had no answer; the effect happens once, and each gets the same answer.
+//! Idempotent requests: the work runs once, and every retry gets the same response.
 
 use crate::db::Db;
 use postbox::{Event, Receipt, ReceiptError};

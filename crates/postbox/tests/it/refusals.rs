@@ -1,4 +1,4 @@
-//! What is wrong with an event is said at the write, in words and by a code.
+//! Publishing an invalid event fails with a message and an error code.
 
 use crate::db::Db;
 use postbox::{Event, EventError, HEADERS_RESERVED, Outbox, PAYLOAD_BYTES_MAX, PublishError};

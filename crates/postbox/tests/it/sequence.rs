@@ -1,4 +1,4 @@
-//! Writers of one aggregate at once: its events have numbers without gaps, and no number twice.
+//! Concurrent writers of one aggregate get sequence numbers without gaps or duplicates.
 
 use crate::db::Db;
 use postbox::{Event, next_seq, publish};

@@ -1,4 +1,4 @@
-//! On SQLite: numbers, the inbox, receipts and the audit trail.
+//! Sequence numbers, the inbox, idempotent requests and the audit trail on SQLite.
 
 use postbox::rusqlite::{Inbox, Outbox, Receipt, publish};
 use postbox::{Event, EventId, InOrder, ReceiptError};
@@ -111,14 +111,14 @@ fn case_i4_a_request_has_one_answer() {
     assert_eq!(receipt.begin(&tx).unwrap(), None);
     receipt.finish(&tx, "{}").unwrap();
     let error = receipt.finish(&tx, "{}").unwrap_err().to_string();
-    assert!(error.contains("has its answer"), "{error}");
+    assert!(error.contains("already has a response"), "{error}");
     assert_eq!(receipt.begin(&tx).unwrap().as_deref(), Some("{}"));
     assert!(matches!(Receipt::new("order.place", "key", "other").begin(&tx).unwrap_err(), ReceiptError::Reused));
     let unanswered = receipt.clone().tenant("acme");
     assert_eq!(unanswered.begin(&tx).unwrap(), None);
     tx.commit().unwrap();
     let tx = begin(&mut db);
-    assert!(unanswered.begin(&tx).unwrap_err().to_string().contains("without an answer"));
+    assert!(unanswered.begin(&tx).unwrap_err().to_string().contains("without a response"));
     Receipt::new("order.place", "", "hash").begin(&tx).unwrap_err();
 }
 

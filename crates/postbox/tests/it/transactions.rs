@@ -1,4 +1,4 @@
-//! The event shares the fate of its transaction, whatever that is made of.
+//! An event commits or rolls back with its transaction, for every kind of transaction.
 
 use crate::db::{Db, wait_for};
 use postbox::{Event, Outbox};

@@ -1,4 +1,4 @@
-//! Writers wake a sleeping relay, at no cost while it is awake, and never at the cost of their own transaction.
+//! Writers notify an idle relay, skip the notification while it is busy, and never fail because of it.
 
 use crate::db::Db;
 use postbox::schema::POSTGRES;
