@@ -1,4 +1,5 @@
-//! What the application's side promises, against real servers of the oldest and the newest version that are promised, and one between.
+//! Integration tests of the application library and the SQL schema. They run against real servers: the oldest and
+//! newest supported PostgreSQL versions, and one in between.
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
 
@@ -11,6 +12,7 @@ mod looking;
 mod mysql;
 mod payload;
 mod receipts;
+mod reference;
 mod refusals;
 mod sequence;
 mod sqlite;

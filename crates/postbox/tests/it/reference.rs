@@ -1,0 +1,197 @@
+//! Checks docs/reference/sql.md and tables.md against the schema. Every comparison is between sets, so it fails both
+//! for an undocumented object and for a documented object that does not exist.
+
+use crate::db::Db;
+use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
+use postbox_testkit::services::PgVersion;
+use std::collections::BTreeSet;
+
+const SQL: &str = include_str!("../../../../docs/reference/sql.md");
+const TABLES: &str = include_str!("../../../../docs/reference/tables.md");
+
+type Set = BTreeSet<String>;
+
+/// Returns the text under a second-level heading.
+fn section<'a>(page: &'a str, heading: &str) -> &'a str {
+    page.split("\n## ").find(|text| text.lines().next() == Some(heading)).expect(heading)
+}
+
+/// Returns every piece of `text` between `start` and the next `end`.
+fn between<'a>(text: &'a str, start: &str, end: &str) -> Vec<&'a str> {
+    text.split(start).skip(1).map(|rest| rest.split(end).next().unwrap()).collect()
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ").replace("( ", "(").replace(" )", ")")
+}
+
+/// Joins the given cells of each table row that starts with code. Skips a row if one of those cells is `n/a`.
+fn cells(text: &str, columns: &[usize]) -> Set {
+    let row = |line: &str| {
+        let all: Vec<&str> = line.split('|').skip(1).map(str::trim).collect();
+        let chosen: Vec<&str> = columns.iter().map(|&column| all[column]).collect();
+        (!chosen.contains(&"n/a")).then(|| one_line(&chosen.join(" ").replace('`', "")))
+    };
+    text.lines().filter(|line| line.starts_with("| `")).filter_map(row).collect()
+}
+
+/// Returns the signatures in a section's `text` blocks, without the schema name.
+fn signatures(heading: &str) -> Set {
+    let blocks = between(section(SQL, heading), "```text\n", "```");
+    blocks.iter().flat_map(|block| block.split("postbox.").skip(1)).map(one_line).collect()
+}
+
+fn first_example(heading: &str) -> &'static str {
+    between(section(SQL, heading), "```sql\n", "```")[0]
+}
+
+fn migrations(parts: &[Part]) -> String {
+    parts.iter().flat_map(|part| part.steps).map(|step| step.template).collect()
+}
+
+/// Returns the tables and views documented for a database. `postbox migrate` creates `migration` outside the
+/// migrations, so it is left out.
+fn documented_tables(database: &str) -> Set {
+    let rows = cells(section(TABLES, "All tables and views"), &[0, 2]);
+    let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
+    names.filter(|name| *name != "migration").map(String::from).collect()
+}
+
+#[track_caller]
+fn assert_same(documented: &Set, actual: &Set) {
+    assert!(!actual.is_empty(), "found nothing in the schema to compare");
+    let missing: Vec<_> = actual.difference(documented).collect();
+    let stale: Vec<_> = documented.difference(actual).collect();
+    assert!(documented == actual, "not documented: {missing:#?}\nnot in the schema: {stale:#?}");
+}
+
+async fn query(db: &Db, sql: &str) -> Set {
+    db.client().await.query(sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
+}
+
+fn sqlite() -> rusqlite::Connection {
+    let db = rusqlite::Connection::open_in_memory().unwrap();
+    db.execute_batch(&migrations(SQLITE)).unwrap();
+    db
+}
+
+fn query_sqlite(db: &rusqlite::Connection, sql: &str) -> Set {
+    db.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+#[tokio::test]
+async fn postgres_functions_match_the_catalog() {
+    let db = Db::fresh(PgVersion::V15).await;
+    // The page omits the casts that PostgreSQL adds to defaults.
+    let sql = r"SELECT regexp_replace(replace(
+            format('%s(%s) RETURNS %s', proname, pg_get_function_arguments(oid), pg_get_function_result(oid)),
+            'timestamp with time zone', 'timestamptz'), '::\w+', '', 'g')
+        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace";
+    let internal = cells(section(SQL, "Internal functions"), &[0]);
+    let as_documented = |signature: String| {
+        let name = signature.split('(').next().unwrap();
+        internal.get(name).unwrap_or(&signature).clone()
+    };
+    let actual = query(&db, sql).await.into_iter().map(as_documented).collect();
+    assert_same(&(&signatures("PostgreSQL functions") | &internal), &actual);
+}
+
+#[tokio::test]
+async fn postgres_tables_match_the_catalog() {
+    let db = Db::fresh(PgVersion::V15).await;
+    let tables = "SELECT relname::text FROM pg_class
+        WHERE relnamespace = 'postbox'::regnamespace AND relkind IN ('r', 'p', 'v') AND NOT relispartition";
+    assert_same(&documented_tables("PostgreSQL"), &query(&db, tables).await);
+
+    let columns = |table: &str| {
+        format!(
+            r"SELECT concat_ws(' ', column_name, replace(data_type, 'timestamp with time zone', 'timestamptz'),
+                CASE WHEN is_nullable = 'NO' THEN 'NOT NULL' END, CASE WHEN is_identity = 'YES' THEN 'identity' END,
+                regexp_replace(column_default, '::\w+', ''))
+            FROM information_schema.columns WHERE table_schema = 'postbox' AND table_name = '{table}'"
+        )
+    };
+    assert_same(&cells(section(TABLES, "Outbox on PostgreSQL"), &[0, 1, 2]), &query(&db, &columns("outbox")).await);
+    assert_same(&cells(section(TABLES, "Stream lag"), &[0, 1]), &query(&db, &columns("lag")).await);
+
+    let view = "CREATE VIEW postbox.traced AS SELECT * FROM postbox.trace(NULL)";
+    db.client().await.batch_execute(view).await.unwrap();
+    assert_same(&cells(section(TABLES, "Event trace"), &[0, 1]), &query(&db, &columns("traced")).await);
+}
+
+#[test]
+fn sqlite_tables_match_the_catalog() {
+    let db = sqlite();
+    let tables = "SELECT substr(name, 9) FROM sqlite_schema WHERE type IN ('table', 'view') AND name GLOB 'postbox_*'";
+    assert_same(&documented_tables("SQLite"), &query_sqlite(&db, tables));
+
+    let outbox = "SELECT name || ' ' || type || iif([notnull], ' NOT NULL', '')
+            || coalesce(' ' || iif(pk OR dflt_value LIKE '%(%', 'generated', dflt_value), '')
+        FROM pragma_table_info('postbox_outbox')";
+    assert_same(&cells(section(TABLES, "Outbox on SQLite"), &[0, 1, 2]), &query_sqlite(&db, outbox));
+
+    // The computed columns of a SQLite view have no declared type, so only their names are compared.
+    for (heading, view) in [("Stream lag", "postbox_lag"), ("Event trace", "postbox_trace")] {
+        let rows = cells(section(TABLES, heading), &[0, 2]);
+        let names = rows.iter().map(|row| row.split(' ').next().unwrap().to_owned()).collect();
+        assert_same(&names, &query_sqlite(&db, &format!("SELECT name FROM pragma_table_info('{view}')")));
+    }
+}
+
+#[test]
+fn mysql_routines_and_tables_match_the_migrations() {
+    let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "");
+    let functions = between(&sql, "CREATE FUNCTION {schema}.", " DETERMINISTIC");
+    let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
+    let routines = functions.iter().chain(&procedures).map(|text| text.trim_end_matches(" NOT").to_owned());
+    assert_same(&signatures("MySQL and MariaDB"), &routines.collect());
+
+    let tables = between(&sql, "CREATE TABLE {schema}.", " ").into_iter().map(String::from);
+    assert_same(&documented_tables("MySQL"), &tables.collect());
+}
+
+#[test]
+fn error_codes_match_the_migrations() {
+    let documented = |heading: &str, columns: &[usize]| cells(between(SQL, heading, "\n#")[0], columns);
+
+    let sql = migrations(POSTGRES);
+    let conditions = [between(&sql, "ERRCODE = '", "'"), between(&sql, "RAISE ", " ")].concat();
+    let codes = conditions.into_iter().filter(|name| *name != "EXCEPTION").map(|name| match name {
+        "unique_violation" => "23505",
+        "check_violation" => "23514",
+        "insufficient_privilege" => "42501",
+        code => code,
+    });
+    assert_same(&documented("### Raised by postbox on PostgreSQL", &[0]), &codes.map(String::from).collect());
+
+    let sql = migrations(MYSQL).replace("' SET MYSQL_ERRNO =", "");
+    let codes = between(&sql, "SIGNAL SQLSTATE '", ",").into_iter().map(String::from);
+    assert_same(&documented("### Raised by postbox on MySQL", &[0, 1]), &codes.collect());
+
+    let sql = migrations(SQLITE);
+    let messages = [between(&sql, "CONSTRAINT \"", "\""), between(&sql, "RAISE(ABORT, '", "'")].concat();
+    let messages = messages.into_iter().map(String::from);
+    assert_same(&documented("### Raised by postbox on SQLite", &[0]), &messages.collect());
+}
+
+#[test]
+fn reserved_headers_match_the_library() {
+    let list = between(SQL, "These names are reserved:", ".")[0];
+    let documented = list.split('`').skip(1).step_by(2).map(String::from).collect();
+    assert_same(&documented, &postbox::HEADERS_RESERVED.map(String::from).into());
+}
+
+#[tokio::test]
+async fn the_examples_publish_an_event_with_headers() {
+    let orders = "CREATE TABLE orders (id integer, total integer)";
+    let published = "SELECT event_type || ' ' || (headers ->> 'tenant_id') FROM";
+    let expected = Set::from(["order.placed acme".to_owned()]);
+
+    let db = Db::fresh(PgVersion::V15).await;
+    db.client().await.batch_execute(&format!("{orders}; {}", first_example("Publish an event"))).await.unwrap();
+    assert_eq!(query(&db, &format!("{published} postbox.outbox")).await, expected);
+
+    let db = sqlite();
+    db.execute_batch(&format!("{orders}; {}", first_example("SQLite"))).unwrap();
+    assert_eq!(query_sqlite(&db, &format!("{published} postbox_outbox")), expected);
+}
