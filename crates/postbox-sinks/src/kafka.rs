@@ -1,9 +1,15 @@
-//! The Kafka sink. Each call of `send` takes its place in the order at once, waits for its turn, hands its messages
-//! to librdkafka, and waits for the reports. `session.rs` has the promise of order, `answer.rs` the meaning of errors.
+//! The Kafka sink, built on librdkafka's idempotent producer.
+//!
+//! Each `send` takes its ordering position when it is called, before its future is polled. It then waits for the
+//! previous call to finish enqueueing, fetches missing topic metadata, enqueues its messages and awaits their delivery
+//! reports.
+//!
+//! `session` owns the producer and preserves per-key order across failures. `topics` caches topic state, `produce`
+//! enqueues messages, `batch` collects delivery reports, and `errors` classifies Kafka's error codes.
 
-mod answer;
 mod batch;
 mod config;
+mod errors;
 mod produce;
 mod session;
 mod topics;
@@ -11,8 +17,8 @@ mod topics;
 pub use config::{KafkaConfig, Mechanism, Security};
 
 use crate::BuildError;
-use answer::Place;
 use config::Batching;
+use errors::Cluster;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use rdkafka::ClientConfig;
 use rdkafka::metadata::Metadata;
@@ -21,128 +27,133 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
-use topics::Topics;
+use topics::TopicCache;
 
 const LIMITS: Limits = Limits { batch_max: 2_000, bytes_max: 1 << 20, in_flight_max: 8, keeps_key_order: true };
-/// How often a batch in flight looks whether its broker is gone.
-const WATCH: Duration = Duration::from_millis(500);
-/// The same while the session has ended: the next one waits for them.
-const WATCH_ENDED: Duration = Duration::from_millis(20);
-/// A message that waits for another one comes again after this.
-const PUT_OFF: Duration = Duration::from_millis(10);
-/// librdkafka's queue is full, or a partition's first message has no answer yet: at full speed that is over about this much later.
-const PAUSE: Duration = Duration::from_millis(2);
+/// How often a batch in flight checks for a broker outage.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+/// The check interval after the session has ended. It is short because the next session waits for these batches.
+const HEALTH_INTERVAL_ENDED: Duration = Duration::from_millis(20);
+/// The delay before a message that is blocked by another message is returned to the relay for resending.
+const BLOCKED_DELAY: Duration = Duration::from_millis(10);
+/// The wait for queue space or for a partition's first acknowledgement. Either takes about this long at full load.
+const ENQUEUE_RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// How often, and how far apart, brokers are asked before a topic is called missing.
-const CHECKS: u32 = 5;
-const CHECK_PAUSE: Duration = Duration::from_millis(200);
+/// How many metadata requests `check_topics` makes before it reports a topic as missing.
+const TOPIC_CHECKS_MAX: u32 = 5;
+const TOPIC_CHECK_DELAY: Duration = Duration::from_millis(200);
 
-/// Sends events to Kafka.
+/// Delivers events to Kafka with `acks=all`, using the aggregate id as the message key.
 pub struct KafkaSink {
     client: ClientConfig,
     warning: Option<String>,
-    place: Place,
-    topics: Arc<Topics>,
+    cluster: Cluster,
+    topics: Arc<TopicCache>,
     state: Mutex<State>,
 }
 
 struct State {
     session: Option<Arc<Session>>,
     batching: Batching,
-    /// Resolves when the call made last has handed all its messages over, or ended.
+    /// Resolves when the most recent call has enqueued all its messages, failed or been dropped.
     last_turn: oneshot::Receiver<()>,
 }
 
 impl KafkaSink {
+    /// Creates the sink without connecting.
+    ///
     /// # Errors
-    /// An option that cannot be used, or a file that cannot be read.
+    /// An option is invalid or needs the `kafka-tls` feature, or a file cannot be read.
     pub fn new(config: &KafkaConfig) -> Result<KafkaSink, BuildError> {
         let (_, last_turn) = oneshot::channel();
         let batching = Batching::Full { bytes: config.batch_bytes_max };
         Ok(KafkaSink {
             client: config.client()?,
             warning: config.warning(),
-            place: Place { brokers: config.brokers.clone(), principal: config.principal() },
+            cluster: Cluster { brokers: config.brokers.clone(), principal: config.principal() },
             topics: Arc::default(),
             state: Mutex::new(State { session: None, batching, last_turn }),
         })
     }
 
-    /// Takes a place in the order.
-    fn enter(&self) -> Result<Call, SendError> {
+    /// Reserves the next position in the send order.
+    fn begin_call(&self) -> Result<Call, SendError> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let seat = self.seat(&mut state)?;
+        let guard = self.acquire_session(&mut state)?;
         let (turn, last_turn) = oneshot::channel();
-        let before = std::mem::replace(&mut state.last_turn, last_turn);
-        Ok(Call { number: seat.session.call(), seat, before, turn })
+        let previous_turn = std::mem::replace(&mut state.last_turn, last_turn);
+        Ok(Call { number: guard.session.next_call_number(), guard, previous_turn, turn })
     }
 
-    /// Brokers are asked without a place in the order.
+    /// Fetches the metadata of all topics, without waiting for earlier sends.
     async fn metadata(&self) -> Result<Metadata, SendError> {
-        let seat = self.seat(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))?;
-        let metadata = seat.session.metadata().await;
-        seat.finish();
+        let guard = self.acquire_session(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let metadata = guard.session.metadata().await;
+        guard.finish();
         metadata
     }
 
-    fn seat(&self, state: &mut State) -> Result<Seat, SendError> {
+    fn acquire_session(&self, state: &mut State) -> Result<SessionGuard, SendError> {
         let session = self.session(state)?;
         session.users().fetch_add(1, SeqCst);
-        Ok(Seat { session, finished: false })
+        Ok(SessionGuard { session, finished: false })
     }
 
+    /// Returns the current session, creating one if needed.
     fn session(&self, state: &mut State) -> Result<Arc<Session>, SendError> {
-        // A session that ended is replaced only when all that used it know: whoever calls before that may hold
-        // events that must not overtake those that were left.
+        // Replace an ended session only after all its calls have returned. Until then the relay may not know about a
+        // failure, and a new call could carry events that must not overtake the failed ones.
         if let Some(session) = state.session.take_if(|s| s.has_ended() && s.users().load(SeqCst) == 0) {
             state.batching = session.next_batching();
-            self.topics.doubt();
+            self.topics.mark_stale();
         }
         Ok(match &state.session {
             Some(session) => session.clone(),
             None => {
-                let made = Session::new(&self.client, state.batching, self.place.clone(), self.topics.clone());
-                let made = Arc::new(made.map_err(|e| SendError::new(SendErrorKind::Unavailable, e.to_string()))?);
-                state.session.insert(made).clone()
+                let created = Session::new(&self.client, state.batching, self.cluster.clone(), self.topics.clone());
+                let created = Arc::new(created.map_err(|e| SendError::new(SendErrorKind::Unavailable, e.to_string()))?);
+                state.session.insert(created).clone()
             }
         })
     }
 
-    /// What the configuration states and its operator may regret.
+    /// Returns a warning if the configuration sends plain text to remote brokers.
     pub fn warning(&self) -> Option<&str> {
         self.warning.as_deref()
     }
 
-    /// Why this can be no topic.
+    /// Returns the reason why `topic` is not a valid topic name, or `None` if it is valid.
     pub fn unusable(topic: &str) -> Option<String> {
         topics::check_name(topic).err()
     }
 
-    /// Why no topic can have this text in its name.
+    /// Returns the reason why `text` cannot be part of a topic name, or `None` if it can. Use it to validate the
+    /// literal parts of a topic template.
     pub fn unusable_part(text: &str) -> Option<String> {
         topics::check_part(text).err()
     }
 
-    /// What is wrong with topics that are known before any event is.
+    /// Checks that each topic has a valid name and is visible to this client, and returns one message per problem. Does
+    /// not check write permission.
     ///
     /// # Errors
-    /// No broker answers.
+    /// No broker responds.
     pub async fn check_topics(&self, names: &[&str]) -> Result<Vec<String>, SendError> {
         let mut tries = 0;
         loop {
             let metadata = self.metadata().await?;
-            let wrong = |name: &&str| match topics::check_name(name) {
+            let problem = |name: &&str| match topics::check_name(name) {
                 Err(why) => Some(why),
                 Ok(()) if metadata.topics().iter().any(|topic| topic.name() == *name) => None,
-                Ok(()) => Some(self.place.not_listed(name)),
+                Ok(()) => Some(self.cluster.not_listed(name)),
             };
-            let found: Vec<String> = names.iter().filter_map(wrong).collect();
+            let found: Vec<String> = names.iter().filter_map(problem).collect();
             tries += 1;
-            // A topic that was made a moment ago is not known to every broker yet.
-            if found.is_empty() || tries == CHECKS {
+            // A newly created topic may not have reached every broker's metadata yet.
+            if found.is_empty() || tries == TOPIC_CHECKS_MAX {
                 return Ok(found);
             }
-            tokio::time::sleep(CHECK_PAUSE).await;
+            tokio::time::sleep(TOPIC_CHECK_DELAY).await;
         }
     }
 }
@@ -154,11 +165,11 @@ impl Sink for KafkaSink {
 
     fn prepare(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = self.session(&mut state); // `send` will say why not
+        let _ = self.session(&mut state); // `send` reports any error.
     }
 
     fn send(&self, batch: &[Message]) -> impl Future<Output = Vec<Result<(), SendError>>> + Send {
-        let call = self.enter();
+        let call = self.begin_call();
         async move {
             match call {
                 Ok(call) => call.send(batch).await,
@@ -175,73 +186,76 @@ impl Sink for KafkaSink {
 /// One call of `send`.
 struct Call {
     number: u64,
-    seat: Seat,
-    /// Errs when that call ended without its turn; it has given the session up then.
-    before: oneshot::Receiver<()>,
+    guard: SessionGuard,
+    /// Resolves when the previous call drops its `turn`. A cancelled call aborts the session first.
+    previous_turn: oneshot::Receiver<()>,
+    /// Dropped to let the next call enqueue.
     turn: oneshot::Sender<()>,
 }
 
 impl Call {
     async fn send(self, batch: &[Message]) -> Vec<Result<(), SendError>> {
-        // The seat last, to be dropped first: when this call is dropped, whoever gets the turn finds the session ended.
-        let Call { number, before, turn, seat } = self;
-        let session = &seat.session;
-        let _ = before.await;
-        if let Err(error) = session.learn_topics(batch).await {
-            seat.finish();
+        // `guard` is bound last so that it is dropped first. If this call is cancelled, the session must end before the
+        // next call gets its turn.
+        let Call { number, previous_turn, turn, guard } = self;
+        let session = &guard.session;
+        let _ = previous_turn.await;
+        if let Err(error) = session.refresh_topics(batch).await {
+            guard.finish();
             return batch.iter().map(|_| Err(error.clone())).collect();
         }
         let started = Instant::now();
-        let mut ticket = session.open(number, batch).await;
+        let mut ticket = session.open_batch(number, batch).await;
         let mut left: Vec<usize> = (0..batch.len()).collect();
         loop {
-            session.hand_over(number, batch, &mut left, &mut ticket);
+            session.enqueue(number, batch, &mut left, &mut ticket);
             if left.is_empty() {
                 break;
             }
-            session.watch(started);
-            tokio::time::sleep(PAUSE).await;
+            session.check_health(started);
+            tokio::time::sleep(ENQUEUE_RETRY_DELAY).await;
         }
-        session.hurry();
+        session.flush_unless_busy();
         drop(turn);
         loop {
-            let end = session.end();
+            let end = session.wait_for_end();
             let ended = session.has_ended();
             tokio::select! {
                 () = ticket.reports() => break,
                 () = end => {}
-                () = tokio::time::sleep(if ended { WATCH_ENDED } else { WATCH }) => {}
+                () = tokio::time::sleep(if ended { HEALTH_INTERVAL_ENDED } else { HEALTH_INTERVAL }) => {}
             }
-            session.watch(started);
+            session.check_health(started);
         }
         let outcomes = ticket.outcomes();
         if outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|error| error.kind == SendErrorKind::Behind)) {
-            tokio::time::sleep(PUT_OFF).await; // or it would come at once, again and again
+            // The relay resends these at once, which would be a busy loop.
+            tokio::time::sleep(BLOCKED_DELAY).await;
         }
-        session.note(batch, &outcomes);
-        session.told(number, batch);
-        seat.finish();
+        session.record_outcomes(batch, &outcomes);
+        session.finish_call(number, batch);
+        guard.finish();
         outcomes
     }
 }
 
-/// Somebody who uses a session. Dropped before it is finished, it gives the session up, so that nothing is sent any
-/// more.
-struct Seat {
+/// Counts as one user of a session. Dropping the guard without `finish` aborts the session, so that a cancelled call's
+/// queued messages are not sent.
+struct SessionGuard {
     session: Arc<Session>,
     finished: bool,
 }
 
-impl Seat {
+impl SessionGuard {
     fn finish(mut self) {
         self.finished = true;
     }
 }
 
-impl Drop for Seat {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         if !self.finished {
-            self.session.give_up("the relay gave a batch up");
+            self.session.abort("the relay cancelled a batch");
         }
         self.session.users().fetch_sub(1, SeqCst);
     }
@@ -254,7 +268,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::task::{Context, Wake, Waker};
 
-    /// What a successor on another thread would find as soon as it has the turn.
+    /// A waker that records the session state that the next call would see if it ran at once on another thread.
     struct Successor {
         session: Arc<Session>,
         found_the_end: AtomicBool,
@@ -270,11 +284,12 @@ mod tests {
     fn case_k2_the_session_ends_before_a_dropped_call_passes_its_turn_on() {
         let config: KafkaConfig = serde_json::from_str(r#"{"brokers": "127.0.0.1:1"}"#).unwrap();
         let sink = KafkaSink::new(&config).unwrap();
-        let (_first, second, mut third) = (sink.enter().unwrap(), sink.enter().unwrap(), sink.enter().unwrap());
+        let (_first, second, mut third) =
+            (sink.begin_call().unwrap(), sink.begin_call().unwrap(), sink.begin_call().unwrap());
         let successor =
-            Arc::new(Successor { session: third.seat.session.clone(), found_the_end: AtomicBool::default() });
+            Arc::new(Successor { session: third.guard.session.clone(), found_the_end: AtomicBool::default() });
         let waker = Waker::from(successor.clone());
-        assert!(Pin::new(&mut third.before).poll(&mut Context::from_waker(&waker)).is_pending());
+        assert!(Pin::new(&mut third.previous_turn).poll(&mut Context::from_waker(&waker)).is_pending());
         let mut second = Box::pin(second.send(&[]));
         assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         drop(second);

@@ -1,16 +1,16 @@
-//! What the options of several sinks share: secrets that are given directly or as a file.
+//! Secret handling shared by the sink configurations. A secret is given either inline or as a file.
 
 use secrecy::SecretString;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use std::path::Path;
 
-/// A secret that stands in the configuration. The error must not quote it.
+/// Deserializes an inline secret. Replaces serde's error, which could quote the value.
 pub(crate) fn secret<'de, D: Deserializer<'de>>(d: D) -> Result<Option<SecretString>, D::Error> {
-    let text = Option::<String>::deserialize(d).map_err(|_| D::Error::custom("a secret is a string"))?;
+    let text = Option::<String>::deserialize(d).map_err(|_| D::Error::custom("a secret must be a string"))?;
     Ok(text.map(SecretString::from))
 }
 
-/// The secret, from whichever of both places it was given in. Line breaks at the end of a file are the editor's.
+/// Reads the secret from the option `name` or `name_file`. Strips the trailing line breaks that editors add to files.
 pub(crate) fn read_secret(
     name: &str,
     direct: Option<&SecretString>,
@@ -21,7 +21,8 @@ pub(crate) fn read_secret(
         (Some(secret), None) => Ok(Some(secret.clone())),
         (None, None) => Ok(None),
         (None, Some(file)) => {
-            let text = std::fs::read_to_string(file).map_err(|e| format!("`{name}_file` {}: {e}", file.display()))?;
+            let text = std::fs::read_to_string(file)
+                .map_err(|e| format!("cannot read `{name}_file` {}: {e}", file.display()))?;
             Ok(Some(SecretString::from(text.trim_end_matches(['\r', '\n']))))
         }
     }

@@ -1,5 +1,6 @@
-//! The sink of the embedded default: one JSON object a line on standard output, for people and for pipes.
-//! A closed pipe is an outage like any other; it must never panic and never lose a line silently.
+//! The default sink: writes one JSON object per line to standard output.
+//!
+//! A failed write, including a closed pipe, is reported as an outage. It must never panic or silently lose a line.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +10,7 @@ use std::io::{self, Write};
 use std::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// Options of the stdout sink: none.
+/// Configuration of the stdout sink, which has no options.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StdoutConfig {}
@@ -25,27 +26,28 @@ struct Job {
 }
 
 impl StdoutSink {
-    /// Lines on this process's stdout.
+    /// Creates a sink that writes to this process's standard output.
     pub fn new() -> StdoutSink {
         StdoutSink::to(io::stdout())
     }
 
-    /// The same lines to another place.
+    /// Creates a sink that writes to `out`.
     ///
-    /// A full pipe blocks its writer for as long as the reader likes. So a thread of its own writes, and lease,
-    /// signals and shutdown never wait for it.
+    /// A full pipe can block its writer indefinitely. Writes therefore run on a dedicated thread, where they cannot
+    /// delay lease renewal, signal handling or shutdown.
     pub fn to(mut out: impl Write + Send + 'static) -> StdoutSink {
         let (writer, jobs) = mpsc::channel::<Job>();
         std::thread::spawn(move || {
-            let mut torn = false; // the last line, perhaps: what goes on there would be part of it
+            // A failed write may leave a partial line, which the next write must terminate.
+            let mut partial_line = false;
             for Job { lines, done } in jobs {
                 if done.is_closed() {
-                    continue; // given up before its turn came: not sent any more
+                    continue; // The send was cancelled while queued.
                 }
-                let begun = if torn { out.write_all(b"\n") } else { Ok(()) };
-                let written = begun.and_then(|()| out.write_all(&lines)).and_then(|()| out.flush());
-                torn = written.is_err();
-                let _ = done.send(written); // nobody may be waiting any more
+                let terminated = if partial_line { out.write_all(b"\n") } else { Ok(()) };
+                let written = terminated.and_then(|()| out.write_all(&lines)).and_then(|()| out.flush());
+                partial_line = written.is_err();
+                let _ = done.send(written); // The caller may have cancelled.
             }
         });
         StdoutSink { writer }
@@ -54,11 +56,11 @@ impl StdoutSink {
     async fn write(&self, batch: &[Message]) -> io::Result<()> {
         let mut lines = Vec::with_capacity(batch.iter().map(Message::bytes).sum::<usize>() + 128 * batch.len());
         for message in batch {
-            line(message, &mut lines)?;
+            write_line(message, &mut lines)?;
         }
         let (done, written) = oneshot::channel();
-        let gone = |_| io::Error::other("its writer has ended");
-        self.writer.send(Job { lines, done }).map_err(|_| io::Error::other("its writer has ended"))?;
+        let gone = |_| io::Error::other("the writer thread has exited");
+        self.writer.send(Job { lines, done }).map_err(|_| io::Error::other("the writer thread has exited"))?;
         written.await.map_err(gone)?
     }
 }
@@ -71,15 +73,15 @@ impl Default for StdoutSink {
 
 impl Sink for StdoutSink {
     fn limits(&self) -> Limits {
-        // A line is out when its write returns: more than one batch at a time gains nothing.
+        // Writes are sequential, so concurrent batches would gain nothing.
         Limits { batch_max: 500, bytes_max: 1 << 20, in_flight_max: 1, keeps_key_order: true }
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         let outcome = self.write(batch).await.map_err(|error| match error.kind() {
-            // How much of the batch got through is unknown.
-            io::ErrorKind::BrokenPipe => unavailable("standard output is closed: whoever read it has ended".into()),
-            _ => unavailable(format!("standard output: {error}")),
+            // Part of the batch may have been written. The relay resends all of it.
+            io::ErrorKind::BrokenPipe => unavailable("standard output is closed: the reader has exited".into()),
+            _ => unavailable(format!("cannot write to standard output: {error}")),
         });
         batch.iter().map(|_| outcome.clone()).collect()
     }
@@ -93,7 +95,7 @@ fn unavailable(message: String) -> SendError {
     SendError::new(SendErrorKind::Unavailable, message)
 }
 
-fn line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
+fn write_line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
     let event = &message.event;
     write!(out, "{{\"id\":\"{}\"", message.id_text())?;
     for (name, value) in [
@@ -117,19 +119,19 @@ fn line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
     out.push(b'}');
     match message.body() {
         None => out.extend_from_slice(b",\"payload\":null,\"tombstone\":true"),
-        Some(body) => payload(body, out),
+        Some(body) => write_payload(body, out),
     }
     out.extend_from_slice(b"}\n");
     Ok(())
 }
 
-/// JSON as it stands, but for line breaks between its tokens; anything else as base64.
-fn payload(body: &[u8], out: &mut Vec<u8>) {
+/// Embeds a JSON payload verbatim, except for line breaks. Encodes any other payload as base64.
+fn write_payload(body: &[u8], out: &mut Vec<u8>) {
     let json = std::str::from_utf8(body).ok();
     if json.is_some_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()) {
         out.extend_from_slice(b",\"payload\":");
-        // Valid JSON has raw line breaks only between tokens (inside a string they are escaped), where a space means
-        // the same. So no token changes, not even a number's spelling.
+        // Valid JSON has raw line breaks only between tokens, where a space is equivalent. Replacing bytes instead of
+        // reserializing preserves every token, including the exact digits of numbers.
         out.extend(body.iter().map(|&b| if b == b'\n' || b == b'\r' { b' ' } else { b }));
     } else {
         out.extend_from_slice(b",\"payload_base64\":\"");

@@ -1,9 +1,9 @@
-//! The units of the configuration: durations ("30s") and sizes ("16MB"), read and shown alike everywhere.
+//! Parses and formats the durations ("30s") and sizes ("16MB") used throughout the configuration.
 
 use serde::{Deserialize, Deserializer, de};
 use std::time::Duration;
 
-/// A duration in a file: one or more numbers with units (`ms`, `s`, `m`, `h`, `d`), as in "30s" or "1h30m".
+/// Deserializes a duration: one or more integers with units (`ms`, `s`, `m`, `h`, `d`), such as "30s" or "1h30m".
 ///
 /// # Errors
 /// The text is not a duration, or uses the unit `M`, which could mean months or minutes.
@@ -11,20 +11,22 @@ pub fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error
     let text = String::deserialize(from)?;
     if text.split(|c: char| !c.is_ascii_alphabetic()).any(|unit| unit == "M") {
         return Err(de::Error::custom(format!(
-            "\"{text}\" is ambiguous: M could mean months or minutes; write minutes as \"3m\" and months in days, as \"90d\""
+            "\"{text}\" is ambiguous: M could mean months or minutes; \
+             hint: write minutes as \"3m\" and months in days, as \"90d\""
         )));
     }
-    let hint = || format!("\"{text}\" is no duration; write a number with its unit (ms, s, m, h, d), as in \"30s\"");
+    let hint =
+        || format!("\"{text}\" is not a duration; hint: use an integer and a unit (ms, s, m, h, d), as in \"30s\"");
     parse_units(&text, &DURATIONS).map(Duration::from_millis).ok_or_else(|| de::Error::custom(hint()))
 }
 
-/// A size in a file: "64KB", "16MB", "1GB"; powers of 1,024, as PostgreSQL reads them.
+/// Deserializes a size in bytes, such as "64KB", "16MB" or "1GB". Units are powers of 1,024, as in PostgreSQL.
 ///
 /// # Errors
-/// The text is none.
+/// The text is not a size, or the size does not fit in `usize`.
 pub fn size<'de, D: Deserializer<'de>>(from: D) -> Result<usize, D::Error> {
     let text = String::deserialize(from)?;
-    let hint = || format!("\"{text}\" is no size; write a number with its unit (B, KB, MB, GB), as in \"16MB\"");
+    let hint = || format!("\"{text}\" is not a size; hint: use an integer and a unit (B, KB, MB, GB), as in \"16MB\"");
     let bytes = parse_units(&text, &SIZES).and_then(|bytes| usize::try_from(bytes).ok());
     bytes.ok_or_else(|| de::Error::custom(hint()))
 }
@@ -33,7 +35,7 @@ type Units = [(&'static str, u64)];
 const DURATIONS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 const SIZES: [(&str, u64); 4] = [("GB", 1 << 30), ("MB", 1 << 20), ("KB", 1 << 10), ("B", 1)];
 
-/// The sum of "NUMBER UNIT" pairs; `None` when that is not what the text is, or when it overflows.
+/// Sums a sequence of "NUMBER UNIT" pairs. Returns `None` on invalid syntax or overflow.
 fn parse_units(text: &str, units: &Units) -> Option<u64> {
     let mut rest = text.trim();
     let mut sum = None;
@@ -51,19 +53,19 @@ fn parse_units(text: &str, units: &Units) -> Option<u64> {
     sum
 }
 
-/// The largest unit that divides the value; durations of several units are shown in the smallest of them.
+/// Formats the value in the largest unit that divides it evenly, so "1h30m" becomes "90m".
 fn show_units(value: u64, units: &Units) -> String {
     let fits = |(_, factor): &&(&str, u64)| value >= *factor && value.is_multiple_of(*factor);
     let (unit, factor) = units.iter().find(fits).unwrap_or(&units[units.len() - 1]);
     format!("{}{unit}", value / factor)
 }
 
-/// As it would be written.
+/// Formats a duration in configuration syntax, such as "5m". Truncates to whole milliseconds.
 pub fn show_duration(value: Duration) -> String {
     show_units(u64::try_from(value.as_millis()).unwrap_or(u64::MAX), &DURATIONS)
 }
 
-/// As it would be written.
+/// Formats a size in configuration syntax, such as "8MB".
 pub fn show_size(bytes: usize) -> String {
     show_units(bytes as u64, &SIZES)
 }

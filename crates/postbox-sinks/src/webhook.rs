@@ -1,10 +1,17 @@
-//! The webhook sink: one signed POST an event, after the Standard Webhooks specification. A receiver sees the same
-//! `webhook-id` on every attempt. It must never follow a redirect, nor reach a private address that nobody allowed.
+//! The webhook sink: sends one signed POST per event, following the Standard Webhooks specification.
+//!
+//! A *receiver* is an origin (scheme, host and port). The *primary* receiver is the one in the sink's `url`. Its outage
+//! pauses the stream, while an outage of any other receiver delays only that receiver's events.
+//!
+//! For each event, `address` validates the URL, `breaker` skips receivers known to be unavailable, and `sign` signs the
+//! request. Then `response` classifies the result, and `attribution` decides whether an ambiguous failure counts
+//! against the event. The sink never follows redirects, and contacts private addresses only with `allow_private`.
 
 mod address;
-mod answer;
+mod attribution;
+mod breaker;
 mod chat;
-mod places;
+mod response;
 mod sign;
 
 pub use chat::say;
@@ -13,7 +20,8 @@ use crate::BuildError;
 use crate::settings::{read_secret, secret};
 use crate::units::duration;
 use address::Resolver;
-use places::{Accepted, Fault, Places};
+use attribution::{DeliveryHistory, Fault};
+use breaker::CircuitBreakers;
 use postbox_engine::{Headers, Limits, Message, SendError, SendErrorKind, Sink};
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -27,37 +35,38 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use url::{Position, Url};
 
-/// Options of the webhook sink.
+/// Configuration of the webhook sink.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookConfig {
-    /// Where events go whose destination (the route's topic, or their own) is no URL itself. While it is out, the stream
-    /// pauses; another receiver that is out keeps its own events back alone.
+    /// The URL for events whose destination is not itself a URL. The stream pauses while this receiver is unavailable.
+    /// An outage of any other receiver delays only that receiver's events.
     #[serde(default)]
     pub url: Option<String>,
-    /// The key of the signature, `whsec_` and base64. Several, separated by spaces, sign side by side while one
-    /// replaces the other.
+    /// The signing key: `whsec_` followed by 16 to 64 bytes in base64. To rotate keys, list several separated by
+    /// spaces. Each request then carries one signature per key.
     #[serde(default, deserialize_with = "secret")]
     pub secret: Option<SecretString>,
-    /// A file with the key, instead of `secret`.
+    /// A file that contains the signing keys. Set either this or `secret`.
     #[serde(default)]
     pub secret_file: Option<PathBuf>,
-    /// How long a receiver may take to answer.
+    /// The timeout for a whole request. Must be below the relay's `send_timeout`. Default: 20 seconds.
     #[serde(default = "default_timeout", deserialize_with = "duration")]
     pub timeout: Duration,
-    /// How long connecting may take; part of `timeout`.
+    /// The timeout for connecting, which also counts towards `timeout`. Default: 5 seconds.
     #[serde(default = "default_connect_timeout", deserialize_with = "duration")]
     pub connect_timeout: Duration,
-    /// Allows addresses of this machine and of private networks. Off, since whoever may write events may name URLs.
+    /// Allows loopback and private network addresses. Off by default, because anyone who can publish an event can
+    /// choose its URL.
     #[serde(default)]
     pub allow_private: bool,
-    /// Certificates that the receiver's must lead to, instead of those of the system.
+    /// A PEM file of CA certificates for verifying receivers. Replaces the system's trust store.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
 }
 
-/// Receivers do their work after they answered; the specification advises 15 to 30 s. Below the relay's
-/// `send_timeout`, so that the answer is about the event.
+/// The specification recommends 15 to 30 seconds. Staying below the relay's `send_timeout` lets the sink attribute a
+/// timeout to one event before the relay cancels the send.
 fn default_timeout() -> Duration {
     Duration::from_secs(20)
 }
@@ -65,26 +74,29 @@ fn default_connect_timeout() -> Duration {
     Duration::from_secs(5)
 }
 
-/// Posts events.
+/// Delivers events as signed HTTP POST requests.
 pub struct WebhookSink {
     client: reqwest::Client,
     url: Option<Url>,
     signer: Signer,
     config: WebhookConfig,
-    /// Since when the sink's own receiver is out.
-    out: Mutex<Option<Instant>>,
-    others: Places,
-    /// URLs that take nothing while others of their receiver do.
-    urls: Places,
-    accepted: Accepted,
+    /// When the primary receiver's current outage began.
+    primary_down_since: Mutex<Option<Instant>>,
+    /// Circuit breakers for receivers other than the primary, keyed by origin.
+    origin_breakers: CircuitBreakers,
+    /// Circuit breakers for URLs that fail while other URLs of the same receiver work.
+    url_breakers: CircuitBreakers,
+    history: DeliveryHistory,
 }
 
-/// The longest pause that an outage of the sink's own receiver asks for.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The maximum backoff during an outage of the primary receiver, unless it sends `Retry-After`.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 impl WebhookSink {
+    /// Creates the sink without connecting.
+    ///
     /// # Errors
-    /// An option that cannot be used, or a file that cannot be read.
+    /// An option is invalid, a file cannot be read, or the process has no default rustls crypto provider.
     pub fn new(config: &WebhookConfig) -> Result<WebhookSink, BuildError> {
         let error = |message: String| BuildError::new("webhook", message);
         let secrets = read_secret("secret", config.secret.as_ref(), config.secret_file.as_deref()).map_err(error)?;
@@ -97,7 +109,9 @@ impl WebhookSink {
         };
         if rustls::crypto::CryptoProvider::get_default().is_none() {
             return Err(error(
-                "no TLS provider; call rustls::crypto::ring::default_provider().install_default() in main".into(),
+                "no TLS provider is installed; \
+                 hint: call `rustls::crypto::ring::default_provider().install_default()` in main"
+                    .into(),
             ));
         }
         let mut client = reqwest::Client::builder()
@@ -109,135 +123,161 @@ impl WebhookSink {
             .timeout(config.timeout)
             .user_agent(concat!("postbox/", env!("CARGO_PKG_VERSION")));
         if let Some(file) = &config.ca_file {
-            let pem = std::fs::read(file).map_err(|e| error(format!("`ca_file` {}: {e}", file.display())))?;
+            let pem =
+                std::fs::read(file).map_err(|e| error(format!("cannot read `ca_file` {}: {e}", file.display())))?;
             let certificates = reqwest::Certificate::from_pem_bundle(&pem);
-            let certificates = certificates.map_err(|e| error(format!("`ca_file` {}: {e}", file.display())))?;
+            let certificates =
+                certificates.map_err(|e| error(format!("cannot parse `ca_file` {}: {e}", file.display())))?;
             if certificates.is_empty() {
-                return Err(error(format!("`ca_file` {}: no certificate in it (PEM is wanted)", file.display())));
+                return Err(error(format!(
+                    "`ca_file` {} contains no certificate; hint: use PEM format",
+                    file.display()
+                )));
             }
             client = client.tls_certs_only(certificates);
         }
-        let client =
-            client.build().map_err(|e| BuildError { source: Some(e.into()), ..error("no HTTP client".into()) })?;
+        let client = client
+            .build()
+            .map_err(|e| BuildError { source: Some(e.into()), ..error("cannot create the HTTP client".into()) })?;
         Ok(WebhookSink {
             client,
             url,
             signer,
             config: config.clone(),
-            others: Places::default(),
-            urls: Places::default(),
-            accepted: Accepted::default(),
-            out: Mutex::default(),
+            origin_breakers: CircuitBreakers::default(),
+            url_breakers: CircuitBreakers::default(),
+            history: DeliveryHistory::default(),
+            primary_down_since: Mutex::default(),
         })
     }
 
-    /// What is no error, and is seldom meant.
+    /// Returns a warning if the sink has no `url`, which is valid but rarely intended.
     pub fn warning(&self) -> Option<&str> {
-        let without = "without `url` only events whose destination is itself a URL go out, all others are dead";
-        self.url.is_none().then_some(without)
+        let warning =
+            "`url` is not set, so events whose destination is not a URL fail and become dead; hint: set `url`";
+        self.url.is_none().then_some(warning)
     }
 
-    /// Why this can be no destination.
+    /// Returns the reason why `destination` is invalid, or `None` if it is valid. Does not connect.
     pub fn unusable(&self, destination: &str) -> Option<String> {
         self.target(destination).err()
     }
 
-    /// The destination itself where it is a URL, else the configured one.
+    /// Returns the destination if it is a URL, and the configured `url` otherwise.
     fn target(&self, destination: &str) -> Result<Url, String> {
         // Any scheme counts, so that a mistyped one is an error instead of a delivery to the wrong receiver.
         if destination.contains("://") {
             return address::check_url(destination, self.config.allow_private);
         }
-        let none = || format!("destination {destination:?} is no URL, and the sink has no `url`; set one of them");
+        let none = || {
+            format!(
+                "destination {destination:?} is not a URL, and the sink has no `url`; \
+                 hint: set `url`, or route to a URL"
+            )
+        };
         self.url.clone().ok_or_else(none)
     }
 
-    /// The URL for dead letters. The live receiver would take a signed dead letter for the event itself.
+    /// Returns the URL for dead letters. Rejects `url`, whose receiver would mistake a dead letter for the event.
     pub(crate) fn dead_letter_target(&self, destination: &str) -> Result<Url, String> {
         let url = self.target(destination)?;
         if self.url.as_ref() == Some(&url) {
             return Err(
-                "dead letters would go to the live receiver; a webhook's dead_topic must be a URL other than `url`"
-                    .into(),
+                "dead letters would go to the live receiver; hint: set dead_topic to a URL other than `url`".into()
             );
         }
         Ok(url)
     }
 
-    /// What is wrong with destinations that are known before any event is, beside the sink's own `url`.
+    /// Validates and probes each distinct destination, and returns one message per problem. Skips the sink's own `url`,
+    /// which [`Sink::check`] probes.
     pub async fn check_urls(&self, destinations: &[&str]) -> Vec<String> {
-        let (mut wrong, once) = (Vec::new(), BTreeSet::from_iter(destinations));
-        for destination in once {
+        let (mut problems, distinct) = (Vec::new(), BTreeSet::from_iter(destinations));
+        for destination in distinct {
             match self.target(destination) {
-                Ok(url) if Some(&url) == self.url.as_ref() => {} // asked by `check`
-                Ok(url) => wrong.extend(self.ask(&url).await.err().map(|error| error.message)),
-                Err(why) => wrong.push(why),
+                Ok(url) if Some(&url) == self.url.as_ref() => {} // `check` probes this URL.
+                Ok(url) => problems.extend(self.probe(&url).await.err().map(|error| error.message)),
+                Err(why) => problems.push(why),
             }
         }
-        wrong
+        problems
     }
 
-    /// Asks the receiver for its options, which by HTTP's definition changes nothing there, over the very client that
-    /// events take: names, refused addresses, TLS. Any answer will do.
-    async fn ask(&self, url: &Url) -> Result<(), SendError> {
-        let asked = self.client.request(Method::OPTIONS, url.clone()).send().await;
-        asked.map(drop).map_err(|error| answer::Place::of(url).no_answer(&error).error)
+    /// Sends an `OPTIONS` request, which HTTP defines as free of side effects. Any response counts as success. Uses the
+    /// same client as events, so it exercises DNS, the address filter and TLS.
+    async fn probe(&self, url: &Url) -> Result<(), SendError> {
+        let response = self.client.request(Method::OPTIONS, url.clone()).send().await;
+        response.map(drop).map_err(|error| response::Origin::of(url).classify_transport_error(&error).error)
     }
 
+    /// Sends one message unless a circuit breaker is open, and updates the breakers with the result.
     async fn post(&self, message: &Message) -> Result<(), SendError> {
         let url = match message.event.dead_id() {
             Some(_) => self.dead_letter_target(&message.destination),
             None => self.target(&message.destination),
         };
         let url = url.map_err(|why| SendError::new(SendErrorKind::Failed, why))?;
-        let (own, place) =
-            (self.url.as_ref().is_some_and(|own| own.origin() == url.origin()), url.origin().ascii_serialization());
+        let (is_primary, origin) = (
+            self.url.as_ref().is_some_and(|primary| primary.origin() == url.origin()),
+            url.origin().ascii_serialization(),
+        );
         let path = url[..Position::AfterPath].to_owned();
-        self.urls.enter(&path, self.config.timeout)?;
-        if !own {
-            self.others.enter(&place, self.config.timeout)?;
+        self.url_breakers.admit(&path, self.config.timeout)?;
+        if !is_primary {
+            self.origin_breakers.admit(&origin, self.config.timeout)?;
         }
         let began = Instant::now();
-        let (mut result, fault) = self.post_to(url, message, own).await;
+        let (mut result, fault) = self.send_request(url, message, is_primary).await;
         match fault {
             Some(Fault::Url(_)) => {
-                self.others.works(&place);
-                return self.urls.leave(&path, began, result, true);
+                self.origin_breakers.close(&origin);
+                return self.url_breakers.record(&path, began, result, true);
             }
-            Some(Fault::Unclear(_)) => return result, // it has failed before, and says nothing of others
+            // A repeated failure reveals nothing about other events.
+            Some(Fault::Repeated(_)) => return result,
             Some(Fault::RefusesAll(_)) => {
-                self.urls.works(&path);
-                self.others.works(&place);
+                self.url_breakers.close(&path);
+                self.origin_breakers.close(&origin);
                 return result;
             }
-            _ => self.urls.works(&path),
+            _ => self.url_breakers.close(&path),
         }
-        if own {
-            self.pauses(&mut result);
+        if is_primary {
+            self.update_primary_backoff(&mut result);
             return result;
         }
-        let silent = result.is_err() && began.elapsed() >= self.config.timeout;
+        let timed_out = result.is_err() && began.elapsed() >= self.config.timeout;
         match fault {
-            Some(Fault::Event) if silent => self.urls.leave(&path, began, result, true), // the place has accepted others of late
-            _ => self.others.leave(&place, began, result, silent),
+            // The receiver accepted other events recently, so suspend only this URL.
+            Some(Fault::Event) if timed_out => self.url_breakers.record(&path, began, result, true),
+            _ => self.origin_breakers.record(&origin, began, result, timed_out),
         }
     }
 
-    /// The longer the sink's own receiver is out, the longer the stream pauses: what others take meanwhile is no sign that it is back.
-    fn pauses(&self, result: &mut Result<(), SendError>) {
-        let mut out = self.out.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Lengthens the stream's backoff as the primary receiver's outage continues. The relay's own backoff is not
+    /// enough, because a success at any other receiver resets it.
+    fn update_primary_backoff(&self, result: &mut Result<(), SendError>) {
+        let mut down_since = self.primary_down_since.lock().unwrap_or_else(PoisonError::into_inner);
         match result {
-            Err(error) if matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Doubtful) => match *out {
-                Some(since) => _ = error.retry_after.get_or_insert(since.elapsed().min(PAUSE_MAX)),
-                None => *out = Some(Instant::now()),
-            },
-            _ => *out = None,
+            Err(error) if matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Doubtful) => {
+                match *down_since {
+                    Some(since) => _ = error.retry_after.get_or_insert(since.elapsed().min(BACKOFF_MAX)),
+                    None => *down_since = Some(Instant::now()),
+                }
+            }
+            _ => *down_since = None,
         }
     }
 
-    /// `own`: to the sink's own receiver. Where it is not clear from the answer alone, it is told whose fault a failure is.
-    async fn post_to(&self, url: Url, message: &Message, own: bool) -> (Result<(), SendError>, Option<Fault>) {
-        let (place, origin, began) = (answer::Place::of(&url), url.origin().ascii_serialization(), Instant::now());
+    /// Signs and sends the request. For an ambiguous failure, also returns the likely cause.
+    async fn send_request(
+        &self,
+        url: Url,
+        message: &Message,
+        is_primary: bool,
+    ) -> (Result<(), SendError>, Option<Fault>) {
+        let (receiver, origin, began) =
+            (response::Origin::of(&url), url.origin().ascii_serialization(), Instant::now());
         let path = url[..Position::AfterPath].to_owned();
         let mut headers = match headers(message) {
             Ok(headers) => headers,
@@ -247,36 +287,36 @@ impl WebhookSink {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let bytes = body.len();
         self.signer.sign(&message.id_text(), seconds, &body, &mut headers);
-        let answer = match self.client.post(url).headers(headers).body(body).send().await {
-            Ok(response) => place.status(response, bytes).await,
-            Err(error) => Err(place.no_answer(&error)),
+        let result = match self.client.post(url).headers(headers).body(body).send().await {
+            Ok(response) => receiver.classify_response(response, bytes).await,
+            Err(error) => Err(receiver.classify_transport_error(&error)),
         };
-        let Err(refusal) = answer else {
-            self.accepted.by(&origin, &path);
+        let Err(failure) = result else {
+            self.history.record_success(&origin, &path);
             return (Ok(()), None);
         };
-        let doubt = if own { SendErrorKind::Doubtful } else { SendErrorKind::Unavailable };
-        let (error, doubtful) = (refusal.error, refusal.doubtful || refusal.address && own);
-        let (failed, doubt) = match error.kind {
-            SendErrorKind::Failed if doubtful => (error, doubt),
-            // A gateway says 503 also where its service falls over this very event.
-            SendErrorKind::Unavailable if doubtful && error.retry_after.is_none() => {
+        let outage_kind = if is_primary { SendErrorKind::Doubtful } else { SendErrorKind::Unavailable };
+        let (error, ambiguous) = (failure.error, failure.maybe_outage || failure.maybe_misconfigured && is_primary);
+        let (failed, outage_kind) = match error.kind {
+            SendErrorKind::Failed if ambiguous => (error, outage_kind),
+            // A gateway also returns 503 when this particular event crashes the service behind it.
+            SendErrorKind::Unavailable if ambiguous && error.retry_after.is_none() => {
                 (SendError { kind: SendErrorKind::Failed, ..error }, SendErrorKind::Unavailable)
             }
-            SendErrorKind::Failed if refusal.answered => {
-                let fault = self.accepted.client_error(&origin, &path, message.event.event_id(), began);
-                return (Err(fault.judge(error, doubt)), Some(fault));
+            SendErrorKind::Failed if failure.has_response => {
+                let fault = self.history.attribute_client_error(&origin, &path, message.event.event_id(), began);
+                return (Err(fault.apply(error, outage_kind)), Some(fault));
             }
             _ => return (Err(error), None),
         };
-        let fault = self.accepted.fault(&origin, &path, message.event.event_id(), began);
-        (Err(fault.judge(failed, doubt)), Some(fault))
+        let fault = self.history.attribute(&origin, &path, message.event.event_id(), began);
+        (Err(fault.apply(failed, outage_kind)), Some(fault))
     }
 }
 
 impl Sink for WebhookSink {
     fn limits(&self) -> Limits {
-        // Sixteen receivers' answers at a time; one event a request, so that each answer is about one event.
+        // One event per request, so that each response applies to exactly one event.
         Limits { batch_max: 1, bytes_max: 16 << 20, in_flight_max: 16, keeps_key_order: false }
     }
 
@@ -290,14 +330,14 @@ impl Sink for WebhookSink {
 
     async fn check(&self) -> Result<(), SendError> {
         match &self.url {
-            Some(url) => self.ask(url).await,
+            Some(url) => self.probe(url).await,
             None => Ok(()),
         }
     }
 }
 
-/// Names that are the connection's or the specification's: a row that could set them could smuggle requests.
-const REFUSED: [&str; 12] = [
+/// Transport-level headers. An event that could set them could smuggle requests.
+const RESERVED_HEADERS: [&str; 12] = [
     "connection",
     "content-length",
     "expect",
@@ -312,32 +352,37 @@ const REFUSED: [&str; 12] = [
     "user-agent",
 ];
 
-/// The message's headers as HTTP has them. In postbox's own names underscores become dashes, since many servers drop
-/// names with underscores (so CloudEvents' `ce_id` becomes its HTTP form `ce-id`); a row's own headers go as they are.
+/// Converts the message's headers to HTTP headers.
+///
+/// Many servers drop header names with underscores, so postbox's own names use dashes. This also turns the CloudEvents
+/// `ce_id` into its HTTP form, `ce-id`. Custom header names are only lowercased.
 fn headers(message: &Message) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     for (name, value) in message.headers.iter() {
-        let own = Headers::is_own(name) || name.starts_with("ce_");
-        let http = if own { name.replace('_', "-") } else { name.to_ascii_lowercase() };
-        let dashes = http.replace('_', "-"); // some servers take one for the other
-        if REFUSED.contains(&dashes.as_str()) || dashes.starts_with("webhook-") {
-            return Err(format!("header {name:?} may not be set over HTTP"));
+        let built_in = Headers::is_own(name) || name.starts_with("ce_");
+        let http = if built_in { name.replace('_', "-") } else { name.to_ascii_lowercase() };
+        let dashes = http.replace('_', "-"); // Some servers treat underscores as dashes.
+        if RESERVED_HEADERS.contains(&dashes.as_str()) || dashes.starts_with("webhook-") {
+            return Err(format!("header {name:?} is reserved in webhook requests; hint: rename or remove it"));
         }
         let encoded = http.starts_with("ce-").then(|| percent_encoded(value));
         let value = HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value));
-        let value = value.map_err(|_| format!("header {name:?} has a value that HTTP cannot carry (a line break?)"))?;
-        let name = HeaderName::try_from(http).map_err(|_| format!("header {name:?} is no HTTP header"))?;
+        let value = value.map_err(|_| {
+            format!("header {name:?} has an invalid HTTP value; hint: remove line breaks and control characters")
+        })?;
+        let name =
+            HeaderName::try_from(http).map_err(|_| format!("header {name:?} is not a valid HTTP header name"))?;
         headers.append(name, value);
     }
     match message.body() {
-        // HTTP cannot tell no body from an empty one.
+        // HTTP does not distinguish a missing body from an empty one.
         None => _ = headers.insert("tombstone", HeaderValue::from_static("true")),
         Some(_) => _ = headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json")),
     }
     Ok(headers)
 }
 
-/// CloudEvents' HTTP binding, 3.1.3.2: space, quote, percent, and all that is not printable ASCII.
+/// Encodes spaces, quotes, percent signs and bytes outside printable ASCII (CloudEvents HTTP binding, 3.1.3.2).
 fn percent_encoded(value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len());
     for &byte in value {

@@ -1,25 +1,27 @@
-//! Batches in flight, and who is waiting for them. A delivery report costs one atomic subtraction; only failures
-//! are written down. It knows nothing of Kafka.
+//! Collects the delivery reports of batches in flight, and wakes each `send` call when its batch is complete.
+//!
+//! Only failures are stored, so a successful report costs one atomic subtraction.
 
 use postbox_engine::SendError;
 use std::sync::atomic::{AtomicU32, Ordering::AcqRel, Ordering::Acquire, Ordering::Relaxed, Ordering::Release};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 
-/// More batches than any relay has in flight, those included that it gave up and whose reports are still out.
+/// More than any relay has in flight, including cancelled batches with outstanding reports.
 const SLOTS: usize = 64;
 
+/// A fixed pool of slots, one per batch in flight.
 pub(super) struct Batches {
     slots: Vec<Slot>,
     free: Mutex<Vec<usize>>,
-    /// As many permits as `free` has entries.
-    room: Semaphore,
+    /// One permit per entry of `free`.
+    permits: Semaphore,
 }
 
 #[derive(Default)]
 struct Slot {
-    /// Reports that are still out, plus one as long as somebody waits for them. Zero: the slot is free.
-    open: AtomicU32,
+    /// The number of outstanding reports, plus one while the [`Ticket`] exists. Zero means that the slot is free.
+    pending: AtomicU32,
     failed: Mutex<Vec<(u32, SendError)>>,
     done: Notify,
 }
@@ -33,25 +35,25 @@ impl Batches {
         Arc::new(Batches {
             slots: (0..SLOTS).map(|_| Slot::default()).collect(),
             free: Mutex::new((0..SLOTS).collect()),
-            room: Semaphore::new(SLOTS),
+            permits: Semaphore::new(SLOTS),
         })
     }
 
-    /// A place for a batch of so many messages; waits while there is none.
+    /// Reserves a slot for a batch, waiting until one is free.
     pub(super) async fn open(self: Arc<Batches>, messages: usize) -> Ticket {
         let messages = u32::try_from(messages).expect("a batch has fewer than 4 billion messages");
-        self.room.acquire().await.expect("never closed").forget();
+        self.permits.acquire().await.expect("the semaphore is never closed").forget();
         let slot = lock(&self.free).pop().expect("a permit stands for a free slot");
-        self.slots[slot].open.store(messages + 1, Release);
-        Ticket { batches: self, slot, messages, not_handed_over: messages }
+        self.slots[slot].pending.store(messages + 1, Release);
+        Ticket { batches: self, slot, messages, not_enqueued: messages }
     }
 
-    /// Messages whose reports are still out, of all batches; one too many for each batch that is waited for.
-    pub(super) fn open_messages(&self) -> usize {
-        self.slots.iter().map(|slot| slot.open.load(Relaxed) as usize).sum()
+    /// Estimates the outstanding reports of all batches. Overcounts by one per live ticket.
+    pub(super) fn pending_messages(&self) -> usize {
+        self.slots.iter().map(|slot| slot.pending.load(Relaxed) as usize).sum()
     }
 
-    /// The report about one message.
+    /// Records the outcome of the message identified by `opaque`.
     pub(super) fn report(&self, opaque: usize, outcome: Result<(), SendError>) {
         let (slot, message) = (opaque >> 32, opaque as u32);
         if let Err(error) = outcome {
@@ -61,49 +63,50 @@ impl Batches {
     }
 
     fn close(&self, slot: usize, count: u32) {
-        match self.slots[slot].open.fetch_sub(count, AcqRel) - count {
-            // Also when the waiter closes its own last message: it keeps the permit and looks again.
+        match self.slots[slot].pending.fetch_sub(count, AcqRel) - count {
+            // If the caller is not waiting yet, `Notify` stores a permit, so the wakeup is not lost.
             1 => self.slots[slot].done.notify_one(),
             0 => {
                 lock(&self.slots[slot].failed).clear();
                 lock(&self.free).push(slot);
-                self.room.add_permits(1);
+                self.permits.add_permits(1);
             }
             _ => {}
         }
     }
 }
 
-/// A batch's place. Dropping it gives the batch up; the place is free again when all its reports are in.
+/// A reserved slot. The slot is freed once the ticket is dropped and all outstanding reports have arrived.
 pub(super) struct Ticket {
     batches: Arc<Batches>,
     slot: usize,
     messages: u32,
-    not_handed_over: u32,
+    not_enqueued: u32,
 }
 
 impl Ticket {
-    /// What a message carries, so that its report finds its way back.
+    /// Encodes the slot and message index in the value that librdkafka returns with the delivery report.
     pub(super) fn opaque(&self, message: usize) -> usize {
         self.slot << 32 | message
     }
-    /// A report will come for this message.
-    pub(super) fn handed_over(&mut self) {
-        self.not_handed_over -= 1;
+    /// Records that one message was enqueued and will get a delivery report.
+    pub(super) fn enqueued(&mut self) {
+        self.not_enqueued -= 1;
     }
-    /// No report will come for this message.
+    /// Fails a message that was not enqueued and will get no delivery report.
     pub(super) fn fail(&mut self, message: usize, error: SendError) {
-        self.handed_over();
+        self.enqueued();
         self.batches.report(self.opaque(message), Err(error));
     }
-    /// Waits for the reports. Safe to drop and to call again.
+    /// Waits for all delivery reports. Cancel safe.
     pub(super) async fn reports(&self) {
         let slot = &self.batches.slots[self.slot];
-        while slot.open.load(Acquire) > 1 {
-            slot.done.notified().await; // a permit left over from an earlier batch only costs a look
+        while slot.pending.load(Acquire) > 1 {
+            // A stale permit from an earlier batch costs only one more iteration.
+            slot.done.notified().await;
         }
     }
-    /// What became of the messages, once all reports are in.
+    /// Returns one outcome per message. Call it only after [`Ticket::reports`] has completed.
     pub(super) fn outcomes(self) -> Vec<Result<(), SendError>> {
         let mut outcomes: Vec<_> = (0..self.messages).map(|_| Ok(())).collect();
         for (message, error) in lock(&self.batches.slots[self.slot].failed).drain(..) {
@@ -115,7 +118,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.batches.close(self.slot, self.not_handed_over + 1);
+        self.batches.close(self.slot, self.not_enqueued + 1);
     }
 }
 
@@ -133,9 +136,9 @@ mod tests {
         let batches = Batches::new();
         for _ in 0..3 * SLOTS {
             let mut ticket = batches.clone().open(3).await;
-            ticket.handed_over();
+            ticket.enqueued();
             ticket.fail(1, error("local"));
-            ticket.handed_over();
+            ticket.enqueued();
             let (reports, opaques) = (batches.clone(), [ticket.opaque(2), ticket.opaque(0)]);
             let reporter = std::thread::spawn(move || {
                 reports.report(opaques[0], Err(error("reported")));
@@ -152,7 +155,7 @@ mod tests {
     async fn a_batch_given_up_keeps_its_place_until_its_reports_are_in() {
         let batches = Batches::new();
         let mut ticket = batches.clone().open(3).await;
-        ticket.handed_over();
+        ticket.enqueued();
         let opaque = ticket.opaque(0);
         drop(ticket);
         assert_eq!(lock(&batches.free).len(), SLOTS - 1);

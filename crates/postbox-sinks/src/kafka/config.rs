@@ -1,4 +1,6 @@
-//! Options of the Kafka sink, and what they mean to librdkafka. What postbox promises is not an option.
+//! Validates the Kafka sink's configuration and translates it into librdkafka settings.
+//!
+//! Settings that the delivery and ordering guarantees depend on cannot be overridden.
 
 use crate::BuildError;
 use crate::settings::{read_secret, secret};
@@ -11,63 +13,76 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// Options of the Kafka sink.
+/// Configuration of the Kafka sink.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KafkaConfig {
-    /// `host:port` of one broker or several, separated by commas.
+    /// The bootstrap brokers, as a comma-separated list of `host:port`. The port defaults to 9092.
     pub brokers: String,
-    /// How brokers name this client in their logs and quotas.
+    /// The client's name in broker logs and quotas. Default: `postbox`.
     #[serde(default = "default_client_id")]
     pub client_id: String,
-    /// A greater message is refused before it is sent. Raise it together with the topic's `max.message.bytes`.
+    /// The maximum message size in bytes, from 1,000 to 1,000,000,000. Default: 1,000,000. A larger event becomes dead
+    /// without being sent. Raise this together with the topic's `max.message.bytes`.
     #[serde(default = "default_bytes_max")]
     pub message_bytes_max: usize,
-    /// Messages of one partition travel together up to this size; it must not exceed the topics' `max.message.bytes`.
+    /// The maximum size in bytes of one partition's batch, from 1,000 to 1,000,000,000. Default: 1,000,000. Keep it at
+    /// or below the topics' `max.message.bytes`.
     #[serde(default = "default_bytes_max")]
     pub batch_bytes_max: usize,
-    /// Unset: plain text where all `brokers` are this machine; needed where one is not.
+    /// The security protocol. Required unless all `brokers` are loopback hosts, where it defaults to plain text.
     #[serde(default)]
     pub security: Option<Security>,
-    /// Certificates that the brokers' must lead to; by default those of the system.
+    /// A PEM file of CA certificates for verifying brokers. Default: the system's trust store.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
-    /// Our own certificate, for brokers that ask for one.
+    /// A PEM file with the client certificate, for mutual TLS.
     #[serde(default)]
     pub certificate_file: Option<PathBuf>,
+    /// A PEM file with the private key of `certificate_file`.
     #[serde(default)]
     pub key_file: Option<PathBuf>,
+    /// The SASL mechanism. Default: SCRAM-SHA-512.
     #[serde(default)]
     pub mechanism: Mechanism,
+    /// The SASL user name. Required with SASL, and invalid without it.
     #[serde(default)]
     pub user: Option<String>,
+    /// The SASL password. Set either this or `password_file`.
     #[serde(default, deserialize_with = "secret")]
     pub password: Option<SecretString>,
+    /// A file that contains the SASL password. It is read when the sink is created, ignoring trailing line breaks.
     #[serde(default)]
     pub password_file: Option<PathBuf>,
-    /// Any other setting of librdkafka (`compression.type`, `client.rack`, ..), but none that would break a promise.
+    /// Additional librdkafka settings, such as `compression.type`. Settings that would break a guarantee are rejected.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
 }
 
-/// How connections are protected.
+/// The protocol for broker connections (`security.protocol`). All except `Plaintext` need the `kafka-tls` feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Security {
+    /// No encryption and no authentication.
     Plaintext,
-    /// TLS; the broker's certificate and host name are verified.
+    /// TLS. The broker's certificate and host name are always verified.
     Ssl,
+    /// SASL authentication without encryption.
     SaslPlaintext,
+    /// SASL authentication over TLS.
     SaslSsl,
 }
 
-/// How user and password are shown to the broker.
+/// The SASL authentication mechanism (`sasl.mechanism`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum Mechanism {
+    /// `PLAIN`: sends the password itself, so use it with TLS.
     #[serde(rename = "PLAIN")]
     Plain,
+    /// `SCRAM-SHA-256`: challenge-response authentication with SHA-256.
     #[serde(rename = "SCRAM-SHA-256")]
     ScramSha256,
+    /// `SCRAM-SHA-512`: challenge-response authentication with SHA-512.
     #[default]
     #[serde(rename = "SCRAM-SHA-512")]
     ScramSha512,
@@ -76,101 +91,102 @@ pub enum Mechanism {
 fn default_client_id() -> String {
     "postbox".into()
 }
-/// Below the 1,048,588 bytes that brokers take by default, whatever the framing adds.
+/// Leaves room for framing below the brokers' default limit of 1,048,588 bytes.
 fn default_bytes_max() -> usize {
     1_000_000
 }
 
-/// What librdkafka takes for `message.max.bytes`.
-const BYTES_MAX: RangeInclusive<usize> = 1_000..=1_000_000_000;
+/// The range that librdkafka accepts for `message.max.bytes`.
+const BYTES_RANGE: RangeInclusive<usize> = 1_000..=1_000_000_000;
 
-/// How many messages share a request: all that fit into so many bytes, or one, to find out which one is refused.
+/// How a producer groups messages into Kafka batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Batching {
-    Full {
-        bytes: usize,
-    },
-    Single {
-        bytes: usize,
-    },
-    /// One, each at once: a refusal stops nothing. For messages that keep no order among each other.
-    Aside,
+    /// Normal operation: batches of up to `bytes`.
+    Full { bytes: usize },
+    /// One message per batch, to find the message that a broker refuses. `bytes` is the batch size to return to.
+    Single { bytes: usize },
+    /// For the side producer: one message per batch, without lingering. A refusal does not stop the producer, so the
+    /// messages must not depend on each other's order.
+    Side,
 }
 
-/// Settings that the sink makes itself, and what to do instead of setting them.
-const OWN: &[(&str, &str)] = &[
-    ("acks", "every replica acknowledges, or an acknowledged event could be lost"),
-    ("request.required.acks", "every replica acknowledges, or an acknowledged event could be lost"),
-    ("enable.idempotence", "without it a retry reorders and doubles events"),
-    ("enable.gapless.guarantee", "without it events overtake one that was refused"),
-    ("max.in.flight", "idempotence sets it"),
-    ("max.in.flight.requests.per.connection", "idempotence sets it"),
-    ("retries", "idempotence sets it"),
-    ("message.send.max.retries", "idempotence sets it"),
-    ("message.timeout.ms", "the relay's `send_timeout` decides"),
-    ("delivery.timeout.ms", "the relay's `send_timeout` decides"),
+/// Settings that `options` cannot override, each with the reason or the alternative.
+const RESERVED: &[(&str, &str)] = &[
+    ("acks", "acknowledged events could be lost without acks=all"),
+    ("request.required.acks", "acknowledged events could be lost without acks=all"),
+    ("enable.idempotence", "retries would reorder and duplicate events without it"),
+    ("enable.gapless.guarantee", "later events would overtake a refused event without it"),
+    ("max.in.flight", "the idempotent producer controls it"),
+    ("max.in.flight.requests.per.connection", "the idempotent producer controls it"),
+    ("retries", "the idempotent producer controls it"),
+    ("message.send.max.retries", "the idempotent producer controls it"),
+    ("message.timeout.ms", "the relay controls timeouts; hint: set `relay.send_timeout`"),
+    ("delivery.timeout.ms", "the relay controls timeouts; hint: set `relay.send_timeout`"),
     ("transactional.id", "the relay does not use transactions"),
-    ("partitioner", "an aggregate's partition must be the one that Java clients compute"),
+    ("partitioner", "an aggregate's partition must match the one that Java clients compute"),
     ("queue.buffering.max.kbytes", "memory is bounded by the relay"),
     ("queue.buffering.max.messages", "memory is bounded by the relay"),
-    ("queue.buffering.max.ms", "set `linger.ms`, its other name"),
-    ("queuing.strategy", "order is kept"),
-    ("enabled_events", "what becomes of each message must be reported"),
-    ("topic.blacklist", "a topic that exists would be called missing"),
-    ("api.version.request", "idempotence and headers need what brokers tell of their version"),
-    ("broker.version.fallback", "idempotence and headers need what brokers tell of their version"),
-    ("bootstrap.servers", "set `brokers`"),
-    ("metadata.broker.list", "set `brokers`"),
-    ("client.id", "set `client_id`"),
-    ("batch.size", "set `batch_bytes_max`"),
-    ("batch.num.messages", "set `batch_bytes_max`"),
-    ("message.max.bytes", "set `message_bytes_max`"),
-    ("security.protocol", "set `security`"),
-    ("sasl.mechanism", "set `mechanism`"),
-    ("sasl.mechanisms", "set `mechanism`"),
-    ("sasl.username", "set `user`"),
-    ("sasl.password", "set `password` or `password_file`"),
-    ("enable.ssl.certificate.verification", "the broker's certificate is always verified; set `ca_file`"),
+    ("queue.buffering.max.ms", "it is an alias; hint: set `linger.ms`"),
+    ("queuing.strategy", "the queue must preserve order"),
+    ("enabled_events", "the sink needs a delivery report for every message"),
+    ("topic.blacklist", "existing topics would be reported as missing"),
+    ("api.version.request", "idempotence and headers need API version negotiation"),
+    ("broker.version.fallback", "idempotence and headers need API version negotiation"),
+    ("bootstrap.servers", "it has a dedicated key; hint: set `brokers`"),
+    ("metadata.broker.list", "it has a dedicated key; hint: set `brokers`"),
+    ("client.id", "it has a dedicated key; hint: set `client_id`"),
+    ("batch.size", "it has a dedicated key; hint: set `batch_bytes_max`"),
+    ("batch.num.messages", "it has a dedicated key; hint: set `batch_bytes_max`"),
+    ("message.max.bytes", "it has a dedicated key; hint: set `message_bytes_max`"),
+    ("security.protocol", "it has a dedicated key; hint: set `security`"),
+    ("sasl.mechanism", "it has a dedicated key; hint: set `mechanism`"),
+    ("sasl.mechanisms", "it has a dedicated key; hint: set `mechanism`"),
+    ("sasl.username", "it has a dedicated key; hint: set `user`"),
+    ("sasl.password", "it has a dedicated key; hint: set `password` or `password_file`"),
+    ("enable.ssl.certificate.verification", "the broker's certificate is always verified; hint: set `ca_file`"),
     ("ssl.endpoint.identification.algorithm", "the broker's host name is always verified"),
-    ("ssl.key.pem", "set `key_file`"),
+    ("ssl.key.pem", "it has a dedicated key; hint: set `key_file`"),
 ];
 
-/// Families of settings of which none can be set: librdkafka does not list them all.
-const OWN_FAMILIES: &[(&str, &str)] = &[
-    ("delivery.report.", "what becomes of each message must be reported"),
-    ("plugin.", "a library in between could change or lose events"),
-    ("test.", "events would go to brokers that do not exist"),
-    ("ut_", "it is for the tests of librdkafka itself"),
+/// Prefixes of reserved settings. They match by prefix because librdkafka does not document every such setting.
+const RESERVED_PREFIXES: &[(&str, &str)] = &[
+    ("delivery.report.", "the sink needs a delivery report for every message"),
+    ("plugin.", "a plugin could change or lose events"),
+    ("test.", "events would go to mock brokers"),
+    ("ut_", "it is reserved for librdkafka's unit tests"),
 ];
 
-/// Why an option is refused.
-fn instead(option: &str) -> Option<&'static str> {
+/// Returns the reason why `option` is reserved, or `None` if it may be set.
+fn reserved_reason(option: &str) -> Option<&'static str> {
     // librdkafka accepts every topic-level setting with this prefix too.
-    refusal(option).or_else(|| refusal(option.strip_prefix("topic.")?))
+    find_reserved(option).or_else(|| find_reserved(option.strip_prefix("topic.")?))
 }
 
-fn refusal(option: &str) -> Option<&'static str> {
-    let own = OWN.iter().find(|(own, _)| *own == option);
-    own.or_else(|| OWN_FAMILIES.iter().find(|(family, _)| option.starts_with(family))).map(|(_, instead)| *instead)
+fn find_reserved(option: &str) -> Option<&'static str> {
+    let reserved = RESERVED.iter().find(|(reserved, _)| *reserved == option);
+    reserved
+        .or_else(|| RESERVED_PREFIXES.iter().find(|(prefix, _)| option.starts_with(prefix)))
+        .map(|(_, reason)| *reason)
 }
 
-/// librdkafka's copy of what is on its way. The relay's own bound comes on top.
+/// The size of librdkafka's queue in KiB. The queue holds copies, so it adds to the relay's own memory limit.
 const QUEUE_KBYTES: usize = 16 << 10;
 
-/// The host of a broker that is written as one, with or without a port. librdkafka would try another port for one that is
-/// not, or wait for a broker for ever.
+/// Returns the host of a broker address, or `None` if the address is malformed. librdkafka would silently replace an
+/// invalid port, or wait for the broker forever.
 fn host(broker: &str) -> Option<&str> {
-    let place = broker.split_once("://").map_or(broker, |(_, place)| place);
-    let (host, port) = match place.rsplit_once(':') {
+    let address = broker.split_once("://").map_or(broker, |(_, address)| address);
+    let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port),
-        _ => (place, "9092"),
+        _ => (address, "9092"),
     };
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let plain = Some(host).filter(|host| !host.is_empty() && !host.contains([':', '/', ' ']));
     bracketed.or(plain).filter(|_| port.parse::<u16>().is_ok_and(|port| port > 0))
 }
 
-/// What is sent to it does not leave this machine.
+/// Whether traffic to `host` stays on this machine.
 fn is_local(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
@@ -180,59 +196,62 @@ impl KafkaConfig {
         BuildError::new("kafka", message)
     }
 
-    /// The settings for librdkafka, complete but for how messages are batched.
+    /// Validates the configuration and returns all librdkafka settings except those of [`Batching`].
     pub(super) fn client(&self) -> Result<ClientConfig, BuildError> {
         if self.brokers.trim().is_empty() {
-            return Err(KafkaConfig::error("`brokers` is empty; write \"host:9092\""));
+            return Err(KafkaConfig::error("`brokers` is empty; hint: use the form \"host:9092\""));
         }
         if let Some(wrong) = self.brokers.split(',').find(|broker| host(broker.trim()).is_none()) {
-            return Err(KafkaConfig::error(format!("`brokers`: {wrong:?} is no broker; write \"host:9092\"")));
+            return Err(KafkaConfig::error(format!(
+                "`brokers`: {wrong:?} is not a broker address; hint: use the form \"host:9092\""
+            )));
         }
         for (name, bytes) in [("message_bytes_max", self.message_bytes_max), ("batch_bytes_max", self.batch_bytes_max)]
         {
-            if !BYTES_MAX.contains(&bytes) {
-                let (least, most) = BYTES_MAX.into_inner();
-                return Err(KafkaConfig::error(format!("`{name}` is {bytes}; it can be {least} to {most}")));
+            if !BYTES_RANGE.contains(&bytes) {
+                let (min, max) = BYTES_RANGE.into_inner();
+                return Err(KafkaConfig::error(format!("`{name}` is {bytes}; hint: use a value from {min} to {max}")));
             }
         }
         let mut client = ClientConfig::new();
         for (name, value) in &self.options {
-            if let Some(instead) = instead(name) {
-                return Err(KafkaConfig::error(format!("option {name:?} cannot be set: {instead}")));
+            if let Some(reason) = reserved_reason(name) {
+                return Err(KafkaConfig::error(format!("option {name:?} cannot be set: {reason}")));
             }
             client.set(name, value);
         }
-        let kbytes = QUEUE_KBYTES.max(self.message_bytes_max / 1024 + 1); // a message that never fits would wait for ever
+        // The queue must fit the largest message, or that message would wait forever.
+        let kbytes = QUEUE_KBYTES.max(self.message_bytes_max / 1024 + 1);
         for (name, value) in [
             ("bootstrap.servers", self.brokers.as_str()),
             ("client.id", &self.client_id),
             ("acks", "all"),
             ("enable.idempotence", "true"),
-            // A refused batch stops the producer, so that nothing behind it overtakes it.
+            // A refused batch stops the producer, so that later batches cannot overtake it.
             ("enable.gapless.guarantee", "true"),
-            // As Java's default: consumers and other producers agree on an aggregate's partition.
+            // Matches the Java client's default, so that other clients compute the same partition for an aggregate.
             ("partitioner", "murmur2_random"),
-            // Never: the relay gives a send up, and only then.
+            // No timeout in librdkafka: postbox decides when to cancel a send.
             ("message.timeout.ms", "0"),
             ("linger.ms", LINGER_MS),
             ("message.max.bytes", &self.message_bytes_max.to_string()),
             ("queue.buffering.max.kbytes", &kbytes.to_string()),
-            ("queue.buffering.max.messages", "0"), // by bytes only
-            // A topic that was deleted: its events are answered for after this long.
+            ("queue.buffering.max.messages", "0"), // The queue is limited by size only.
+            // Messages for a deleted topic fail after this time.
             ("topic.metadata.propagation.max.ms", "5000"),
-            // A broker that is back is found within a second.
+            // Reconnect within a second of a broker's recovery.
             ("reconnect.backoff.ms", "50"),
             ("reconnect.backoff.max.ms", "1000"),
             ("socket.nagle.disable", "true"),
-            ("log.connection.close", "false"), // brokers close idle connections; that is no news
+            ("log.connection.close", "false"), // Brokers routinely close idle connections.
         ] {
-            // What an operator set in `options` wins where it may be set at all.
+            // `options` overrides these defaults. Reserved settings were rejected above.
             if !self.options.contains_key(name) {
                 client.set(name, value);
             }
         }
-        self.protect(self.security()?, &mut client)?;
-        // Found now, not at the first event. The value is not quoted: it may be secret.
+        self.apply_security(self.security()?, &mut client)?;
+        // Detect invalid settings at startup. The error omits the value, which may be a secret.
         let unknown = |e: rdkafka::error::KafkaError| match e {
             rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => KafkaConfig::error(format!("{name}: {why}")),
             other => KafkaConfig::error(other.to_string()),
@@ -241,26 +260,26 @@ impl KafkaConfig {
         Ok(client)
     }
 
-    /// Brokers that are not this machine, for people.
-    fn elsewhere(&self) -> Option<String> {
+    /// Lists the non-loopback brokers for use in a message, or returns `None` if there are none.
+    fn remote_brokers(&self) -> Option<String> {
         let brokers = self.brokers.split(',').map(str::trim);
-        let far: Vec<&str> = brokers.filter(|broker| !host(broker).is_some_and(is_local)).collect();
-        (!far.is_empty()).then(|| far.join(", "))
+        let remote: Vec<&str> = brokers.filter(|broker| !host(broker).is_some_and(is_local)).collect();
+        (!remote.is_empty()).then(|| remote.join(", "))
     }
 
-    /// Plain text leaves this machine only where that is stated.
+    /// Returns the effective protocol. Plain text to a remote broker must be configured explicitly.
     fn security(&self) -> Result<Security, BuildError> {
-        match (self.security, self.elsewhere()) {
-            (Some(stated), _) => Ok(stated),
+        match (self.security, self.remote_brokers()) {
+            (Some(configured), _) => Ok(configured),
             (None, None) => Ok(Security::Plaintext),
             (None, Some(brokers)) => Err(KafkaConfig::error(format!(
-                "`security` is not stated, and not all brokers are this machine ({brokers}); set security = \"ssl\" or \
-                 \"sasl_ssl\", or security = \"plaintext\" if plain text is really meant"
+                "`security` is required for remote brokers ({brokers}); hint: set security = \"ssl\" or \
+                 \"sasl_ssl\", or security = \"plaintext\" if you accept unencrypted traffic"
             ))),
         }
     }
 
-    /// Who we are to the brokers, as their ACLs write it, unless they map names in a way of their own.
+    /// Returns this client's principal in ACL syntax, assuming the brokers' default principal mapping.
     pub(super) fn principal(&self) -> String {
         match (&self.user, &self.certificate_file) {
             (Some(user), _) => format!("User:{user}"),
@@ -269,35 +288,36 @@ impl KafkaConfig {
         }
     }
 
-    /// What the operator has stated and may regret.
+    /// Returns a warning if `security` sends plain text to remote brokers.
     pub(super) fn warning(&self) -> Option<String> {
         let what = match (self.security?, self.mechanism) {
             (Security::Ssl | Security::SaslSsl, _) => return None,
             (Security::SaslPlaintext, Mechanism::Plain) => "events and the password",
             (Security::Plaintext | Security::SaslPlaintext, _) => "events",
         };
-        let brokers = self.elsewhere()?;
+        let brokers = self.remote_brokers()?;
         Some(format!(
-            "{what} go to {brokers} in plain text, as `security` says: anybody on the way can read and change them"
+            "{what} go to {brokers} in plain text and can be read or modified in transit; \
+             hint: set security = \"ssl\" or \"sasl_ssl\""
         ))
     }
 
     #[cfg(not(feature = "kafka-tls"))]
-    fn protect(&self, security: Security, _: &mut ClientConfig) -> Result<(), BuildError> {
-        let asked = security != Security::Plaintext
+    fn apply_security(&self, security: Security, _: &mut ClientConfig) -> Result<(), BuildError> {
+        let needs_tls_build = security != Security::Plaintext
             || self.user.is_some()
             || self.options.keys().any(|name| name.starts_with("ssl.") || name.starts_with("sasl."));
-        if asked {
+        if needs_tls_build {
             return Err(KafkaConfig::error(
-                "this build has no TLS/SASL; build with --features kafka-tls (needs OpenSSL's headers)",
+                "this build has no TLS/SASL support; hint: build with --features kafka-tls (needs OpenSSL's headers)",
             ));
         }
-        // Checked for their own sake, so that a configuration fails or passes alike in every build.
+        // The password is unused here. Validate it anyway, so that every build reports the same errors.
         self.secret().map(drop)
     }
 
     #[cfg(feature = "kafka-tls")]
-    fn protect(&self, security: Security, client: &mut ClientConfig) -> Result<(), BuildError> {
+    fn apply_security(&self, security: Security, client: &mut ClientConfig) -> Result<(), BuildError> {
         let sasl = matches!(security, Security::SaslPlaintext | Security::SaslSsl);
         let protocol = match security {
             Security::Plaintext => "plaintext",
@@ -315,10 +335,11 @@ impl KafkaConfig {
             let Some(file) = file else { continue };
             if !matches!(security, Security::Ssl | Security::SaslSsl) {
                 return Err(KafkaConfig::error(format!(
-                    "`{name}` without TLS; set security = \"ssl\" or \"sasl_ssl\""
+                    "`{name}` requires TLS; hint: set security = \"ssl\" or \"sasl_ssl\""
                 )));
             }
-            std::fs::metadata(file).map_err(|e| KafkaConfig::error(format!("`{name}` {}: {e}", file.display())))?;
+            std::fs::metadata(file)
+                .map_err(|e| KafkaConfig::error(format!("cannot read `{name}` {}: {e}", file.display())))?;
             client.set(setting, file.to_string_lossy());
         }
         match (&self.user, self.secret()?) {
@@ -333,7 +354,11 @@ impl KafkaConfig {
             }
             (None, None) if !sasl => {}
             _ if sasl => return Err(KafkaConfig::error("SASL needs `user`, and `password` or `password_file`")),
-            _ => return Err(KafkaConfig::error("`user` without SASL; set security = \"sasl_ssl\"")),
+            _ => {
+                return Err(KafkaConfig::error(
+                    "`user` and `password` require SASL; hint: set security = \"sasl_ssl\"",
+                ));
+            }
         }
         Ok(())
     }
@@ -343,7 +368,7 @@ impl KafkaConfig {
     }
 }
 
-/// Lets batches fill while draining; a small batch does not wait for it, see `Session::hurry`.
+/// Lets batches fill under load. At low load, `Session::flush_unless_busy` skips this wait.
 pub(super) const LINGER_MS: &str = "5";
 
 impl Batching {
@@ -351,7 +376,7 @@ impl Batching {
         match self {
             Batching::Full { bytes } => client.set("batch.size", bytes.to_string()),
             Batching::Single { .. } => client.set("batch.num.messages", "1"),
-            Batching::Aside => {
+            Batching::Side => {
                 client.set("batch.num.messages", "1").set("linger.ms", "0").set("enable.gapless.guarantee", "false")
             }
         };
@@ -359,7 +384,7 @@ impl Batching {
 }
 
 impl fmt::Debug for KafkaConfig {
-    /// Names of the free options only: a value may be secret.
+    /// Redacts the password and prints only the names of `options`, whose values may be secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaConfig")
             .field("brokers", &self.brokers)
@@ -408,7 +433,7 @@ mod tests {
             "test.mock.num.brokers",
             "ut_handle_ProduceResponse",
         ];
-        for name in OWN.iter().map(|(name, _)| *name).chain(families) {
+        for name in RESERVED.iter().map(|(name, _)| *name).chain(families) {
             let text = refused(&format!(r#", "options": {{"{name}": "hunter2"}}"#));
             assert!(text.contains(name) && text.contains("cannot be set") && !text.contains("hunter2"), "{text}");
         }
@@ -419,7 +444,7 @@ mod tests {
 
     #[test]
     fn topic_prefix_does_not_bypass_the_deny_list() {
-        for (name, _) in OWN {
+        for (name, _) in RESERVED {
             let text = refused(&format!(r#", "options": {{"topic.{name}": "1"}}"#));
             assert!(text.contains("cannot be set"), "{text}");
         }
@@ -445,7 +470,10 @@ mod tests {
         for name in ["message_bytes_max", "batch_bytes_max"] {
             for bytes in ["0", "999", "1000000001"] {
                 let text = refused(&format!(r#", "{name}": {bytes}"#));
-                assert!(text.contains(&format!("`{name}` is {bytes}; it can be 1000 to 1000000000")), "{text}");
+                assert!(
+                    text.contains(&format!("`{name}` is {bytes}; hint: use a value from 1000 to 1000000000")),
+                    "{text}"
+                );
             }
             for bytes in ["1000", "1000000000"] {
                 config(&format!(r#", "{name}": {bytes}"#)).unwrap().client().unwrap();
@@ -461,7 +489,7 @@ mod tests {
         }
         for bad in ["b:port", "b:0", "b:65536", ":9092", "b:9092,", "b c:9092", "::1:9092", "http://b/x:1"] {
             let text = client(bad).unwrap_err().to_string();
-            assert!(text.contains("is no broker; write"), "{bad}: {text}");
+            assert!(text.contains("is not a broker address; hint:"), "{bad}: {text}");
         }
     }
 
@@ -471,16 +499,16 @@ mod tests {
             at(here, None).client().unwrap();
             assert_eq!(at(here, Some(Security::Plaintext)).warning(), None, "{here}");
         }
-        for far in
+        for remote in
             ["b", "10.0.0.1:1", "[2001:db8::1]:9092", "PLAINTEXT://b:1", "localhost.b:1", "127.0.0.1.b", "0.0.0.0:1"]
         {
-            let brokers = format!("localhost:9092, {far}");
+            let brokers = format!("localhost:9092, {remote}");
             let text = at(&brokers, None).client().unwrap_err().to_string();
-            assert!(text.contains(&format!("({far})")) && text.contains("security = \"plaintext\" if"), "{text}");
+            assert!(text.contains(&format!("({remote})")) && text.contains("security = \"plaintext\" if"), "{text}");
             at(&brokers, Some(Security::Plaintext)).client().unwrap();
             let warned = |security| at(&brokers, Some(security)).warning();
             let text = warned(Security::Plaintext).unwrap();
-            assert!(text.starts_with(&format!("events go to {far} in plain text")), "{text}");
+            assert!(text.starts_with(&format!("events go to {remote} in plain text")), "{text}");
             assert_eq!(warned(Security::SaslPlaintext), Some(text));
             assert_eq!((warned(Security::Ssl), warned(Security::SaslSsl)), (None, None));
         }
@@ -500,8 +528,8 @@ mod tests {
     #[test]
     fn half_a_protection_is_refused() {
         assert!(refused(r#", "security": "sasl_ssl", "user": "u""#).contains("SASL needs `user`"));
-        assert!(refused(r#", "user": "u", "password": "p""#).contains("`user` without SASL"));
-        assert!(refused(r#", "ca_file": "/x""#).contains("`ca_file` without TLS"));
+        assert!(refused(r#", "user": "u", "password": "p""#).contains("`user` and `password` require SASL"));
+        assert!(refused(r#", "ca_file": "/x""#).contains("`ca_file` requires TLS"));
         assert!(refused(r#", "security": "ssl", "ca_file": "/nonexistent""#).contains("`ca_file` /nonexistent"));
     }
 }

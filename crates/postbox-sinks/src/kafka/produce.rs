@@ -1,7 +1,9 @@
-//! Messages into librdkafka's queue. The `send` of the crate rdkafka copies the topic's name, looks the topic up and asks
-//! for the time with each message; a batch is a run of messages for few topics, so here that is done once a run.
+//! Enqueues messages through librdkafka's C API.
+//!
+//! The rdkafka crate's `send` copies the topic name, looks up the topic and reads the clock for every message. This
+//! module does that once per run of consecutive messages to the same topic.
 
-#![allow(unsafe_code)] // in place of that `send`: a tenth of the relay's CPU
+#![allow(unsafe_code)] // Bypassing rdkafka's `send` saves about a tenth of the relay's CPU time.
 
 use postbox_engine::Message;
 use rdkafka::bindings as native;
@@ -14,34 +16,30 @@ use std::time::SystemTime;
 
 use super::session::Context;
 
-/// A topic of a producer, for messages of now.
+/// A short-lived topic handle. All its messages carry the time of its creation.
 pub(super) struct Topic<'a> {
     producer: &'a ThreadedProducer<Context>,
     topic: NonNull<native::rd_kafka_topic_t>,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     now: i64,
 }
 
-/// Header lists grow beyond that.
-const HEADERS: usize = 8;
+/// The initial capacity of a header list, which grows as needed.
+const HEADERS_CAPACITY: usize = 8;
 
 impl<'a> Topic<'a> {
-    /// # Errors
-    /// librdkafka cannot use the name.
+    /// Opens a handle, or fails if librdkafka rejects the name.
     pub(super) fn new(producer: &'a ThreadedProducer<Context>, name: &str) -> Result<Topic<'a>, Code> {
         let name = CString::new(name).map_err(|_| Code::InvalidTopic)?;
-        // SAFETY: the producer lives as long as its borrow, the name as long as the call, which copies it; without a
-        // configuration the topic has the producer's.
+        // SAFETY: the borrow keeps the producer alive, and `name` outlives the call, which copies it. A null
+        // configuration selects the producer's default topic configuration.
         let topic = unsafe { native::rd_kafka_topic_new(producer.client().native_ptr(), name.as_ptr(), null_mut()) };
         let topic = NonNull::new(topic).ok_or(Code::InvalidTopic)?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         Ok(Topic { producer, topic, now: i64::try_from(now).unwrap_or_default() })
     }
 
-    /// Copies the message into the queue; never blocks.
-    ///
-    /// # Errors
-    /// The code for which it was not taken: no report will come.
+    /// Copies the message into the producer's queue without blocking. After an error, no delivery report follows.
     pub(super) fn produce(&self, message: &Message, opaque: usize) -> Result<(), Code> {
         use native::rd_kafka_vtype_t::{
             RD_KAFKA_VTYPE_END, RD_KAFKA_VTYPE_HEADERS, RD_KAFKA_VTYPE_KEY, RD_KAFKA_VTYPE_MSGFLAGS,
@@ -49,12 +47,12 @@ impl<'a> Topic<'a> {
         };
         let key = message.event.aggregate_id().as_bytes();
         let body = message.body();
-        // A tombstone has no pointer, an empty body has one.
+        // A null pointer marks a tombstone. An empty body has a non-null pointer.
         let (body, length) = body.map_or((std::ptr::null(), 0), |body| (body.as_ptr(), body.len()));
-        // SAFETY: each tag is followed by the arguments of the types that librdkafka documents for it, END comes last.
-        // Headers, key and body are copied before the calls return; the list is the queue's once the message is in it.
+        // SAFETY: each tag is followed by arguments of the types that librdkafka documents, and END comes last.
+        // Headers, key and body are copied before the calls return. librdkafka owns the header list only on success.
         let error = unsafe {
-            let headers = native::rd_kafka_headers_new(HEADERS);
+            let headers = native::rd_kafka_headers_new(HEADERS_CAPACITY);
             for (name, value) in message.headers.raw() {
                 native::rd_kafka_header_add(
                     headers,
@@ -95,7 +93,7 @@ impl<'a> Topic<'a> {
 
 impl Drop for Topic<'_> {
     fn drop(&mut self) {
-        // SAFETY: it was made by `new` and is given back once; messages in the queue keep references of their own.
+        // SAFETY: `new` acquired this reference, and it is released once. Queued messages hold their own references.
         unsafe { native::rd_kafka_topic_destroy(self.topic.as_ptr()) }
     }
 }

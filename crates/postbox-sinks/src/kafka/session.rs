@@ -1,19 +1,24 @@
-//! One producer's life. It keeps the promise of order: once it left any message unaccepted for another reason than
-//! that message, it takes nothing more, and the next session begins only after everybody has learnt of that.
+//! A session is the lifetime of one Kafka producer. It enqueues messages and preserves per-key order across failures.
+//!
+//! A message refused before it is enqueued blocks only its own key, until the relay has seen the error. A failed
+//! delivery report, an outage or a cancelled send ends the session, because later messages may already be queued. An
+//! ended session accepts no messages. The sink replaces it once all its calls have returned.
+//!
+//! `metadata` looks up topics before sending, `first_message` closes a gap in Kafka's idempotence, and `side_producer`
+//! keeps predictable refusals from ending the session.
 
-mod aside;
-mod firsts;
-mod learn;
+mod first_message;
+mod metadata;
+mod side_producer;
 
-pub(super) use learn::Patience;
+pub(super) use metadata::MetadataTimeout;
 
-use super::answer::{Also, Place};
 use super::batch::{Batches, Ticket};
 use super::config::{Batching, LINGER_MS};
+use super::errors::{Cluster, FollowUp};
 use super::produce;
-use super::topics::{self, Known, Partly, Topics};
-use aside::Aside;
-use firsts::Firsts;
+use super::topics::{self, Degraded, TopicCache, TopicStatus};
+use first_message::FirstMessageGate;
 use postbox_engine::{Message, SendError, SendErrorKind};
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
@@ -22,6 +27,7 @@ use rdkafka::message::{Headers as _, Message as _};
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, PurgeConfig, ThreadedProducer};
 use rdkafka::types::RDKafkaErrorCode as Code;
+use side_producer::SideProducer;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -30,70 +36,76 @@ use std::time::{Duration, Instant};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 
-/// No broker for this long: the batches in flight are answered for. Long enough for a restart, which then goes
-/// unnoticed; shorter than the usual `send_timeout`, so that people learn why.
-const OUTAGE: Duration = Duration::from_secs(5);
-/// After the session ended, requests on the wire may still be answered for this long.
-const GRACE: Duration = Duration::from_secs(2);
-/// Messages sent one by one before the batch's size itself is blamed: as many as librdkafka puts into one batch.
+/// Batches in flight fail after all brokers have been down this long. This tolerates a quick restart, but is shorter
+/// than the default `send_timeout`, so the operator sees the cause instead of a timeout.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an ended session waits for responses to requests in flight.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// After this many individual messages without a refusal, the batch size itself must have been too large. This is
+/// librdkafka's maximum number of messages per batch.
 const SINGLES_MAX: usize = 10_000;
-/// Topics named for the first time in one session.
-const NAMED_MAX: usize = 2_000;
-/// With so many messages on their way nothing is gained by sending at once.
-const BUSY: usize = 1_000;
-/// Smaller batches than this help no topic.
+/// A session ends after this many new topics, to release librdkafka's state for them.
+const NEW_TOPICS_MAX: usize = 2_000;
+/// With this many messages in flight, batches fill quickly and flushing gains nothing.
+const BUSY_MESSAGES: usize = 1_000;
+/// The lower bound when the batch size is reduced automatically.
 const BATCH_BYTES_MIN: usize = 16 << 10;
 
 type Client = ThreadedProducer<Context>;
 
 pub(super) struct Session {
-    // Before `flusher`: that thread's reference is the last one, since ending a producer blocks for a while.
+    // Declared before `flusher`, so that the flusher thread drops the last reference. Destroying a producer blocks.
     producer: Arc<Client>,
     flusher: SyncSender<()>,
     shared: Arc<Shared>,
     batching: Batching,
-    firsts: Arc<Firsts>,
+    gate: Arc<FirstMessageGate>,
     users: AtomicUsize,
     calls: AtomicU64,
-    /// Keys of which a message was refused here: nothing behind it is sent while the relay may not know of it.
+    /// Keys with a refused message. Later messages of these keys are not sent until the relay has seen the refusal.
     refused: Mutex<HashMap<u64, Refusal>>,
-    handed_over: AtomicUsize,
-    /// Topics that were named for the first time: librdkafka forgets none, and asks for all that are missing each second.
-    named: AtomicUsize,
-    /// There if topics refuse messages: the first refusal is news, and ends the session.
-    aside: Option<Aside>,
+    enqueued: AtomicUsize,
+    /// The number of new topics looked up. librdkafka never forgets a topic, and polls for missing ones every second.
+    new_topics: AtomicUsize,
+    /// Present if an earlier session saw a refusal that is likely to recur.
+    side_producer: Option<SideProducer>,
 }
 
-/// In which call a message was refused, and the last call that the relay may have made without knowing of it. `None`: it is
-/// still to be reported.
+/// The range of calls for which a key is blocked.
 struct Refusal {
+    /// The call that contained the refused message.
     call: u64,
+    /// The last call that the relay may have made before it saw the refusal. `None` until the refusal is reported.
     until: Option<u64>,
 }
 
-/// What librdkafka's threads and ours share.
+/// State shared between `send` calls and librdkafka's callbacks.
 struct Shared {
     batches: Arc<Batches>,
-    topics: Arc<Topics>,
-    place: Place,
-    /// Locked while messages are handed over, so that nothing slips in behind the end.
+    topics: Arc<TopicCache>,
+    cluster: Cluster,
+    /// Locked while enqueueing, so that no message is enqueued after the session ends.
     ended: Mutex<Option<Ended>>,
-    /// Tells that to those who wait for reports.
-    over: Notify,
-    /// No broker is connected: since when; and what the last one said.
+    /// Wakes the calls that are waiting for delivery reports when the session ends.
+    end_signal: Notify,
+    /// Whether all brokers are down. Lets a successful delivery skip the lock on `connection_error`.
     down: AtomicBool,
-    trouble: Mutex<(Option<Instant>, String)>,
-    /// When it said so.
-    said_at: Mutex<Option<Instant>>,
+    /// When all brokers went down, and the last error that librdkafka reported.
+    connection_error: Mutex<(Option<Instant>, String)>,
+    /// When librdkafka reported that error.
+    connection_error_at: Mutex<Option<Instant>>,
+    /// A broker refused a whole batch, so the next session sends messages individually.
     batch_refused: AtomicBool,
+    /// Sending individually found the refused message, so the next session can batch again.
     offender_found: AtomicBool,
 }
 
+/// Why and when a session ended.
 #[derive(Clone)]
 struct Ended {
     why: Arc<str>,
     at: Instant,
-    /// A message was not accepted: none behind it may be.
+    /// A message failed, so the messages queued after it must not be sent.
     failed: bool,
     purged: bool,
 }
@@ -106,49 +118,61 @@ impl Session {
     pub(super) fn new(
         config: &ClientConfig,
         batching: Batching,
-        place: Place,
-        topics: Arc<Topics>,
+        cluster: Cluster,
+        topics: Arc<TopicCache>,
     ) -> KafkaResult<Session> {
         let shared = Arc::new(Shared {
             batches: Batches::new(),
             topics,
-            place,
+            cluster,
             ended: Mutex::default(),
-            over: Notify::new(),
+            end_signal: Notify::new(),
             down: AtomicBool::default(),
-            trouble: Mutex::default(),
-            said_at: Mutex::default(),
+            connection_error: Mutex::default(),
+            connection_error_at: Mutex::default(),
             batch_refused: AtomicBool::default(),
             offender_found: AtomicBool::default(),
         });
-        let aside = shared.topics.refuse_any().then(|| Aside::new(config));
+        let side_producer = shared.topics.expects_refusals().then(|| SideProducer::new(config));
         let mut config = config.clone();
         batching.apply(&mut config);
-        let firsts = Arc::<Firsts>::default();
-        let context = Context { shared: shared.clone(), batching, firsts: firsts.clone() };
+        let gate = Arc::<FirstMessageGate>::default();
+        let context = Context { shared: shared.clone(), batching, gate: gate.clone() };
         let producer: Arc<Client> = Arc::new(config.create_with_context(context)?);
-        let (flusher, asked) = sync_channel(1);
+        let (flusher, flush_requests) = sync_channel(1);
         let flushed = producer.clone();
         std::thread::spawn(move || {
-            learn::greet(&flushed);
-            while asked.recv().is_ok() {
+            metadata::warm_up(&flushed);
+            while flush_requests.recv().is_ok() {
                 flush(&flushed);
             }
         });
-        let (users, calls, refused, handed_over, named) = Default::default();
-        Ok(Session { producer, flusher, shared, batching, firsts, users, calls, refused, handed_over, named, aside })
+        let (users, calls, refused, enqueued, new_topics) = Default::default();
+        Ok(Session {
+            producer,
+            flusher,
+            shared,
+            batching,
+            gate,
+            users,
+            calls,
+            refused,
+            enqueued,
+            new_topics,
+            side_producer,
+        })
     }
 
-    /// How the next session batches, given what this one met.
+    /// Chooses the next session's batching mode from the refusals that this session saw.
     pub(super) fn next_batching(&self) -> Batching {
         match self.batching {
             Batching::Full { bytes } if self.shared.batch_refused.load(SeqCst) => Batching::Single { bytes },
             Batching::Single { bytes } if self.shared.offender_found.load(SeqCst) => Batching::Full { bytes },
-            Batching::Single { bytes } if self.handed_over.load(SeqCst) >= SINGLES_MAX => {
+            Batching::Single { bytes } if self.enqueued.load(SeqCst) >= SINGLES_MAX => {
                 let bytes = (bytes / 2).max(BATCH_BYTES_MIN);
                 tracing::warn!(
                     bytes,
-                    "a topic's max.message.bytes is below `batch_bytes_max`; using smaller batches until the next start"
+                    "a topic's max.message.bytes is below `batch_bytes_max`; using smaller batches until restart"
                 );
                 Batching::Full { bytes }
             }
@@ -159,21 +183,22 @@ impl Session {
     pub(super) fn has_ended(&self) -> bool {
         lock(&self.shared.ended).is_some()
     }
-    /// When it ends, from now on.
-    pub(super) fn end(&self) -> Notified<'_> {
-        self.shared.over.notified()
+    /// Resolves when the session ends. Does not resolve if it has already ended.
+    pub(super) fn wait_for_end(&self) -> Notified<'_> {
+        self.shared.end_signal.notified()
     }
     pub(super) fn users(&self) -> &AtomicUsize {
         &self.users
     }
-    /// The number of a new call.
-    pub(super) fn call(&self) -> u64 {
+    /// Allocates the sequence number of a new call.
+    pub(super) fn next_call_number(&self) -> u64 {
         self.calls.fetch_add(1, SeqCst)
     }
 
-    /// The relay is told of its call's refusals now: calls from now on know them.
-    pub(super) fn told(&self, call: u64, batch: &[Message]) {
-        self.aside.iter().for_each(|aside| aside.landed(call));
+    /// Records that `call` is returning its outcomes to the relay. Its refusals do not block calls made after this
+    /// point.
+    pub(super) fn finish_call(&self, call: u64, batch: &[Message]) {
+        self.side_producer.iter().for_each(|side_producer| side_producer.finish_call(call));
         let mut refused = lock(&self.refused);
         if !refused.is_empty() {
             let last = self.calls.load(SeqCst).saturating_sub(1);
@@ -185,25 +210,25 @@ impl Session {
         }
     }
 
-    /// What became of a batch.
-    pub(super) fn note(&self, batch: &[Message], outcomes: &[Result<(), SendError>]) {
-        let mut noted: Option<&Arc<str>> = None;
+    /// Resets the backoff of each topic that accepted a message.
+    pub(super) fn record_outcomes(&self, batch: &[Message], outcomes: &[Result<(), SendError>]) {
+        let mut previous: Option<&Arc<str>> = None;
         for (message, outcome) in batch.iter().zip(outcomes) {
-            // Messages of one topic come in runs.
-            if outcome.is_ok() && noted.is_none_or(|topic| !Arc::ptr_eq(topic, &message.destination)) {
-                self.shared.topics.accepted(noted.insert(&message.destination));
+            // Consecutive messages usually share a topic, so record each run once.
+            if outcome.is_ok() && previous.is_none_or(|topic| !Arc::ptr_eq(topic, &message.destination)) {
+                self.shared.topics.reset_backoff(previous.insert(&message.destination));
             }
         }
     }
 
-    /// A place for a call's batch.
-    pub(super) async fn open(&self, call: u64, batch: &[Message]) -> Ticket {
-        self.aside.iter().for_each(|aside| aside.leaves(call, batch));
+    /// Registers a call's batch and reserves a slot for its delivery reports.
+    pub(super) async fn open_batch(&self, call: u64, batch: &[Message]) -> Ticket {
+        self.side_producer.iter().for_each(|side_producer| side_producer.begin_call(call, batch));
         self.shared.batches.clone().open(batch.len()).await
     }
 
-    /// Takes nothing more, and drops what is on its way.
-    pub(super) fn give_up(&self, why: &str) {
+    /// Ends the session and purges its queued and in-flight messages.
+    pub(super) fn abort(&self, why: &str) {
         self.shared.end(why);
         self.purge();
     }
@@ -213,42 +238,43 @@ impl Session {
             ended.purged = true;
         }
         self.producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
-        self.aside.iter().for_each(Aside::purge);
+        self.side_producer.iter().for_each(SideProducer::purge);
     }
 
-    /// To be called now and then while batches are in flight: nobody waits for ever for a broker that is gone.
-    pub(super) fn watch(&self, since: Instant) {
+    /// Aborts the session after a broker outage, and purges it once it has ended. A call that started at `since` runs
+    /// this periodically, so that it never waits forever for unreachable brokers.
+    pub(super) fn check_health(&self, since: Instant) {
         let ended = lock(&self.shared.ended).clone();
         match ended {
-            Some(ended) if !ended.purged && ended.at.elapsed() > GRACE => self.purge(),
-            // Behind a refused batch librdkafka puts what brokers refuse back into its queue, and sends it no more.
+            Some(ended) if !ended.purged && ended.at.elapsed() > GRACE_PERIOD => self.purge(),
+            // After a refused batch, librdkafka requeues the later batches that brokers refuse, but never resends them.
             Some(ended) if ended.failed => {
                 self.producer.purge(PurgeConfig::default().queue().non_blocking());
             }
             Some(_) => {}
             None => {
-                let trouble = lock(&self.shared.trouble).clone();
-                if let (Some(down), last) = trouble
-                    && down.max(since).elapsed() > OUTAGE
+                let connection_error = lock(&self.shared.connection_error).clone();
+                if let (Some(down), last) = connection_error
+                    && down.max(since).elapsed() > OUTAGE_TIMEOUT
                 {
-                    self.give_up(&self.shared.place.unreachable(&last));
+                    self.abort(&self.shared.cluster.unreachable(&last));
                 }
             }
         }
     }
 
-    /// Hands over those messages of a batch that are left, and leaves those that must wait: for room in the queue, or for the answer to
-    /// the first one of their partition.
-    pub(super) fn hand_over(&self, call: u64, batch: &[Message], left: &mut Vec<usize>, ticket: &mut Ticket) {
+    /// Enqueues or fails the messages whose indexes are in `left`. An index stays in `left` if its message must wait
+    /// for queue space or for its partition's first acknowledgement.
+    pub(super) fn enqueue(&self, call: u64, batch: &[Message], left: &mut Vec<usize>, ticket: &mut Ticket) {
         let (shared, before) = (&self.shared, left.len());
-        let (mut topic, mut full, mut waiting) = (Topic::default(), false, HashSet::new());
+        let (mut topic, mut full, mut waiting) = (TopicRun::default(), false, HashSet::new());
         let mut refused = lock(&self.refused);
         refused.retain(|_, refusal| refusal.until.is_none_or(|until| until >= call));
         let mut ended = lock(&shared.ended);
         left.retain(|&n| {
             let (message, key) = (&batch[n], batch[n].event.key());
             if let Some(ended) = &*ended {
-                // The relay pauses, so that all who use this session come to their end.
+                // `Unavailable` pauses the stream, which lets all calls of this session finish.
                 ticket.fail(n, SendError::new(SendErrorKind::Unavailable, format!("not sent: {}", ended.why)));
                 return false;
             }
@@ -256,36 +282,39 @@ impl Session {
                 return true;
             }
             if !refused.is_empty() && refused.contains_key(&key) {
-                ticket.fail(n, SendError::new(SendErrorKind::Behind, "behind a refused message of its key"));
+                ticket.fail(n, SendError::new(SendErrorKind::Behind, "an earlier message with this key was refused"));
                 return false;
             }
-            let produced = match topic.turn_to(message, shared) {
+            let produced = match topic.select(message, shared) {
                 Some(error) => Err(error),
-                None if let Some(aside) = self.aside.as_ref().filter(|_| topic.refuses(message)) => {
-                    refused.insert(key, Refusal { call, until: None }); // until its answer is known
-                    aside.send(shared, call, &batch[..=n], topic.partitions, ticket.opaque(n))
+                None if let Some(side_producer) =
+                    self.side_producer.as_ref().filter(|_| topic.expects_refusal(message)) =>
+                {
+                    // Block the key until the outcome is known.
+                    refused.insert(key, Refusal { call, until: None });
+                    side_producer.send(shared, call, &batch[..=n], topic.partitions, ticket.opaque(n))
                 }
-                None if !topic.may_go(message, &self.firsts) => {
+                None if !topic.admit(message, &self.gate) => {
                     waiting.insert(key);
                     return true;
                 }
                 None => match topic.produce(&self.producer, message, ticket.opaque(n)) {
                     Ok(()) => Ok(()),
                     Err(code) => {
-                        self.firsts.answered(&message.destination, message.event.aggregate_id().as_bytes(), false);
+                        self.gate.record_outcome(&message.destination, message.event.aggregate_id().as_bytes(), false);
                         if code == Code::QueueFull {
                             full = true;
                             return true;
                         }
-                        Err(shared.not_taken(code, message, self.batching))
+                        Err(shared.enqueue_error(code, message, self.batching))
                     }
                 },
             };
             match produced {
-                Ok(()) => ticket.handed_over(),
+                Ok(()) => ticket.enqueued(),
                 Err(error) => {
                     if matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown) {
-                        shared.ends(&mut ended, Ended::now(&error.message));
+                        shared.set_ended(&mut ended, Ended::failure(&error.message));
                     } else {
                         refused.insert(key, Refusal { call, until: None });
                     }
@@ -295,112 +324,115 @@ impl Session {
             false
         });
         if !waiting.is_empty() {
-            let _ = self.flusher.try_send(()); // what they wait for must not linger
+            let _ = self.flusher.try_send(()); // Send the partitions' first messages without lingering.
         }
         let now = before - left.len();
-        let handed_over = self.handed_over.fetch_add(now, SeqCst) + now;
-        if matches!(self.batching, Batching::Single { .. }) && handed_over >= SINGLES_MAX && ended.is_none() {
-            shared.ends(&mut ended, Ended::well("no single message was at fault; batches again"));
+        let enqueued = self.enqueued.fetch_add(now, SeqCst) + now;
+        if matches!(self.batching, Batching::Single { .. }) && enqueued >= SINGLES_MAX && ended.is_none() {
+            shared.set_ended(&mut ended, Ended::graceful("no individual message was refused, resuming batching"));
         }
-        if self.named.load(Relaxed) >= NAMED_MAX && ended.is_none() {
-            shared.ends(
-                &mut ended,
-                Ended::well("librdkafka forgets topics only with their producer, and many were named"),
-            );
+        if self.new_topics.load(Relaxed) >= NEW_TOPICS_MAX && ended.is_none() {
+            shared
+                .set_ended(&mut ended, Ended::graceful("restarting the producer to release librdkafka's topic cache"));
         }
     }
 
-    /// Sends what lingers, soon and without blocking; but not while so much is on its way that batches fill quickly,
-    /// since as long as it lasts, nothing lingers and every batch is small.
-    pub(super) fn hurry(&self) {
-        if self.shared.batches.open_messages() < BUSY {
-            let _ = self.flusher.try_send(()); // one that is asked for already will do
+    /// Requests a background flush to cut latency. Skipped under load, because a flush disables lingering and makes
+    /// every batch small.
+    pub(super) fn flush_unless_busy(&self) {
+        if self.shared.batches.pending_messages() < BUSY_MESSAGES {
+            let _ = self.flusher.try_send(()); // If the channel is full, a flush is already pending.
         }
     }
 
-    /// What brokers say of all topics.
-    ///
-    /// # Errors
-    /// No broker answers; the session has ended then.
+    /// Fetches the metadata of all topics. If no broker responds, ends the session and returns the error.
     pub(super) async fn metadata(&self) -> Result<Metadata, SendError> {
-        self.ask(|producer, timeout| producer.client().fetch_metadata(None, timeout)).await
+        self.request_metadata(|producer, timeout| producer.client().fetch_metadata(None, timeout)).await
     }
 
-    async fn ask<T: Send + 'static>(
+    /// Runs a blocking metadata request with the adaptive timeout. A failure ends the session.
+    async fn request_metadata<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&Client, Duration) -> KafkaResult<T> + Send + 'static,
+        request: impl FnOnce(&Client, Duration) -> KafkaResult<T> + Send + 'static,
     ) -> Result<T, SendError> {
         let (producer, began) = (self.producer.clone(), Instant::now());
-        let timeout = self.shared.topics.patience.timeout();
-        // A thread of its own: a runtime that ends would wait for a task that blocks.
-        let (tell, told) = oneshot::channel();
-        std::thread::spawn(move || drop(tell.send(question(&producer, timeout))));
-        let answer = told.await.map_err(|e| e.to_string()).and_then(|m| m.map_err(|e| e.to_string()));
-        let connected = lock(&self.shared.trouble).0.is_none();
-        match &answer {
+        let timeout = self.shared.topics.metadata_timeout.timeout();
+        // Use a detached thread, because runtime shutdown would wait for a blocking task.
+        let (sender, receiver) = oneshot::channel();
+        std::thread::spawn(move || drop(sender.send(request(&producer, timeout))));
+        let response = receiver.await.map_err(|e| e.to_string()).and_then(|m| m.map_err(|e| e.to_string()));
+        let connected = lock(&self.shared.connection_error).0.is_none();
+        match &response {
             Ok(_) => {
-                self.shared.is_up();
-                self.shared.topics.patience.answered(began.elapsed());
+                self.shared.mark_connected();
+                self.shared.topics.metadata_timeout.record_response(began.elapsed());
             }
-            Err(_) if connected => self.shared.topics.patience.timed_out(timeout),
+            Err(_) if connected => self.shared.topics.metadata_timeout.timed_out(timeout),
             Err(_) => {}
         }
-        answer.map_err(|error| {
-            // What one of them said long before has nothing to do with it.
-            let recent = lock(&self.shared.said_at).is_some_and(|at| at.elapsed() < began.elapsed() + OUTAGE);
-            let last = if recent { lock(&self.shared.trouble).1.clone() } else { String::new() };
-            let why = self.shared.place.unreachable(if last.is_empty() { &error } else { &last });
-            self.give_up(&why);
+        response.map_err(|error| {
+            // A connection error from long before this request is unrelated to its failure.
+            let recent = lock(&self.shared.connection_error_at)
+                .is_some_and(|at| at.elapsed() < began.elapsed() + OUTAGE_TIMEOUT);
+            let last = if recent { lock(&self.shared.connection_error).1.clone() } else { String::new() };
+            let why = self.shared.cluster.unreachable(if last.is_empty() { &error } else { &last });
+            self.abort(&why);
             SendError::new(SendErrorKind::Unavailable, why)
         })
     }
 }
 
-/// The topic of the message in hand: messages of one topic come in runs.
+/// Topic state cached for a run of consecutive messages to the same topic.
 #[derive(Default)]
-struct Topic<'a> {
+struct TopicRun<'a> {
     name: Option<&'a Arc<str>>,
     refused: Option<SendError>,
-    partly: Option<Arc<Partly>>,
-    size_refused: Option<usize>,
-    /// 0: not known.
+    degraded: Option<Arc<Degraded>>,
+    refusal_threshold: Option<usize>,
+    /// The partition count, or 0 if unknown.
     partitions: usize,
-    /// Whether each partition has taken a message of this session; not looked at yet.
+    /// Whether every partition has accepted a message from this session. `None` until checked.
     accepted: Option<bool>,
     native: Option<produce::Topic<'a>>,
 }
 
-impl<'a> Topic<'a> {
-    fn turn_to(&mut self, message: &'a Message, shared: &Shared) -> Option<SendError> {
+impl<'a> TopicRun<'a> {
+    /// Switches to the message's topic. Returns an error if the topic or partition is known to be unusable.
+    fn select(&mut self, message: &'a Message, shared: &Shared) -> Option<SendError> {
         if !self.name.is_some_and(|name| Arc::ptr_eq(name, &message.destination)) {
             (self.name, self.native) = (Some(&message.destination), None);
-            self.size_refused = shared.topics.size_refused(&message.destination);
-            let known = shared.topics.look(&message.destination);
-            self.partly = if let Known::Partly { partly, .. } = &known { Some(partly.clone()) } else { None };
+            self.refusal_threshold = shared.topics.refusal_threshold(&message.destination);
+            let known = shared.topics.status(&message.destination);
+            self.degraded =
+                if let TopicStatus::Degraded { degraded, .. } = &known { Some(degraded.clone()) } else { None };
             self.partitions = match &known {
-                Known::Open { partitions, .. } => *partitions,
-                Known::Partly { partly, .. } => partly.partitions,
-                Known::Refused { .. } | Known::Unknown => 0,
+                TopicStatus::Available { partitions, .. } => *partitions,
+                TopicStatus::Degraded { degraded, .. } => degraded.partitions,
+                TopicStatus::Refused { .. } | TopicStatus::Unknown => 0,
             };
             self.accepted = None;
             self.refused = match (topics::check_name(&message.destination), known) {
                 (Err(why), _) => Some(SendError::new(SendErrorKind::Rejected, why)),
-                (Ok(()), Known::Refused { error, .. }) => Some(shared.topics.blame(&message.destination, error)),
+                (Ok(()), TopicStatus::Refused { error, .. }) => {
+                    Some(shared.topics.scope_error(&message.destination, error))
+                }
                 (Ok(()), _) => None,
             };
         }
-        let lacks = |partly: &Arc<Partly>| partly.lacks(&message.destination, message.event.aggregate_id().as_bytes());
-        self.refused.clone().or_else(|| self.partly.as_ref().and_then(lacks))
+        let leader_error = |degraded: &Arc<Degraded>| {
+            degraded.leader_error(&message.destination, message.event.aggregate_id().as_bytes())
+        };
+        self.refused.clone().or_else(|| self.degraded.as_ref().and_then(leader_error))
     }
 
-    /// Most likely, for its size.
-    fn refuses(&self, message: &Message) -> bool {
-        self.size_refused.is_some_and(|smallest| message.body().map_or(0, <[u8]>::len) >= smallest)
+    /// Whether the body is at least as large as one that the topic recently refused.
+    fn expects_refusal(&self, message: &Message) -> bool {
+        self.refusal_threshold.is_some_and(|smallest| message.body().map_or(0, <[u8]>::len) >= smallest)
     }
 
-    fn may_go(&mut self, message: &Message, firsts: &Firsts) -> bool {
+    fn admit(&mut self, message: &Message, gate: &FirstMessageGate) -> bool {
         let key = message.event.aggregate_id().as_bytes();
-        firsts.may_go(&mut self.accepted, &message.destination, self.partitions, key)
+        gate.admit(&mut self.accepted, &message.destination, self.partitions, key)
     }
 
     fn produce(&mut self, producer: &'a Client, message: &Message, opaque: usize) -> Result<(), Code> {
@@ -414,30 +446,31 @@ impl<'a> Topic<'a> {
 
 fn too_large(message: &Message) -> SendError {
     let text = format!(
-        "the message of about {} bytes is over the sink's `message_bytes_max`; raise it and topic {}'s max.message.bytes, \
-         and send the event again: postbox events retry",
+        "the message of about {} bytes exceeds the sink's `message_bytes_max`; hint: raise it and topic {}'s \
+         max.message.bytes, then run `postbox events retry`",
         message.bytes(),
         message.destination
     );
     SendError::new(SendErrorKind::Rejected, text)
 }
 
-/// librdkafka sends without lingering while a flush waits. Waits as long as lingering would have taken.
-#[allow(unsafe_code)] // rdkafka's own flush polls for reports, which another thread does here, and ends at once
+/// Sends queued messages at once. librdkafka ignores `linger.ms` during a flush, so this flushes for one linger period.
+// rdkafka's `flush` polls for reports, which another thread does here, and returns too early.
+#[allow(unsafe_code)]
 fn flush(producer: &Client) {
-    let millis = LINGER_MS.parse::<i32>().expect("a number of milliseconds") + 1;
-    // SAFETY: the producer, and so its handle, lives as long as this borrow; flush may be called from any thread.
+    let millis = LINGER_MS.parse::<i32>().expect("LINGER_MS is an integer") + 1;
+    // SAFETY: the borrow keeps the producer's handle alive, and `rd_kafka_flush` is thread-safe.
     unsafe { rdkafka::bindings::rd_kafka_flush(producer.client().native_ptr(), millis) };
 }
 
 impl Ended {
-    fn now(why: &str) -> Ended {
+    fn failure(why: &str) -> Ended {
         Ended { why: why.into(), at: Instant::now(), failed: true, purged: false }
     }
 
-    /// What is on its way still arrives.
-    fn well(why: &str) -> Ended {
-        Ended { failed: false, ..Ended::now(why) }
+    /// A planned end, which lets queued messages be delivered during the grace period.
+    fn graceful(why: &str) -> Ended {
+        Ended { failed: false, ..Ended::failure(why) }
     }
 }
 
@@ -445,59 +478,60 @@ impl Shared {
     fn end(&self, why: &str) {
         let mut ended = lock(&self.ended);
         if ended.is_none() {
-            self.ends(&mut ended, Ended::now(why));
+            self.set_ended(&mut ended, Ended::failure(why));
         } else if let Some(ended) = &mut *ended {
             ended.failed = true;
         }
     }
 
-    fn ends(&self, ended: &mut Option<Ended>, how: Ended) {
-        tracing::debug!(why = &*how.why, "the Kafka session ends");
+    fn set_ended(&self, ended: &mut Option<Ended>, how: Ended) {
+        tracing::debug!(why = &*how.why, "ending the Kafka producer session");
         *ended = Some(how);
-        self.over.notify_waiters();
+        self.end_signal.notify_waiters();
     }
 
-    /// Brokers answer.
-    fn is_up(&self) {
+    /// Clears the outage state after a broker has responded.
+    fn mark_connected(&self) {
         if self.down.load(Relaxed) {
             self.down.store(false, SeqCst);
-            *lock(&self.trouble) = (None, String::new());
+            *lock(&self.connection_error) = (None, String::new());
         }
     }
 
-    /// Why librdkafka did not take a message.
-    fn not_taken(&self, code: Code, message: &Message, batching: Batching) -> SendError {
+    /// Classifies librdkafka's refusal to enqueue a message.
+    fn enqueue_error(&self, code: Code, message: &Message, batching: Batching) -> SendError {
         match code {
             Code::MessageSizeTooLarge => too_large(message),
-            code => self.answer(code, &message.destination, batching, None),
+            code => self.classify(code, &message.destination, batching, None),
         }
     }
 
-    fn answer(&self, code: Code, topic: &str, batching: Batching, ended: Option<&str>) -> SendError {
-        let (error, also) = self.place.answer(code, topic, !matches!(batching, Batching::Full { .. }), ended);
-        let searched = matches!(batching, Batching::Single { .. });
-        match also {
-            Also::Nothing if searched && error.kind == SendErrorKind::Rejected => {
+    /// Classifies an error code and records its consequences for the topic and the next session.
+    fn classify(&self, code: Code, topic: &str, batching: Batching, ended: Option<&str>) -> SendError {
+        let (error, follow_up) = self.cluster.classify(code, topic, !matches!(batching, Batching::Full { .. }), ended);
+        let isolating = matches!(batching, Batching::Single { .. });
+        match follow_up {
+            FollowUp::Nothing if isolating && error.kind == SendErrorKind::Rejected => {
                 self.offender_found.store(true, SeqCst);
             }
-            Also::Nothing => {}
-            Also::TopicRefused => self.topics.refuse(topic, error.clone()),
-            Also::Isolate => self.batch_refused.store(true, SeqCst),
+            FollowUp::Nothing => {}
+            FollowUp::TopicRefused => self.topics.mark_refused(topic, error.clone()),
+            FollowUp::Isolate => self.batch_refused.store(true, SeqCst),
         }
-        self.topics.blame(topic, error)
+        self.topics.scope_error(topic, error)
     }
 }
 
-/// Called by librdkafka's threads. Must not block.
+/// The callbacks that librdkafka's threads invoke. They must not block.
 pub(super) struct Context {
     shared: Arc<Shared>,
     batching: Batching,
-    firsts: Arc<Firsts>,
+    gate: Arc<FirstMessageGate>,
 }
 
 impl ClientContext for Context {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
-        // Whatever matters comes back as an outcome too.
+        // Debug level is enough, because relevant errors also surface as send outcomes.
         tracing::debug!(target: "librdkafka", facility, "{message}");
     }
 
@@ -505,14 +539,15 @@ impl ClientContext for Context {
         let shared = &self.shared;
         match error.rdkafka_error_code() {
             Some(Code::Fatal) => shared.end(reason),
-            _ if self.batching == Batching::Aside => {} // it may have been idle for long, and the other tells
+            // The side producer may be idle for long periods, so only the main producer reports outages.
+            _ if self.batching == Batching::Side => {}
             Some(Code::AllBrokersDown) => {
-                lock(&shared.trouble).0.get_or_insert_with(Instant::now);
+                lock(&shared.connection_error).0.get_or_insert_with(Instant::now);
                 shared.down.store(true, SeqCst);
             }
             _ => {
-                lock(&shared.trouble).1 = reason.to_owned();
-                *lock(&shared.said_at) = Some(Instant::now());
+                lock(&shared.connection_error).1 = reason.to_owned();
+                *lock(&shared.connection_error_at) = Some(Instant::now());
             }
         }
     }
@@ -524,36 +559,38 @@ impl ProducerContext for Context {
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
         let shared = &self.shared;
         let (Ok(message) | Err((_, message))) = result;
-        self.firsts.answered(message.topic(), message.key().unwrap_or_default(), result.is_ok());
+        self.gate.record_outcome(message.topic(), message.key().unwrap_or_default(), result.is_ok());
         let outcome = match result {
             Ok(_) => {
-                shared.is_up();
-                if self.batching == Batching::Aside {
-                    shared.topics.took(message.topic());
+                shared.mark_connected();
+                if self.batching == Batching::Side {
+                    shared.topics.record_side_success(message.topic());
                 }
                 Ok(())
             }
             Err((error, _)) => {
                 let code = error.rdkafka_error_code().unwrap_or(Code::Fail);
                 let why = lock(&shared.ended).as_ref().map(|ended| ended.why.clone());
-                let mut error = shared.answer(code, message.topic(), self.batching, why.as_deref());
+                let mut error = shared.classify(code, message.topic(), self.batching, why.as_deref());
                 if matches!(code, Code::TopicAuthorizationFailed | Code::InvalidTimestamp) {
-                    // Brokers let us see it, so that only a message tells when it may be written to again.
-                    shared.topics.refuse_size(message.topic(), 0);
+                    // Metadata does not reveal these errors, so only a write can detect recovery. A threshold of zero
+                    // sends all the topic's messages through the side producer.
+                    shared.topics.record_refused_size(message.topic(), 0);
                 }
                 if error.kind == SendErrorKind::Rejected {
                     let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
-                    let rest: usize = headers.map(|h| h.key.len() + h.value.map_or(0, <[u8]>::len)).sum();
-                    // Where headers are most of it, the size of a body says little.
+                    let header_bytes: usize = headers.map(|h| h.key.len() + h.value.map_or(0, <[u8]>::len)).sum();
+                    // The body size predicts refusals only if the body is larger than the headers.
                     if matches!(code, Code::MessageSizeTooLarge | Code::MessageBatchTooLarge)
-                        && message.payload_len() > rest
+                        && message.payload_len() > header_bytes
                     {
-                        shared.topics.refuse_size(message.topic(), message.payload_len());
+                        shared.topics.record_refused_size(message.topic(), message.payload_len());
                     }
-                    error.message += &format!("; its body has {} bytes", message.payload_len());
+                    error.message.insert_str(0, &format!("message body has {} bytes: ", message.payload_len()));
                 }
-                // Nothing of its key may overtake it, whoever is to blame: others may have sent some before the relay knows.
-                if self.batching != Batching::Aside
+                // End the session whatever the cause, because later messages of this key may already be queued. The
+                // side producer has at most one message per key in flight, so its refusals are exempt.
+                if self.batching != Batching::Side
                     || matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown)
                 {
                     shared.end(&error.message);

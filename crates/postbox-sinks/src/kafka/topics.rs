@@ -1,7 +1,9 @@
-//! Which topics can be sent to, as far as brokers have told. A topic that cannot is its events' fault, not the
-//! stream's: they are answered for here, and the others flow.
+//! Caches the state of topics across sessions, and validates topic names.
+//!
+//! The session checks the cache before it enqueues a message. Messages for an unusable topic or partition fail without
+//! reaching the producer, so other topics keep flowing.
 
-use super::session::Patience;
+use super::session::MetadataTimeout;
 use postbox_engine::{SendError, SendErrorKind};
 use rdkafka::bindings as native;
 use std::collections::{HashMap, HashSet};
@@ -9,145 +11,162 @@ use std::ptr::{null, null_mut};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A refusal is believed for this long: soon enough after the topic is made, and no request an event.
-const REFUSAL: Duration = Duration::from_secs(5);
-/// Partitions may be added, and topics made anew: librdkafka looks as often. Also how long brokers are trusted to know a producer.
-pub(super) const KNOWN_FOR: Duration = Duration::from_secs(300);
-/// What was refused for its size is expected to be so for this long.
-const TOO_LARGE: Duration = Duration::from_secs(600);
-/// Bounds memory where every event names a topic of its own. 249 characters a name: below 3 MB.
+/// How long a topic error is cached. This avoids a request per event, yet detects a newly created topic quickly.
+const ERROR_TTL: Duration = Duration::from_secs(5);
+/// How long metadata is cached, since partitions can be added and topics recreated. Matches librdkafka's refresh
+/// interval. Also how long brokers are assumed to remember an idle producer.
+pub(super) const METADATA_TTL: Duration = Duration::from_secs(300);
+/// How long a refused size predicts further refusals.
+const REFUSED_SIZE_TTL: Duration = Duration::from_secs(600);
+/// Bounds memory when every event names a different topic. At 249 characters each, the names take under 3 MB.
 pub(super) const TOPICS_MAX: usize = 10_000;
 
 #[derive(Default)]
-pub(super) struct Topics {
-    known: Mutex<HashMap<Arc<str>, State>>,
-    /// The size of the smallest body that brokers refused as too large lately, and when they did last.
+pub(super) struct TopicCache {
+    states: Mutex<HashMap<Arc<str>, State>>,
+    /// Per topic, the smallest body recently refused as too large, and the time of the last refusal. A size of zero
+    /// means that the topic refuses every message.
     too_large: Mutex<HashMap<Arc<str>, (usize, Instant)>>,
-    /// Topics that refuse all, and since when.
+    /// When each topic began to refuse every message.
     refusing: Mutex<HashMap<Arc<str>, Instant>>,
-    /// Where dead letters go: that they arrive is no sign that events would.
-    letters: OnceLock<Arc<str>>,
-    pub(super) patience: Patience,
+    /// The dead letter topic. Its availability is no evidence that events can be delivered.
+    dead_letter_topic: OnceLock<Arc<str>>,
+    pub(super) metadata_timeout: MetadataTimeout,
 }
 
 #[derive(Clone)]
 enum State {
-    Open {
+    Available {
         partitions: usize,
-        /// When brokers were asked; `None` if a session had no answers since.
-        asked: Option<Instant>,
+        /// When the metadata was fetched. `None` if a session has ended since.
+        fetched_at: Option<Instant>,
     },
-    Partly(Arc<Partly>),
+    Degraded(Arc<Degraded>),
     Refused {
         since: Instant,
         error: SendError,
     },
 }
 
-/// What waits for a leader is tried again after as long as it has been missing, so that it costs the others little.
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Caps the backoff for an unavailable topic or partition. The backoff equals the duration of the failure so far, so
+/// retries take little capacity from other events.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-/// A topic of which some partitions have no leader, and the others take messages.
-pub(super) struct Partly {
-    /// When that was found first, and when brokers said so last.
-    first: Instant,
-    asked: Instant,
+/// A topic with leaderless partitions. Its other partitions still accept messages.
+pub(super) struct Degraded {
+    /// When a missing leader was first detected.
+    detected_at: Instant,
+    /// When brokers last confirmed it.
+    fetched_at: Instant,
     pub(super) partitions: usize,
     pub(super) leaderless: Vec<usize>,
 }
 
-/// Where librdkafka puts a message with this key, as Java clients do.
-#[allow(unsafe_code)] // librdkafka's own function
+/// Returns the partition of `key`, using the same murmur2 hash as the producer and Java clients.
+#[allow(unsafe_code)] // Calls librdkafka's partitioner directly.
 pub(super) fn partition(key: &[u8], partitions: usize) -> usize {
     let count = i32::try_from(partitions).unwrap_or(i32::MAX);
-    // SAFETY: a hash of the key's bytes; the pointers to a topic and to two opaques are not looked at.
+    // SAFETY: the function reads only the key's bytes. It ignores the topic pointer and both opaque pointers.
     let partition = unsafe {
         native::rd_kafka_msg_partitioner_murmur2(null(), key.as_ptr().cast(), key.len(), count, null_mut(), null_mut())
     };
     usize::try_from(partition).unwrap_or_default()
 }
 
-impl Partly {
-    /// Why a message with this key cannot be taken now.
-    pub(super) fn lacks(&self, topic: &str, key: &[u8]) -> Option<SendError> {
+impl Degraded {
+    /// Returns an error if the key's partition has no leader.
+    pub(super) fn leader_error(&self, topic: &str, key: &[u8]) -> Option<SendError> {
         let partition = partition(key, self.partitions);
         self.leaderless.contains(&partition).then(|| {
-            let text = format!("partition {partition} of topic {topic} has no leader: are all of its brokers down?");
-            let pause = self.first.elapsed().clamp(REFUSAL, PAUSE_MAX);
-            SendError { retry_after: Some(pause), ..SendError::new(SendErrorKind::PlaceUnavailable, text) }
+            let text =
+                format!("partition {partition} of topic {topic} has no leader; hint: check its replicas' brokers");
+            let backoff = self.detected_at.elapsed().clamp(ERROR_TTL, BACKOFF_MAX);
+            SendError { retry_after: Some(backoff), ..SendError::new(SendErrorKind::PlaceUnavailable, text) }
         })
     }
 }
 
-/// What is known of a topic.
-pub(super) enum Known {
-    /// `doubted`: brokers are to be asked again, and messages may go meanwhile.
-    Open { partitions: usize, doubted: bool },
-    /// `old` as below.
-    Partly { partly: Arc<Partly>, old: bool },
-    /// `old`: brokers are to be asked again before the next message to it.
-    Refused { error: SendError, old: bool },
-    /// Never asked for, or so long ago that it is forgotten.
+/// The result of a cache lookup. A `stale` entry still applies, but is refreshed before the next batch to its topic.
+pub(super) enum TopicStatus {
+    /// The topic accepts messages.
+    Available { partitions: usize, stale: bool },
+    /// Some partitions have no leader.
+    Degraded { degraded: Arc<Degraded>, stale: bool },
+    /// Messages to the topic fail with `error`.
+    Refused { error: SendError, stale: bool },
+    /// The topic was never looked up, or was evicted.
     Unknown,
 }
 
-impl Topics {
+impl TopicCache {
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, State>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn look(&self, topic: &str) -> Known {
+    pub(super) fn status(&self, topic: &str) -> TopicStatus {
         match self.lock().get(topic) {
-            None => Known::Unknown,
-            Some(State::Open { partitions, asked }) => {
-                Known::Open { partitions: *partitions, doubted: asked.is_none_or(|asked| asked.elapsed() >= KNOWN_FOR) }
-            }
-            Some(State::Partly(partly)) => {
-                Known::Partly { partly: partly.clone(), old: partly.asked.elapsed() >= REFUSAL }
+            None => TopicStatus::Unknown,
+            Some(State::Available { partitions, fetched_at }) => TopicStatus::Available {
+                partitions: *partitions,
+                stale: fetched_at.is_none_or(|fetched_at| fetched_at.elapsed() >= METADATA_TTL),
+            },
+            Some(State::Degraded(degraded)) => {
+                TopicStatus::Degraded { degraded: degraded.clone(), stale: degraded.fetched_at.elapsed() >= ERROR_TTL }
             }
             Some(State::Refused { since, error }) => {
-                Known::Refused { error: error.clone(), old: since.elapsed() >= REFUSAL }
+                TopicStatus::Refused { error: error.clone(), stale: since.elapsed() >= ERROR_TTL }
             }
         }
     }
-    /// Those that could take events when brokers were asked last.
+    /// Returns the topics that were usable at their last lookup, excluding the dead letter topic.
     pub(super) fn usable(&self) -> HashSet<Arc<str>> {
         let topics = self.lock();
-        topics.iter().filter(|(topic, state)| self.takes_events(topic, state)).map(|(topic, _)| topic.clone()).collect()
+        topics
+            .iter()
+            .filter(|(topic, state)| self.accepts_events(topic, state))
+            .map(|(topic, _)| topic.clone())
+            .collect()
     }
-    fn takes_events(&self, topic: &str, state: &State) -> bool {
-        !matches!(state, State::Refused { .. }) && self.letters.get().is_none_or(|letters| **letters != *topic)
+    fn accepts_events(&self, topic: &str, state: &State) -> bool {
+        !matches!(state, State::Refused { .. })
+            && self.dead_letter_topic.get().is_none_or(|dead_letter_topic| **dead_letter_topic != *topic)
     }
-    /// Dead letters go to this topic.
-    pub(super) fn has_letters(&self, topic: &Arc<str>) {
-        self.letters.get_or_init(|| topic.clone());
+    /// Records which topic receives dead letters.
+    pub(super) fn set_dead_letter_topic(&self, topic: &Arc<str>) {
+        self.dead_letter_topic.get_or_init(|| topic.clone());
     }
-    pub(super) fn open(&self, topic: &str, partitions: usize) {
-        self.set(topic, State::Open { partitions, asked: Some(Instant::now()) });
+    pub(super) fn mark_available(&self, topic: &str, partitions: usize) {
+        self.set(topic, State::Available { partitions, fetched_at: Some(Instant::now()) });
     }
-    pub(super) fn open_partly(&self, topic: &str, partitions: usize, leaderless: Vec<usize>) {
-        let asked = Instant::now();
-        let first = if let Known::Partly { partly, .. } = self.look(topic) { partly.first } else { asked };
-        self.set(topic, State::Partly(Arc::new(Partly { first, asked, partitions, leaderless })));
+    pub(super) fn mark_degraded(&self, topic: &str, partitions: usize, leaderless: Vec<usize>) {
+        let fetched_at = Instant::now();
+        let detected_at = if let TopicStatus::Degraded { degraded, .. } = self.status(topic) {
+            degraded.detected_at
+        } else {
+            fetched_at
+        };
+        self.set(topic, State::Degraded(Arc::new(Degraded { detected_at, fetched_at, partitions, leaderless })));
     }
-    /// A session has ended: brokers are to be asked whether one partition was at fault, and not they.
-    pub(super) fn doubt(&self) {
+    /// Forces new lookups after a session ends, to find out whether a single partition caused the failure.
+    pub(super) fn mark_stale(&self) {
         for state in self.lock().values_mut() {
-            if let State::Open { asked, .. } = state {
-                *asked = None;
+            if let State::Available { fetched_at, .. } = state {
+                *fetched_at = None;
             }
         }
     }
-    pub(super) fn refuse(&self, topic: &str, error: SendError) {
+    pub(super) fn mark_refused(&self, topic: &str, error: SendError) {
         self.set(topic, State::Refused { since: Instant::now(), error });
     }
-    /// Whose trouble a refusal is. Where the stream knows no other topic, it pauses: it would hold every event that there is. Else those
-    /// of this topic wait, the longer the longer it has refused all.
-    pub(super) fn blame(&self, topic: &str, mut error: SendError) -> SendError {
+    /// Decides whether an unavailable topic pauses the stream.
+    ///
+    /// If no other usable topic is known, the stream pauses, because otherwise every event would be held. If one is
+    /// known, only this topic's events are held, with a backoff that grows as the failure continues.
+    pub(super) fn scope_error(&self, topic: &str, mut error: SendError) -> SendError {
         if error.kind != SendErrorKind::PlaceUnavailable {
             return error;
         }
-        let others = |(name, state): (&Arc<str>, &State)| **name != *topic && self.takes_events(name, state);
+        let others = |(name, state): (&Arc<str>, &State)| **name != *topic && self.accepts_events(name, state);
         if !self.lock().iter().any(others) {
             return SendError::new(SendErrorKind::Doubtful, error.message);
         }
@@ -156,11 +175,11 @@ impl Topics {
             refusing.clear();
         }
         let since = refusing.entry(topic.into()).or_insert_with(Instant::now).elapsed();
-        error.retry_after = error.retry_after.map(|least| since.clamp(least, PAUSE_MAX));
+        error.retry_after = error.retry_after.map(|least| since.clamp(least, BACKOFF_MAX));
         error
     }
-    /// It took a message.
-    pub(super) fn accepted(&self, topic: &str) {
+    /// Resets the topic's backoff after it accepted a message.
+    pub(super) fn reset_backoff(&self, topic: &str) {
         let mut refusing = self.refusing();
         if !refusing.is_empty() {
             refusing.remove(topic);
@@ -169,34 +188,34 @@ impl Topics {
     fn refusing(&self) -> MutexGuard<'_, HashMap<Arc<str>, Instant>> {
         self.refusing.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// Brokers refused a message with such a body for its size.
-    pub(super) fn refuse_size(&self, topic: &str, bytes: usize) {
+    /// Records that the topic refused a body of this size.
+    pub(super) fn record_refused_size(&self, topic: &str, bytes: usize) {
         let mut sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
-        sizes.retain(|_, (_, last)| last.elapsed() < TOO_LARGE);
+        sizes.retain(|_, (_, last)| last.elapsed() < REFUSED_SIZE_TTL);
         let smallest = sizes.get(topic).map_or(bytes, |(smallest, _)| bytes.min(*smallest));
         sizes.insert(topic.into(), (smallest, Instant::now()));
     }
-    /// It took a message that was expected to be refused. If that was for a missing right, it is there now; of sizes it says
-    /// little, since messages are compressed.
-    pub(super) fn took(&self, topic: &str) {
+    /// Records that the topic accepted a message from the side producer, which shows that an ACL or clock problem is
+    /// fixed. A size threshold stays, because this message may just have compressed well.
+    pub(super) fn record_side_success(&self, topic: &str) {
         let mut sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
         if sizes.get(topic).is_some_and(|(smallest, _)| *smallest == 0) {
             sizes.remove(topic);
         }
     }
     /// Whether any topic is expected to refuse messages.
-    pub(super) fn refuse_any(&self) -> bool {
+    pub(super) fn expects_refusals(&self) -> bool {
         !self.too_large.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
-    /// From which size on the topic is expected to refuse messages. Not for certain: what counts there is compressed.
-    pub(super) fn size_refused(&self, topic: &str) -> Option<usize> {
+    /// Returns the body size from which refusals are likely. It is an estimate, as brokers limit the compressed size.
+    pub(super) fn refusal_threshold(&self, topic: &str) -> Option<usize> {
         let sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
-        sizes.get(topic).filter(|(_, last)| last.elapsed() < TOO_LARGE).map(|(smallest, _)| *smallest)
+        sizes.get(topic).filter(|(_, last)| last.elapsed() < REFUSED_SIZE_TTL).map(|(smallest, _)| *smallest)
     }
     fn set(&self, topic: &str, state: State) {
         let mut topics = self.lock();
         if topics.len() >= TOPICS_MAX {
-            topics.clear(); // correct in any case: brokers are asked again
+            topics.clear(); // Clearing is safe: the topics are looked up again.
         }
         topics.insert(topic.into(), state);
     }
@@ -204,19 +223,19 @@ impl Topics {
 
 const RULE: &str = "1 to 249 ASCII letters, digits, `.`, `_`, `-`";
 
-/// Kafka's rule for names of topics.
+/// Validates a topic name against Kafka's naming rule.
 pub(super) fn check_name(topic: &str) -> Result<(), String> {
     if topic.is_empty() || matches!(topic, "." | "..") || check_part(topic).is_err() {
-        return Err(format!("{topic:?} cannot be the name of a topic ({RULE}); correct the stream's routes"));
+        return Err(format!("{topic:?} is not a valid topic name ({RULE}); hint: correct the stream's routes"));
     }
     Ok(())
 }
 
-/// The same for a part of a name.
+/// Validates a fragment of a topic name.
 pub(super) fn check_part(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
     if text.len() > 249 || !text.bytes().all(legal) {
-        return Err(format!("{text:?} cannot be in the name of a topic ({RULE}); correct the stream's routes"));
+        return Err(format!("{text:?} is not valid in a topic name ({RULE}); hint: correct the stream's routes"));
     }
     Ok(())
 }
@@ -243,43 +262,47 @@ mod tests {
 
     #[test]
     fn an_old_refusal_is_one_until_brokers_say_otherwise() {
-        let topics = Topics::default();
-        assert!(matches!(topics.look("t"), Known::Unknown));
+        let topics = TopicCache::default();
+        assert!(matches!(topics.status("t"), TopicStatus::Unknown));
         let missing = SendError::new(SendErrorKind::Failed, "missing");
-        topics.refuse("t", missing.clone());
-        assert!(matches!(topics.look("t"), Known::Refused { old: false, .. }));
-        let since = Instant::now().checked_sub(REFUSAL).unwrap();
+        topics.mark_refused("t", missing.clone());
+        assert!(matches!(topics.status("t"), TopicStatus::Refused { stale: false, .. }));
+        let since = Instant::now().checked_sub(ERROR_TTL).unwrap();
         topics.set("t", State::Refused { since, error: missing });
-        assert!(matches!(topics.look("t"), Known::Refused { old: true, .. }));
-        topics.open("t", 3);
-        assert!(matches!(topics.look("t"), Known::Open { partitions: 3, doubted: false }));
+        assert!(matches!(topics.status("t"), TopicStatus::Refused { stale: true, .. }));
+        topics.mark_available("t", 3);
+        assert!(matches!(topics.status("t"), TopicStatus::Available { partitions: 3, stale: false }));
     }
 
     #[test]
     fn a_topic_that_refuses_all_is_the_streams_trouble_where_it_is_the_only_one() {
-        let topics = Topics::default();
+        let topics = TopicCache::default();
         let least = Some(Duration::from_secs(30));
         let denied = SendError { retry_after: least, ..SendError::new(SendErrorKind::PlaceUnavailable, "denied") };
-        topics.open("t", 1);
-        assert_eq!(topics.blame("t", denied.clone()).kind, SendErrorKind::Doubtful);
-        topics.open("u", 1);
-        assert_eq!(topics.blame("t", denied.clone()), denied);
-        topics.refusing().insert("t".into(), Instant::now().checked_sub(2 * PAUSE_MAX).unwrap());
-        assert_eq!(topics.blame("t", denied.clone()).retry_after, Some(PAUSE_MAX));
-        topics.accepted("t");
-        assert_eq!(topics.blame("t", denied.clone()), denied, "it took some since");
-        topics.refuse("u", denied.clone());
-        assert_eq!(topics.blame("t", denied.clone()).kind, SendErrorKind::Doubtful);
-        topics.has_letters(&"dead".into());
-        topics.open("dead", 1);
-        assert_eq!(topics.blame("t", denied).kind, SendErrorKind::Doubtful, "letters arrive, events do not");
+        topics.mark_available("t", 1);
+        assert_eq!(topics.scope_error("t", denied.clone()).kind, SendErrorKind::Doubtful);
+        topics.mark_available("u", 1);
+        assert_eq!(topics.scope_error("t", denied.clone()), denied);
+        topics.refusing().insert("t".into(), Instant::now().checked_sub(2 * BACKOFF_MAX).unwrap());
+        assert_eq!(topics.scope_error("t", denied.clone()).retry_after, Some(BACKOFF_MAX));
+        topics.reset_backoff("t");
+        assert_eq!(topics.scope_error("t", denied.clone()), denied, "a success resets the backoff");
+        topics.mark_refused("u", denied.clone());
+        assert_eq!(topics.scope_error("t", denied.clone()).kind, SendErrorKind::Doubtful);
+        topics.set_dead_letter_topic(&"dead".into());
+        topics.mark_available("dead", 1);
+        assert_eq!(
+            topics.scope_error("t", denied).kind,
+            SendErrorKind::Doubtful,
+            "the dead letter topic does not count"
+        );
     }
 
     #[test]
     fn memory_is_bounded() {
-        let topics = Topics::default();
+        let topics = TopicCache::default();
         for n in 0..3 * TOPICS_MAX {
-            topics.open(&n.to_string(), 1);
+            topics.mark_available(&n.to_string(), 1);
         }
         assert!(topics.lock().len() <= TOPICS_MAX);
     }

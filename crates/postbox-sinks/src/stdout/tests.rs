@@ -1,3 +1,5 @@
+//! Tests of the stdout sink's line format and its handling of failed or blocked writes.
+
 use super::*;
 use postbox_engine::{Event, EventParts, Route, Rule};
 use std::sync::{Arc, Mutex};
@@ -38,7 +40,7 @@ async fn written(batch: &[Message]) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// A disk that is full in the middle of a line, once.
+/// A writer that fails once with a full disk, after the given number of bytes.
 struct Full(Shared, usize);
 impl Write for Full {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -88,7 +90,7 @@ async fn each_event_is_one_line_whatever_its_payload() {
         )
     );
     assert!(lines[1].ends_with(r#","payload_base64":"AP8="}"#), "{}", lines[1]);
-    assert!(lines[2].ends_with(r#","payload_base64":""}"#), "an empty payload is no tombstone: {}", lines[2]);
+    assert!(lines[2].ends_with(r#","payload_base64":""}"#), "an empty payload is not a tombstone: {}", lines[2]);
     assert!(lines[3].ends_with(r#","payload":null,"tombstone":true}"#), "{}", lines[3]);
     for line in lines {
         serde_json::from_str::<serde_json::Value>(line).unwrap();
@@ -125,7 +127,7 @@ async fn a_full_pipe_blocks_nobody_else_and_a_batch_given_up_is_not_written() {
     let first = [message(&EventParts { aggregate_id: "first", ..parts(Some(&big)) })];
     let second = [message(&EventParts { aggregate_id: "second", ..parts(None) })];
     let third = [message(&EventParts { aggregate_id: "third", ..parts(None) })];
-    // Each is polled once and then waits; this thread is free, or the test would hang here.
+    // If a write blocked this thread, polling these futures would hang the test.
     let mut first = Box::pin(sink.send(&first));
     let mut second = Box::pin(sink.send(&second));
     assert!(futures_util::poll!(&mut first).is_pending());

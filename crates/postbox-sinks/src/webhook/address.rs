@@ -1,19 +1,21 @@
-//! Which addresses may be reached. Names are judged by the addresses that are then connected to, so that no answer
-//! of a name server can change in between.
+//! Validates webhook URLs and blocks private addresses, to prevent server-side request forgery (SSRF).
+//!
+//! Host names are filtered inside the HTTP client's resolver. The client connects to exactly the addresses that were
+//! checked, so DNS rebinding cannot bypass the filter.
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use url::{Host, Url};
 
-/// Resolves names, and leaves private addresses out.
+/// A DNS resolver that drops private addresses unless they are allowed.
 pub(super) struct Resolver {
     pub(super) allow_private: bool,
 }
 
-/// All addresses of a host are private.
+/// The error for a host that has only private addresses.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} is a private address (this machine's, or of its own network); allow_private = true allows it")]
-pub(super) struct Private(String);
+#[error("{0} is a private address; hint: set allow_private = true to allow loopback and private networks")]
+pub(super) struct PrivateAddress(String);
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
@@ -31,34 +33,36 @@ async fn resolve(name: &str, allow_private: bool) -> Result<Vec<SocketAddr>, Any
     let all: Vec<SocketAddr> = tokio::net::lookup_host((name, 0)).await?.collect();
     let allowed: Vec<SocketAddr> = all.iter().copied().filter(|a| allow_private || !is_private(a.ip())).collect();
     if allowed.is_empty() && !all.is_empty() {
-        return Err(Private(name.to_owned()).into());
+        return Err(PrivateAddress(name.to_owned()).into());
     }
     Ok(allowed)
 }
 
-/// Reads a URL. An address that stands in it is judged here, since no resolver ever sees it.
+/// Parses and validates a URL. IP literals are checked here because they never reach the resolver.
 pub(super) fn check_url(text: &str, allow_private: bool) -> Result<Url, String> {
-    let url = Url::parse(text).map_err(|e| format!("no URL: {e}"))?;
+    let url = Url::parse(text).map_err(|e| format!("invalid URL: {e}"))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(format!("scheme {:?} is neither https nor http", url.scheme()));
+        return Err(format!("unsupported URL scheme {:?}; hint: use https or http", url.scheme()));
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err("user and password in a URL end up in logs; the signature tells the receiver who sends".into());
+        return Err("the URL contains credentials, which could leak into logs; \
+                    hint: remove them and verify the signature at the receiver"
+            .into());
     }
     let address = match url.host() {
-        None => return Err("no host".into()),
+        None => return Err("the URL has no host".into()),
         Some(Host::Domain(_)) => None,
         Some(Host::Ipv4(ip)) => Some(IpAddr::V4(ip)),
         Some(Host::Ipv6(ip)) => Some(IpAddr::V6(ip)),
     };
     match address {
-        Some(ip) if !allow_private && is_private(ip) => Err(Private(ip.to_string()).to_string()),
+        Some(ip) if !allow_private && is_private(ip) => Err(PrivateAddress(ip.to_string()).to_string()),
         _ => Ok(url),
     }
 }
 
-/// All that is not plainly a public host: loopback, private, link-local (cloud metadata), shared, benchmarking,
-/// documentation, multicast, reserved; and IPv4 that travels inside IPv6.
+/// Whether the address is loopback, private, link-local (cloud metadata), shared, benchmarking, documentation,
+/// multicast or reserved. An IPv6 address that embeds an IPv4 address is classified by the embedded address.
 pub(super) fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => is_private_v4(ip),
@@ -93,7 +97,7 @@ fn is_private_v6(ip: Ipv6Addr) -> bool {
         [0, 0, 0, 0, 0, 0xffff | 0, high, low] => tail(high, low), // mapped and compatible; :: and ::1 are in 0.0.0.0/8
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => tail(high, low),  // NAT64
         [0x2002, high, low, ..] => tail(high, low),                // 6to4
-        // Public hosts are in 2000::/3, but for documentation and Teredo.
+        // Public hosts are in 2000::/3, excluding the documentation and Teredo ranges.
         [first, second, ..] => first >> 13 != 1 || (first == 0x2001 && (second == 0xdb8 || second == 0)),
     }
 }
@@ -163,7 +167,7 @@ mod tests {
     #[tokio::test]
     async fn case_k9_names_are_judged_by_their_addresses() {
         let error = resolve("localhost", false).await.unwrap_err();
-        assert!(error.downcast_ref::<Private>().is_some(), "{error}");
+        assert!(error.downcast_ref::<PrivateAddress>().is_some(), "{error}");
         assert!(!resolve("localhost", true).await.unwrap().is_empty());
     }
 }

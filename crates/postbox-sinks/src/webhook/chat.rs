@@ -1,26 +1,27 @@
-//! A word to people in a chat, in the JSON that Slack's incoming webhooks take, and those of many others. No event goes this way.
+//! Posts operator notifications to a Slack-compatible incoming webhook. This is separate from event delivery.
 
-use super::answer::Place;
+use super::response::Origin;
 use reqwest::header::CONTENT_TYPE;
 use std::time::Duration;
 use url::Url;
 
-/// Nobody waits for it but the next word.
+/// The timeout can be generous, because a slow request delays only the next notification.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Posts `{"text": ..}`.
+/// Posts a chat notification to `url` as unsigned JSON: `{"text": ...}`.
 ///
 /// # Errors
-/// What the receiver said, or that none can be reached. Never the URL, whose path is a secret.
+/// The URL is invalid, the request fails, or the status is not 2xx. The message omits the URL's path, which is a
+/// secret.
 pub async fn say(url: &str, text: &str) -> Result<(), String> {
     let url = Url::parse(url).map_err(|error| error.to_string())?;
-    let place = Place::of(&url);
+    let origin = Origin::of(&url);
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT).build();
-    let client = client.map_err(|error| place.no_answer(&error).error.message)?;
+    let client = client.map_err(|error| origin.classify_transport_error(&error).error.message)?;
     let body = serde_json::json!({ "text": text }).to_string();
     match client.post(url).header(CONTENT_TYPE, "application/json").body(body).send().await {
-        Ok(answer) if answer.status().is_success() => Ok(()),
-        Ok(answer) => Err(format!("{place} answered {}", answer.status())),
-        Err(error) => Err(place.no_answer(&error).error.message),
+        Ok(response) if response.status().is_success() => Ok(()),
+        Ok(response) => Err(format!("{origin} answered {}", response.status())),
+        Err(error) => Err(origin.classify_transport_error(&error).error.message),
     }
 }

@@ -1,4 +1,4 @@
-//! The signature of Standard Webhooks 1.0: HMAC-SHA256 over id, timestamp and body.
+//! Signs webhook requests according to Standard Webhooks 1.0: HMAC-SHA256 over the id, timestamp and body.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,28 +7,29 @@ use reqwest::header::{HeaderMap, HeaderValue};
 use secrecy::{ExposeSecret, SecretString};
 use sha2::Sha256;
 
-/// Keys, ready for use.
+/// One initialized HMAC per configured key.
 pub(super) struct Signer(Vec<Hmac<Sha256>>);
 
-const REMEDY: &str = "make one: echo whsec_$(head -c 32 /dev/urandom | base64)";
+const HINT: &str = "hint: generate a secret with `echo whsec_$(head -c 32 /dev/urandom | base64)`";
 
 impl Signer {
     pub(super) fn new(secrets: Option<&SecretString>) -> Result<Signer, String> {
-        let secrets = secrets.ok_or_else(|| format!("no `secret_file`, and no `secret`; {REMEDY}"))?;
+        let secrets = secrets.ok_or_else(|| format!("neither `secret` nor `secret_file` is set; {HINT}"))?;
         let key = |text: &str| {
             let bytes = text.strip_prefix("whsec_").and_then(|text| STANDARD.decode(text).ok());
             let bytes = bytes.filter(|bytes| (16..=64).contains(&bytes.len()));
             let bytes =
-                bytes.ok_or_else(|| format!("`secret` is not whsec_ and base64 of 16 to 64 bytes; {REMEDY}"))?;
+                bytes.ok_or_else(|| format!("`secret` must be whsec_ followed by 16 to 64 bytes in base64; {HINT}"))?;
             Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes keys of any length"))
         };
         let keys: Vec<_> = secrets.expose_secret().split_whitespace().map(key).collect::<Result<_, String>>()?;
         if keys.is_empty() {
-            return Err(format!("`secret` is empty; {REMEDY}"));
+            return Err(format!("`secret` is empty; {HINT}"));
         }
         Ok(Signer(keys))
     }
 
+    /// Adds the three `webhook-*` headers. `seconds` is the Unix time of this request.
     pub(super) fn sign(&self, id: &str, seconds: u64, body: &[u8], into: &mut HeaderMap) {
         let mut signatures = String::new();
         for key in &self.0 {
@@ -41,7 +42,7 @@ impl Signer {
             signatures.push_str("v1,");
             STANDARD.encode_string(mac.finalize().into_bytes(), &mut signatures);
         }
-        let text = |text: &str| HeaderValue::from_str(text).expect("hex, digits and base64 are header values");
+        let text = |text: &str| HeaderValue::from_str(text).expect("hex, digits and base64 are valid header values");
         into.insert("webhook-id", text(id));
         into.insert("webhook-timestamp", text(&seconds.to_string()));
         into.insert("webhook-signature", text(&signatures));
@@ -86,7 +87,10 @@ mod tests {
     fn case_t2_a_bad_secret_is_refused_and_not_quoted() {
         for bad in ["", "hunter2", "whsec_hunter2!", "whsec_aHVudGVyMg=="] {
             let error = signer(bad).err().unwrap();
-            assert!(error.contains("make one:") && !error.contains("hunter2") && !error.contains("aHVu"), "{error}");
+            assert!(
+                error.contains("hint: generate a secret") && !error.contains("hunter2") && !error.contains("aHVu"),
+                "{error}"
+            );
         }
         assert!(Signer::new(None).err().unwrap().contains("secret_file"));
     }

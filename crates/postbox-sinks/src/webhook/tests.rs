@@ -1,3 +1,5 @@
+//! Tests of the conversion from message headers to HTTP headers.
+
 use super::*;
 use postbox_engine::{Envelope, Event, EventParts, Route, Rule};
 

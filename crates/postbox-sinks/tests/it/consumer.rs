@@ -1,4 +1,4 @@
-//! What a consumer of Kafka sees.
+//! Test helpers that read topics with a Kafka consumer and check the order of their messages.
 
 use crate::DEADLINE;
 use rdkafka::ClientConfig;

@@ -1,3 +1,5 @@
+//! Tests the Kafka sink's message format, ordering and error handling.
+
 use crate::consumer::{check_order, plaintext, read_all, wait_for_topic};
 use crate::{DEADLINE, kinds, message, parts, routed, within};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -422,7 +424,9 @@ async fn case_k1_an_outage_is_nobodys_fault_and_says_what_to_do() {
     for error in [outcomes[0].clone().unwrap_err(), within(sink.check()).await.unwrap_err()] {
         let text = error.to_string();
         assert!(
-            text.contains(&bootstrap) && text.contains("Connection refused") && text.contains("is it running"),
+            text.contains(&bootstrap)
+                && text.contains("Connection refused")
+                && text.contains("check that the brokers are running"),
             "{text}"
         );
     }

@@ -1,4 +1,4 @@
-//! TLS and SASL against a real broker with an own CA, SCRAM and ACLs.
+//! Tests TLS and SASL against a real broker with a private CA, SCRAM and ACLs.
 
 use crate::{message, within};
 use postbox_engine::{SendError, SendErrorKind, Sink};

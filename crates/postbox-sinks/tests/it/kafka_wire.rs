@@ -1,4 +1,4 @@
-//! What the Kafka sink asks brokers for, counted between the two, and when.
+//! Tests the number and timing of the requests that the Kafka sink sends to brokers.
 
 use crate::kafka::sink;
 use crate::{kinds, message, within};

@@ -1,4 +1,4 @@
-//! The sinks against a real Kafka and a hostile HTTP server.
+//! Integration tests of the sinks against a real Kafka broker and a misbehaving HTTP server.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 mod consumer;

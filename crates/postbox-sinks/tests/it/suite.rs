@@ -1,4 +1,4 @@
-//! The suite that every sink must pass, over each of ours.
+//! Runs the sink conformance suite against each built-in sink.
 
 use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
 use std::sync::Mutex;

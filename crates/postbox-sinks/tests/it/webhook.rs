@@ -1,3 +1,5 @@
+//! Tests the webhook sink's requests and response handling against a scripted HTTP server.
+
 use crate::{DEADLINE, kinds, message, parts, routed, within};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -267,10 +269,10 @@ async fn case_k9_what_each_answer_means() {
         ("500 Oops", Doubtful, None, "500"),
         ("502 Bad Gateway", Doubtful, None, "502"),
         ("400 Bad Request", PlaceUnavailable, Some(5), "400"),
-        ("401 Unauthorized", Doubtful, None, "does the receiver know the secret"),
+        ("401 Unauthorized", Doubtful, None, "check the receiver's secret"),
         ("404 Not Found", Doubtful, None, "404"),
-        ("410 Gone", Rejected, None, "wants no more events"),
-        ("413 Too Large", Rejected, None, "the body has 13 bytes: raise the receiver's limit"),
+        ("410 Gone", Rejected, None, "no longer accepts events"),
+        ("413 Too Large", Rejected, None, "the body has 13 bytes; hint: raise the receiver's limit"),
         ("422 Unprocessable", PlaceUnavailable, Some(5), "422"),
     ] {
         let text: &'static str = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n").leak();

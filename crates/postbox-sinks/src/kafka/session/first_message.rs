@@ -1,0 +1,118 @@
+//! Holds back a partition's messages until the producer's first message to that partition is acknowledged.
+//!
+//! A broker with no state for a producer accepts any sequence number. If it refused the first batch, it would still
+//! accept the following ones, and librdkafka would treat their acknowledgement as covering the first batch too.
+
+use super::lock;
+use crate::kafka::topics::{METADATA_TTL, TOPICS_MAX, partition};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+#[derive(Default)]
+pub(super) struct FirstMessageGate {
+    topics: Mutex<State>,
+    /// The number of first messages awaiting a delivery report.
+    in_flight: AtomicUsize,
+}
+
+#[derive(Default)]
+struct State {
+    partitions: HashMap<Arc<str>, Vec<FirstMessage>>,
+    /// When tracking began. The state expires, because brokers forget idle producers.
+    since: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstMessage {
+    None,
+    InFlight,
+    Accepted,
+}
+
+impl State {
+    fn first(&mut self, topic: &str, key: &[u8]) -> Option<&mut FirstMessage> {
+        let states = self.partitions.get_mut(topic)?;
+        let partition = partition(key, states.len());
+        states.get_mut(partition)
+    }
+}
+
+impl FirstMessageGate {
+    /// Returns whether a message may be sent: it is the partition's first, or the first has been accepted. `accepted`
+    /// caches, across calls, whether every partition of the topic has accepted a message.
+    pub(super) fn admit(&self, accepted: &mut Option<bool>, topic: &Arc<str>, partitions: usize, key: &[u8]) -> bool {
+        if *accepted == Some(true) {
+            return true;
+        }
+        let mut topics = lock(&self.topics);
+        if accepted.is_none() {
+            *accepted = Some(self.all_accepted(&mut topics, topic, partitions.max(1)));
+        }
+        let Some(first) = topics.first(topic, key) else { return false };
+        if *first == FirstMessage::None {
+            *first = FirstMessage::InFlight;
+            self.in_flight.fetch_add(1, SeqCst);
+            return true;
+        }
+        *first == FirstMessage::Accepted
+    }
+
+    /// Refreshes the topic's state and returns whether every partition has accepted a message.
+    fn all_accepted(&self, topics: &mut State, topic: &Arc<str>, partitions: usize) -> bool {
+        let expired = topics.since.get_or_insert_with(Instant::now).elapsed() >= METADATA_TTL;
+        if (expired || topics.partitions.len() >= TOPICS_MAX) && self.in_flight.load(SeqCst) == 0 {
+            // Resetting is safe: each partition just waits for a first message again.
+            *topics = State::default();
+        }
+        let states = topics.partitions.entry(topic.clone()).or_default();
+        if states.len() != partitions && !states.contains(&FirstMessage::InFlight) {
+            *states = vec![FirstMessage::None; partitions];
+        }
+        states.iter().all(|first| *first == FirstMessage::Accepted)
+    }
+
+    /// Records a message's outcome. If a first message failed, the partition's next message becomes the first.
+    pub(super) fn record_outcome(&self, topic: &str, key: &[u8], accepted: bool) {
+        if self.in_flight.load(SeqCst) == 0 {
+            return;
+        }
+        if let Some(first) = lock(&self.topics).first(topic, key).filter(|first| **first == FirstMessage::InFlight) {
+            *first = if accepted { FirstMessage::Accepted } else { FirstMessage::None };
+            self.in_flight.fetch_sub(1, SeqCst);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn others_wait_for_the_first_of_their_partition() {
+        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
+        let (even, odd) = (&b"21"[..], &b"abc"[..]); // Named after their hashes.
+        let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, key);
+        assert_eq!([admit(2, even), admit(2, even), admit(2, odd)], [true, false, true]);
+        gate.record_outcome("t", even, false);
+        assert_eq!([admit(2, even), admit(2, even)], [true, false]);
+        gate.record_outcome("t", even, true);
+        assert_eq!([admit(2, even), admit(2, even), admit(2, odd)], [true, true, false]);
+        gate.record_outcome("t", odd, true);
+        let mut accepted = None;
+        assert!(gate.admit(&mut accepted, &topic, 2, odd));
+        assert_eq!(accepted, Some(true));
+    }
+
+    #[test]
+    fn partitions_that_were_not_known_have_firsts_of_their_own() {
+        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
+        let admit = |partitions, key: &[u8]| gate.admit(&mut None, &topic, partitions, key);
+        assert!(admit(0, b"21"));
+        gate.record_outcome("t", b"21", true);
+        assert!(admit(0, b"abc"), "an unknown partition count is treated as one partition");
+        assert_eq!([admit(2, b"21"), admit(2, b"21"), admit(2, b"abc")], [true, false, true]);
+        assert!(!admit(3, b"abc"), "state is kept while a first message is in flight");
+    }
+}
