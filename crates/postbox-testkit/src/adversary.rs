@@ -1,6 +1,8 @@
-//! Writers as nasty as applications can be: transaction ids taken before the row lock, savepoints, exceptions, prepared
-//! and long transactions, rollbacks, COPY, and bins resized under all of it. A journal says what committed; the judge
-//! compares it with what a reader saw.
+//! A PostgreSQL write workload that makes the outbox as hard to read correctly as an application can.
+//!
+//! Concurrent writers use savepoints, exceptions, rollbacks, COPY, and prepared and long transactions, and take
+//! transaction ids before row locks. Meanwhile the partitioning function keeps changing. A journal table records the
+//! committed events, and [`Adversary::judge`] compares it with the events that a reader saw.
 
 use postbox_engine::Rng;
 use std::collections::{HashMap, HashSet};
@@ -8,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use tokio_postgres::{Client, NoTls};
 
-/// Quick writers beside the long one.
+/// Number of writers that run short transactions. One more writer runs long transactions.
 const QUICK: u32 = 7;
 
-/// Transactions of each quick writer; more by the environment, for a long look.
+/// Transactions per short-transaction writer: 100, or `POSTBOX_ADVERSARIAL_TRANSACTIONS` for a longer run.
 pub fn transactions() -> u32 {
-    std::env::var("POSTBOX_ADVERSARIAL_TRANSACTIONS").map_or(100, |n| n.parse().expect("a number"))
+    std::env::var("POSTBOX_ADVERSARIAL_TRANSACTIONS")
+        .map_or(100, |n| n.parse().expect("POSTBOX_ADVERSARIAL_TRANSACTIONS must be a number"))
 }
 
 const APP: &str = r"
@@ -47,37 +50,37 @@ pub struct Seen {
     pub version: i64,
 }
 
-/// What was wrong with what a reader saw.
+/// Counts of the delivery errors that [`Adversary::judge`] found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Committed and not seen.
+    /// Events that committed but were never seen.
     pub lost: usize,
-    /// Seen and not committed.
+    /// Events that were seen but never committed.
     pub phantom: usize,
-    /// Seen again, and not for the first time.
+    /// Repeated deliveries of an event.
     pub duplicated: usize,
-    /// First seen after a later one of its aggregate.
+    /// Events first seen after a later event of the same aggregate.
     pub reordered: usize,
 }
 
-/// An application of its own schema `app` beside an outbox in schema `postbox`.
+/// A test application with its tables in schema `app`, writing to the outbox in schema `postbox`.
 pub struct Adversary {
     url: String,
     client: Client,
 }
 
 impl Adversary {
-    /// Makes the application's tables in a migrated database.
+    /// Creates the application's tables in a migrated database.
     ///
     /// # Panics
-    /// As all here, when the database refuses what it must take.
+    /// If a statement fails. The other methods panic in the same case.
     pub async fn new(url: &str) -> Adversary {
         let client = client(url).await;
-        client.batch_execute(APP).await.expect("the application's schema is made");
+        client.batch_execute(APP).await.expect("cannot create the application schema");
         Adversary { url: url.into(), client }
     }
 
-    /// Runs all writers to their end, and says so in `written`.
+    /// Runs all writers to completion, then sets `written`.
     pub async fn write(&self, transactions: u32, written: Arc<AtomicBool>) {
         let resizer = tokio::spawn(resize(client(&self.url).await, written.clone()));
         let (quick_done, mut quick) = (Arc::new(AtomicBool::new(false)), Vec::new());
@@ -86,23 +89,24 @@ impl Adversary {
             quick.push(tokio::spawn(Writer::new(number, &self.url).await.quick_ones(transactions)));
         }
         for writer in quick {
-            writer.await.expect("a quick writer ends");
+            writer.await.expect("a short-transaction writer panicked");
         }
         quick_done.store(true, Relaxed);
-        long.await.expect("the long writer ends");
+        long.await.expect("the long-transaction writer panicked");
         written.store(true, Relaxed);
-        resizer.await.expect("the resizer ends");
+        resizer.await.expect("the task that resizes partitions panicked");
     }
 
     /// How many events were committed so far.
     pub async fn committed(&self) -> usize {
-        let row = self.client.query_one("SELECT count(*) FROM app.journal", &[]).await.expect("the journal is read");
-        usize::try_from(row.get::<_, i64>(0)).expect("a count")
+        let row =
+            self.client.query_one("SELECT count(*) FROM app.journal", &[]).await.expect("cannot read the journal");
+        usize::try_from(row.get::<_, i64>(0)).expect("a count is never negative")
     }
 
-    /// Compares what was seen with what was committed.
+    /// Compares the events in `seen` with the journal of committed events.
     pub async fn judge(&self, seen: &[Seen]) -> Judgement {
-        let rows = self.client.query("SELECT a, v FROM app.journal", &[]).await.expect("the journal is read");
+        let rows = self.client.query("SELECT a, v FROM app.journal", &[]).await.expect("cannot read the journal");
         let journal: HashSet<(String, i64)> = rows.iter().map(|r| (r.get(0), r.get(1))).collect();
         let (mut ids, mut last, mut judgement) = (HashSet::new(), HashMap::new(), Judgement::default());
         for event in seen {
@@ -121,12 +125,13 @@ impl Adversary {
 }
 
 async fn client(url: &str) -> Client {
-    let (client, connection) = tokio_postgres::connect(url, NoTls).await.expect("the server takes a connection");
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.expect("cannot connect to PostgreSQL");
     tokio::spawn(connection);
     client
 }
 
-/// One writer's transactions. Writer 0 keeps each open for seconds, so that its transaction id is old again and again.
+/// One writing connection. Writer 0 keeps each transaction open for seconds, so an old transaction id is usually
+/// active.
 struct Writer {
     number: u32,
     client: Client,
@@ -174,7 +179,7 @@ impl Writer {
         let mode = self.rng.below(100);
         self.sql("BEGIN").await;
         if self.rng.below(100) < 30 {
-            self.sql("SELECT pg_current_xact_id()").await; // the transaction id before the row lock
+            self.sql("SELECT pg_current_xact_id()").await; // take the transaction id before the row lock
             self.pause(10).await;
         }
         let mut keys: Vec<u64> = (0..=self.rng.below(3)).map(|_| self.rng.below(30)).collect();
@@ -185,7 +190,7 @@ impl Writer {
         if self.rng.below(100) < 20 {
             self.pause(50).await;
         }
-        // Prepared transactions of all databases of a server share their names.
+        // The name of a prepared transaction must be unique across all databases of a server.
         static PREPARED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("w{}_{n}_{}", self.number, PREPARED.fetch_add(1, Relaxed));
         match mode {
@@ -207,7 +212,8 @@ impl Writer {
             10..20 => self.sql(&format!("SAVEPOINT s; {step}; RELEASE SAVEPOINT s")).await,
             20..30 => self.sql(&format!("SAVEPOINT s; {step}")).await,
             30..40 => self.sql(&format!("SELECT app.nested({key})")).await,
-            40..42 => self.sql(&format!("SAVEPOINT o; {step}; ").repeat(70)).await, // more than a snapshot holds
+            // Overflows the subtransaction cache.
+            40..42 => self.sql(&format!("SAVEPOINT o; {step}; ").repeat(70)).await,
             42..45 => self.sql(&format!("SELECT app.bulk({key}, 200)")).await,
             45..47 => self.copy(key, 100).await,
             47..48 => self.sql(&format!("SELECT app.late({})", 1010 + self.number)).await,
@@ -217,13 +223,13 @@ impl Writer {
 
     async fn copy(&self, key: u64, n: i64) {
         let sql = format!("UPDATE app.agg SET v = v + {n} WHERE id = {key} RETURNING v");
-        let last: i64 = self.client.query_one(&sql, &[]).await.expect("the aggregate is there").get(0);
+        let last: i64 = self.client.query_one(&sql, &[]).await.expect("cannot update the aggregate").get(0);
         let rows: String = (last - n + 1..=last).map(|v| format!("a\t{key}\t{v}\tc\n")).collect();
         let copy = "COPY postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type) FROM STDIN";
-        let sink = self.client.copy_in::<_, bytes::Bytes>(copy).await.expect("COPY begins");
+        let sink = self.client.copy_in::<_, bytes::Bytes>(copy).await.expect("cannot start COPY");
         let mut sink = std::pin::pin!(sink);
-        futures_util::SinkExt::send(&mut sink, bytes::Bytes::from(rows)).await.expect("COPY goes on");
-        sink.finish().await.expect("COPY ends");
+        futures_util::SinkExt::send(&mut sink, bytes::Bytes::from(rows)).await.expect("cannot send COPY data");
+        sink.finish().await.expect("cannot finish COPY");
         self.sql(&format!(
             "INSERT INTO app.journal SELECT '{key}', g FROM generate_series({last} - {n} + 1, {last}) g"
         ))
@@ -231,10 +237,11 @@ impl Writer {
     }
 }
 
-/// Replaces `bin()` again and again: other widths, and bins at random; the retention is as short as it can be.
+/// Sets the minimum retention, then keeps replacing `bin()`, alternating between two partition widths and random
+/// partitions.
 async fn resize(client: Client, written: Arc<AtomicBool>) {
     let retention = "CREATE OR REPLACE FUNCTION postbox.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE RETURN 1";
-    client.batch_execute(retention).await.expect("the retention is replaced");
+    client.batch_execute(retention).await.expect("cannot replace retention_seconds()");
     let (mut n, mut waits) = (0, 0);
     while !written.load(Relaxed) {
         let (volatility, bin) = match n % 3 {
@@ -245,7 +252,7 @@ async fn resize(client: Client, written: Arc<AtomicBool>) {
         let sql = format!(
             "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint LANGUAGE sql {volatility} AS $$SELECT ({bin})::smallint$$; SELECT pg_sleep(1)"
         );
-        client.batch_execute(&sql).await.expect("bin() is replaced");
+        client.batch_execute(&sql).await.expect("cannot replace bin()");
         waits += 1;
         n += u32::from(waits % 3 == 0);
     }

@@ -1,5 +1,6 @@
-//! A source and a sink that fail on command, around real ones: for what no server does on demand. Each call takes the
-//! next fault of its script; without one it passes.
+//! Fault injection: wrappers around a source or a sink, for failures that a real server cannot produce on demand.
+//!
+//! A test queues [`Fault`]s with `script`. Each call consumes the next fault, or passes through if none is queued.
 
 use postbox_engine::{
     Claim, ClaimLimit, Limits, Message, SendError, SendErrorKind, Settlement, Sink, Source, SourceError,
@@ -11,20 +12,20 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// What becomes of one call.
+/// The fault to inject into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The call goes through: to fail a later one.
+    /// Passes the call through. Use this to aim a fault at a later call.
     Pass,
-    /// Nothing is done, and the answer says so (`Unavailable`).
+    /// Returns `Unavailable` without running the call.
     Refuse,
-    /// It is done, and the answer says that nobody knows (`Unavailable` of a source, `Unknown` of a sink).
+    /// Runs the call, then simulates a lost response: `Unavailable` from a source, `Unknown` from a sink.
     DoThenFail,
-    /// Nothing is done before `let_go`; then it goes through.
+    /// Blocks until `let_go`, then runs the call.
     Hold,
-    /// It is done, and the answer is held until `let_go`.
+    /// Runs the call, then withholds its result until `let_go`.
     DoThenHold,
-    /// Waits so long first, then it goes through.
+    /// Runs the call after this delay.
     Slow(Duration),
 }
 
@@ -38,7 +39,7 @@ pub enum Call {
     Release,
 }
 
-/// Faults to come, first come first served.
+/// A FIFO queue of pending faults for each kind of call.
 struct Script<T> {
     faults: Mutex<Vec<(T, VecDeque<Fault>)>>,
     /// How often `let_go` was called.
@@ -69,7 +70,8 @@ impl<T: PartialEq> Script<T> {
         next.unwrap_or(Fault::Pass)
     }
 
-    /// Does `work` as the next fault of that call wants it: `Err(done)` when its answer is to be a failure.
+    /// Runs `work` under the next fault queued for `call`. `Err(done)` is an injected failure, where `done` is true if
+    /// `work` ran.
     async fn run<F: Future>(&self, call: T, work: impl FnOnce() -> F) -> Result<F::Output, bool> {
         match self.next(&call) {
             Fault::Pass => Ok(work().await),
@@ -107,16 +109,16 @@ impl<T: PartialEq> Script<T> {
         }
         let mut let_go = self.let_go.subscribe();
         self.held.send_modify(|n| *n += 1);
-        let _counted = Held(&self.held); // also when the call is dropped while it is held
+        let _counted = Held(&self.held); // decrements the count even if the held call is dropped
         let_go.changed().await.expect("the script outlives its calls");
     }
 
     async fn until_held(&self, calls: usize) {
-        self.held.subscribe().wait_for(|n| *n >= calls).await.expect("we have the sender");
+        self.held.subscribe().wait_for(|n| *n >= calls).await.expect("the script owns the sender");
     }
 }
 
-/// A source around another one.
+/// Wraps a source and injects scripted faults into its calls.
 pub struct FaultySource<S> {
     inner: S,
     script: Script<Call>,
@@ -129,26 +131,26 @@ impl<S> FaultySource<S> {
     pub fn inner(&self) -> &S {
         &self.inner
     }
-    /// The next calls of that kind, behind those that are scripted already.
+    /// Appends `faults` to the queue for this kind of call.
     pub fn script(&self, call: Call, faults: &[Fault]) {
         self.script.add(call, faults);
     }
-    /// How many of them no call has met yet.
+    /// Returns the number of faults not yet consumed.
     pub fn left(&self) -> usize {
         self.script.left()
     }
-    /// Lets all calls go that are held now.
+    /// Unblocks all calls that are currently held.
     pub fn let_go(&self) {
         self.script.let_go.send_modify(|n| *n += 1);
     }
-    /// Waits until so many calls are held.
+    /// Waits until at least `calls` calls are held.
     pub async fn until_held(&self, calls: usize) {
         self.script.until_held(calls).await;
     }
 }
 
 fn source_error(done: bool) -> SourceError {
-    let what = if done { "it was done, and the answer was lost" } else { "nothing was done" };
+    let what = if done { "the call ran, but its response was lost" } else { "the call did not run" };
     SourceError::new(SourceErrorKind::Unavailable, format!("injected fault: {what}"))
 }
 
@@ -170,7 +172,7 @@ impl<S: Source> Source for FaultySource<S> {
     }
 }
 
-/// A sink around another one.
+/// Wraps a sink and injects scripted faults into `send`.
 pub struct FaultySink<K> {
     inner: K,
     sends: Script<()>,
@@ -183,19 +185,19 @@ impl<K> FaultySink<K> {
     pub fn inner(&self) -> &K {
         &self.inner
     }
-    /// The next sends, behind those that are scripted already.
+    /// Appends `faults` to the queue. Each send consumes one.
     pub fn script(&self, faults: &[Fault]) {
         self.sends.add((), faults);
     }
-    /// How many of them no send has met yet.
+    /// Returns the number of faults not yet consumed.
     pub fn left(&self) -> usize {
         self.sends.left()
     }
-    /// Lets all sends go that are held now.
+    /// Unblocks all sends that are currently held.
     pub fn let_go(&self) {
         self.sends.let_go.send_modify(|n| *n += 1);
     }
-    /// Waits until so many sends are held.
+    /// Waits until at least `calls` sends are held.
     pub async fn until_held(&self, calls: usize) {
         self.sends.until_held(calls).await;
     }
@@ -213,8 +215,8 @@ impl<K: Sink> Sink for FaultySink<K> {
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         let failed = |done: bool| {
             let (kind, what) = match done {
-                true => (SendErrorKind::Unknown, "it was done, and the answer was lost"),
-                false => (SendErrorKind::Unavailable, "nothing was done"),
+                true => (SendErrorKind::Unknown, "the call ran, but its response was lost"),
+                false => (SendErrorKind::Unavailable, "the call did not run"),
             };
             batch.iter().map(|_| Err(SendError::new(kind, format!("injected fault: {what}")))).collect()
         };

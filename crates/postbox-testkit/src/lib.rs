@@ -1,8 +1,14 @@
-//! What the tests of postbox stand on: real servers that end with the test (`services`), the rules that every
-//! source and every sink must pass (`source_suite`, `sink_suite`), wrappers that fail on command (`faulty`), and writers
-//! that leave nothing out (`adversary`).
+//! Shared test support for postbox.
+//!
+//! - [`mod@sink_suite`] and [`mod@source_suite`]: conformance tests ("rules") that every sink and source must pass.
+//! - [`services`]: real servers that start on free ports and stop when the test ends.
+//! - [`faulty`]: wrappers that inject faults into a source or a sink.
+//! - [`adversary`]: concurrent PostgreSQL writers that exercise difficult transaction patterns.
+//!
+//! A rule's documentation may start with the ids that it covers: `Q` ids are in `docs/requirements.md`, and ids such as
+//! `O5` are in `docs/cases.md`.
 
-#![allow(missing_docs, reason = "for our own tests alone: what needs words has them")]
+#![allow(missing_docs, reason = "internal test crate: self-explanatory items are undocumented")]
 
 pub mod adversary;
 pub mod faulty;
@@ -19,38 +25,41 @@ use std::time::Duration;
 /// `cargo x test` sets this environment variable to `fast` or `full`. Unset means `full`.
 pub const TIER_VARIABLE: &str = "TEST_TIER";
 
-/// A rule that takes longer hangs: no wait in the suites is longer than a third of it.
-const RULE_MAX: Duration = Duration::from_secs(300);
+/// A rule that exceeds this timeout is considered hung. It is three times the longest single wait in the suites.
+const RULE_TIMEOUT: Duration = Duration::from_secs(300);
 
 thread_local! {
-    static SOON: Cell<Duration> = const { Cell::new(Duration::from_secs(100)) };
+    static WAIT_TIMEOUT: Cell<Duration> = const { Cell::new(Duration::from_secs(100)) };
 }
 
-/// Whatever a rule waits for happens within this, also on a busy machine.
-fn soon() -> Duration {
-    SOON.get()
+/// The timeout for each wait inside a rule, long enough for a busy machine.
+fn wait_timeout() -> Duration {
+    WAIT_TIMEOUT.get()
 }
 
-/// From now on, rules on this thread call what has not come within ten seconds missing: for a harness in memory, with a
-/// bug for which it never comes.
+/// Shortens the timeout of each wait to ten seconds for rules on this thread.
+///
+/// Use it with an in-memory harness that has a planted bug, where the rule is expected to time out.
 pub fn be_impatient() {
-    SOON.set(Duration::from_secs(10));
+    WAIT_TIMEOUT.set(Duration::from_secs(10));
 }
 
-/// Runs one rule of a suite on a runtime of its own.
+/// Runs one conformance rule on a new Tokio runtime.
 ///
 /// # Panics
-/// When the rule is broken, or hangs.
+/// If the rule fails or times out.
 pub fn run_rule(rule: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("a runtime starts");
-    let limited = async { tokio::time::timeout(RULE_MAX, rule).await };
-    assert!(runtime.block_on(limited).is_ok(), "the rule hangs: nothing for {RULE_MAX:?}");
+    let runtime = runtime.expect("cannot start a Tokio runtime");
+    let limited = async { tokio::time::timeout(RULE_TIMEOUT, rule).await };
+    assert!(runtime.block_on(limited).is_ok(), "the rule timed out after {RULE_TIMEOUT:?}");
 }
 
-/// Runs a call and drops it, unless it is done before: after one to four polls, or after `pause` times the square of
-/// the step, so that growing steps cut it at every stage of its work.
-async fn cut_short<F: Future>(call: F, step: u32, pause: Duration) -> Option<F::Output> {
+/// Starts `call` and cancels it by dropping it. Returns its output if it finished first.
+///
+/// The call gets one to four polls and, on two steps out of three, another `pause * step²`. Looping over `step`
+/// therefore cancels the call at every stage of its work.
+async fn cancel_midway<F: Future>(call: F, step: u32, pause: Duration) -> Option<F::Output> {
     let mut call = pin!(call);
     for _ in 0..=step % 4 {
         if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx))).await {
@@ -61,5 +70,5 @@ async fn cut_short<F: Future>(call: F, step: u32, pause: Duration) -> Option<F::
     if step.is_multiple_of(3) {
         return None;
     }
-    tokio::time::timeout(pause * step * step, call).await.ok() // a timer ticks in milliseconds
+    tokio::time::timeout(pause * step * step, call).await.ok() // timers have millisecond resolution
 }

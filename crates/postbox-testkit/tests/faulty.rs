@@ -1,4 +1,4 @@
-//! The wrappers fail as scripted, and only then.
+//! Tests that the fault-injection wrappers fail exactly as scripted.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 mod memory;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 10, bytes_max: 1 << 20 };
 
-/// A source with one event waiting, and the lease.
+/// Returns a source that holds the lease and has one pending event.
 async fn source() -> FaultySource<impl Source> {
     let outbox = Memory(None).outbox().await;
     outbox.write(&[Draft::default()], End::Commit).await;
@@ -54,7 +54,7 @@ async fn what_is_done_then_fails_is_done() {
     assert_eq!(source.claim(LIMIT).await.unwrap().events.len(), 1, "it was released");
 }
 
-/// Counts what it was given.
+/// A sink that counts its messages.
 #[derive(Default)]
 struct Counting(AtomicUsize);
 
@@ -104,7 +104,7 @@ async fn a_held_send_waits_until_it_is_let_go() {
         _ = &mut both => panic!("they are held"),
         () = sink.until_held(2) => {}
     }
-    assert_eq!(sent(&sink), 2, "one waits before, one behind it");
+    assert_eq!(sent(&sink), 2, "only the DoThenHold send must have run");
     sink.let_go();
     assert_eq!(both.await, (vec![Ok(()); 2], vec![Ok(()); 2]));
     assert_eq!(sent(&sink), 4);

@@ -1,4 +1,4 @@
-//! The proxy's faults, in front of an echo server.
+//! Tests each fault mode of the TCP proxy against an echo server.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 use postbox_testkit::services::{Mode, Side, TcpProxy};
@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Echoes; its port.
+/// Starts an echo server and returns its port.
 fn echo() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -57,7 +57,7 @@ fn silence_is_neither_answer_nor_close_and_ends() {
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut held = [0];
     stream.read_exact(&mut held).unwrap();
-    assert_eq!(&held, b"b", "what was held goes on");
+    assert_eq!(&held, b"b", "buffered data must be forwarded");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_cut_comes_after_so_many_bytes_and_once() {
     proxy.set(Mode::CutAfter { bytes: 3, of: Side::Server });
     stream.write_all(b"hello").unwrap();
     let mut got = Vec::new();
-    let _ = stream.read_to_end(&mut got); // a reset is an end too
+    let _ = stream.read_to_end(&mut got); // the close may arrive as a reset
     assert_eq!(got, b"hel");
     assert_eq!(says(&mut connect(&proxy).unwrap(), "hello").unwrap(), "hello");
     assert_eq!(proxy.accepted(), 2);

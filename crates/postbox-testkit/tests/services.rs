@@ -1,4 +1,4 @@
-//! The servers start, serve, crash, come back, and go with their owner, however it ends.
+//! Tests that the test servers start, restart after a crash, and are cleaned up however their parent process exits.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 use postbox_testkit::services::{self, Kafka, KafkaOptions, PgOptions, PgVersion, Postgres, free_port, is_running};
@@ -144,8 +144,8 @@ fn servers_vanish_with_an_owner_that_is_killed() {
 fn a_port_is_its_servers_alone_also_while_that_is_away() {
     let address = (Ipv4Addr::LOCALHOST, free_port().unwrap());
     for _ in 0..2 {
-        drop(TcpListener::bind(address).unwrap()); // its server comes, and is gone
-        // Who asks for any port gets none that cannot be bound like this.
+        drop(TcpListener::bind(address).unwrap()); // a server binds the port and exits
+        // Automatic port allocation skips any port for which this bind fails.
         let other = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         let taken = other.bind(&SocketAddr::from(address).into()).unwrap_err();
         assert_eq!(taken.kind(), ErrorKind::AddrInUse);

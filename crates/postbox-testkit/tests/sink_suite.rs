@@ -1,4 +1,4 @@
-//! The sink suite on a destination in memory: it passes, and a sink with a bug does not.
+//! Tests the sink suite itself: a correct in-memory sink passes, and each planted bug fails a rule.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 mod planted;
@@ -167,7 +167,7 @@ impl Sink for MemorySink {
                 refused.insert(key);
             }
             outcomes.push(outcome);
-            tokio::task::yield_now().await; // where it can be dropped
+            tokio::task::yield_now().await; // a cancellation point
         }
         if self.has(Bug::ForgetsAnOutcome) {
             outcomes.pop();
@@ -203,17 +203,17 @@ mod one_of_a_key_at_a_time {
 
 planted::planted! {
     sink_suite, |bug| Memory { bug: Some(bug), keeps_key_order: true };
-    a_lost_message: LosesOne is caught by each_message_has_its_outcome_and_arrives_once_in_order as "acknowledged is there"
+    a_lost_message: LosesOne is caught by each_message_has_its_outcome_and_arrives_once_in_order as "acknowledged message did not arrive"
     a_missing_outcome: ForgetsAnOutcome is caught by each_message_has_its_outcome_and_arrives_once_in_order as "one outcome per message"
     a_wrong_order: Reverses is caught by calls_keep_the_order_of_a_key as "order of first deliveries"
     a_double: SendsTwice is caught by each_message_has_its_outcome_and_arrives_once_in_order as "arrived 2 times"
     an_emptied_tombstone: TombstoneIsEmpty is caught by a_tombstone_is_not_an_empty_body as "left"
     a_trimmed_body: BodyIsTrimmed is caught by bodies_arrive_byte_for_byte as "left"
     a_lost_header: HeaderIsLost is caught by headers_arrive_or_are_refused_with_their_message as "tenant_id"
-    a_blamed_neighbour: LargeBlamesAll is caught by too_large_a_message_is_rejected_alone as "beside a large one"
-    a_message_sent_behind_a_refused_one: GoesOnBehind is caught by too_large_a_message_is_rejected_alone as "nothing overtakes"
-    success_while_down: SuccessWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "nobody is there"
-    blame_while_down: BlamesWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "not the event's fault"
+    a_blamed_neighbour: LargeBlamesAll is caught by too_large_a_message_is_rejected_alone as "despite the oversized message"
+    a_message_sent_behind_a_refused_one: GoesOnBehind is caught by too_large_a_message_is_rejected_alone as "must not overtake"
+    success_while_down: SuccessWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "succeeded during an outage"
+    blame_while_down: BlamesWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
     a_missing_topic_taken_for_an_outage: MissingIsOutage is caught by a_missing_destination_concerns_its_messages_only as "Unavailable"
     a_check_that_sends: CheckSends is caught by a_check_sends_no_message as "a check sent a message"
 }

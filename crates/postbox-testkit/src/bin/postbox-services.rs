@@ -1,5 +1,5 @@
-//! PostgreSQL and Kafka to try things by hand: `cargo run -p postbox-testkit`. They stop at the end of stdin (Ctrl-D),
-//! and whenever this process ends.
+//! Starts PostgreSQL and Kafka for manual experiments: `cargo run -p postbox-testkit`. The servers stop when stdin
+//! closes (Ctrl-D) or this process exits.
 
 use anyhow::Result;
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};

@@ -1,13 +1,13 @@
-//! What servers are made of, fetched or built once and shared by all test processes: `$POSTBOX_CACHE`, or
-//! `services` in cargo's target folder. A file lock lets one process fetch while the others wait.
+//! A cache of server binaries and data templates, shared by all test processes. It lives in `$POSTBOX_CACHE`, or in
+//! `services` under Cargo's target directory. A file lock lets one process fill an entry while the others wait.
 
 use anyhow::{Context, Result, ensure};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The folder `name` of the cache, made by `fill` if it is not there. `fill` gets an empty folder; what it fails to
-/// finish is not kept.
+/// Returns the cache directory `name`. If it does not exist, `fill` populates an empty directory, which becomes the
+/// cache entry only on success.
 pub(super) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let root = root()?;
     let folder = root.join(name);
@@ -34,47 +34,50 @@ fn root() -> Result<PathBuf> {
         Some(set) => PathBuf::from(set),
         None => target()?.join("services"),
     };
-    fs::create_dir_all(&root).with_context(|| format!("cannot make the cache folder {}", root.display()))?;
+    fs::create_dir_all(&root).with_context(|| format!("cannot create the cache directory {}", root.display()))?;
     Ok(root)
 }
 
-/// Cargo's target folder, wherever it was put: the one above this executable that has what cargo keeps there.
+/// Finds Cargo's target directory: the nearest ancestor of this executable that contains a Cargo marker file.
 fn target() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    // The tag is missing where the folder was there before cargo, the other where its cache is switched off.
+    // CACHEDIR.TAG is absent if Cargo did not create the directory, and .rustc_info.json if the rustc cache is
+    // disabled.
     let target = exe.ancestors().find(|a| [".rustc_info.json", "CACHEDIR.TAG"].iter().any(|own| a.join(own).exists()));
-    Ok(target.context("not run by cargo: set POSTBOX_CACHE to a folder for the servers' files")?.to_path_buf())
+    Ok(target
+        .context("cannot find Cargo's target directory; hint: set POSTBOX_CACHE to a cache directory")?
+        .to_path_buf())
 }
 
-/// A new folder for one server, with a short path; its supervisor removes it.
+/// Creates a directory with a short path for one server. The server's supervisor removes it.
 pub(super) fn server_folder() -> Result<PathBuf> {
-    let folder = tempfile::Builder::new().prefix("postbox-").tempdir().context("cannot make a folder for a server")?;
+    let folder = tempfile::Builder::new().prefix("postbox-").tempdir().context("cannot create a server directory")?;
     Ok(folder.keep())
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 ///
 /// # Errors
-/// It is missing or fails; with what it said and `remedy`.
+/// Fails if the command cannot start or exits with an error. The error includes its output and `remedy` as a hint.
 pub(super) fn run(command: &mut Command, remedy: &str) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().with_context(|| format!("cannot run {program}; {remedy}"))?;
-    let said = [output.stdout, output.stderr].concat();
+    let output = command.output().with_context(|| format!("cannot run {program}; hint: {remedy}"))?;
+    let printed = [output.stdout, output.stderr].concat();
     ensure!(
         output.status.success(),
-        "{program} failed ({}); {remedy}\n{}",
+        "{program} failed ({}); hint: {remedy}\n{}",
         output.status,
-        String::from_utf8_lossy(&said)
+        String::from_utf8_lossy(&printed)
     );
     Ok(())
 }
 
-/// Runs a goal of Maven's dependency plugin on a pom; its jars, or what is in them, come into `folder`.
+/// Runs a goal of Maven's dependency plugin on `pom`, which copies or unpacks the jars into `folder`.
 pub(super) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     let file = folder.join("pom.xml");
     fs::write(&file, pom)?;
     let mut command = Command::new("mvn");
     command.args(["-q", "-B", "-DincludeScope=runtime"]).arg("-f").arg(file).arg(format!("dependency:{goal}"));
     command.arg(format!("-DoutputDirectory={}", folder.display()));
-    run(&mut command, "if it is missing: apt-get install maven")
+    run(&mut command, "if Maven is not installed, run `apt-get install maven`")
 }

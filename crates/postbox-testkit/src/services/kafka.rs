@@ -1,7 +1,8 @@
-//! A real Kafka broker (KRaft, one node) on free ports of 127.0.0.1, with a folder of its own.
-//! Topics are not made by themselves: a test makes the topic it wants, and a missing one is missing.
+//! Runs Kafka (KRaft) for tests on free ports of 127.0.0.1, as a single broker or a cluster of three.
+//!
+//! Automatic topic creation is disabled, so each test creates its topics and can test a missing topic.
 
-use super::supervisor::{Plan, Supervisor};
+use super::supervisor::{ServerSpec, Supervisor};
 use super::wire::KafkaWire;
 use super::{TcpProxy, cache, free_ports};
 use anyhow::{Context, Result, ensure};
@@ -13,17 +14,17 @@ const POM: &str = include_str!("../../resources/kafka.pom.xml");
 const NODE: &str = include_str!("../../resources/node.sh");
 const SASL: &str = include_str!("../../resources/sasl.sh");
 
-/// How a broker runs.
+/// Options for starting a broker.
 #[derive(Clone, Debug, Default)]
 pub struct KafkaOptions {
-    /// SASL_SSL with an own CA, SASL_PLAINTEXT and SSL beside it, and ACLs; see `resources/sasl.sh` for users and
-    /// certificates.
+    /// Enables ACLs and SASL_SSL, SASL_PLAINTEXT and SSL listeners with a private CA. See `resources/sasl.sh` for the
+    /// users and certificates.
     pub sasl: bool,
-    /// The full JIT and 1 GB, as a benchmark needs; the default is quick to start and small.
+    /// Uses the full JIT and a 1 GB heap, for benchmarks. The default favours fast startup and low memory use.
     pub bench_jit: bool,
-    /// A [`TcpProxy`] between the clients and the broker; not together with SASL.
+    /// Puts a [`TcpProxy`] between clients and the broker. Cannot be combined with `sasl`.
     pub proxied: bool,
-    /// Broker properties that override.
+    /// Broker properties that override the defaults.
     pub extra: Vec<(String, String)>,
 }
 
@@ -31,18 +32,18 @@ pub struct KafkaOptions {
 pub struct Kafka {
     server: Supervisor,
     port: u16,
-    /// SASL_PLAINTEXT and SSL, of a broker with SASL.
+    /// The SASL_PLAINTEXT and SSL ports, if SASL is enabled.
     more_ports: Option<[u16; 2]>,
     proxy: Option<TcpProxy>,
-    /// Brokers of its cluster, itself included.
+    /// The number of brokers in the cluster, including this one.
     brokers: u16,
 }
 
 impl Kafka {
-    /// A broker of one's own, without TLS and SASL.
+    /// Starts a dedicated broker without TLS or SASL.
     ///
     /// # Errors
-    /// A program is missing (and the command that installs it), or the broker's own message.
+    /// Fails with an installation hint if a program is missing, or with the broker's log if it does not start.
     pub fn start() -> Result<Kafka> {
         Kafka::start_with(&KafkaOptions::default())
     }
@@ -56,7 +57,8 @@ impl Kafka {
         Ok(kafka)
     }
 
-    /// Three brokers, each of which leads a third of the partitions; topics have three replicas, two of which must have a message.
+    /// Starts three brokers, each leading a third of the partitions. Topics have three replicas, and a write needs two
+    /// in sync.
     ///
     /// # Errors
     /// As [`Kafka::start`].
@@ -64,16 +66,16 @@ impl Kafka {
         let ports: [u16; 12] = free_ports()?;
         let voters = [1, 2, 3].map(|node| format!("{node}@127.0.0.1:{}", ports[node * 4 - 1])).join(",");
         let node = |node: usize| {
-            let ports = ports[node * 4..][..4].try_into().expect("four of twelve");
+            let ports = ports[node * 4..][..4].try_into().expect("each node has four ports");
             Kafka::prepare(&KafkaOptions::default(), node + 1, ports, &voters, 3)
         };
         let mut nodes = [node(0)?, node(1)?, node(2)?];
         let [first, second, last] = &mut nodes;
-        first.server.start(|| true)?; // alone it is no cluster yet
+        first.server.start(|| true)?; // a single node has no quorum, so do not wait for it
         second.server.start(|| true)?;
-        // A broker is known to the others before it takes connections.
-        let all = [first.way_in(), second.way_in(), last.way_in()];
-        last.server.start(|| all.iter().all(|&(port, login)| sees(port, login, 3)))?;
+        // A broker appears in the metadata before it accepts connections, so probe all three.
+        let all = [first.admin_endpoint(), second.admin_endpoint(), last.admin_endpoint()];
+        last.server.start(|| all.iter().all(|&(port, login)| is_ready(port, login, 3)))?;
         Ok(nodes)
     }
 
@@ -82,14 +84,14 @@ impl Kafka {
         let folder = cache::server_folder()?;
         let [port, sasl_plaintext, ssl, _] = ports;
         let script = script(&folder, if options.sasl { "sasl.sh" } else { "node.sh" });
-        let plan = Plan {
+        let spec = ServerSpec {
             name: "Kafka".into(),
             command: vec!["sh".into(), script, id.to_string()],
             env: environment(&folder, &jars, ports, voters, options),
             folder,
         };
         let proxy = options.proxied.then(|| TcpProxy::start(port)).transpose()?;
-        let server = Supervisor::new(plan)?;
+        let server = Supervisor::new(spec)?;
         fs::write(server.folder().join("node.sh"), NODE)?;
         fs::write(server.folder().join("sasl.sh"), SASL)?;
         fs::write(server.folder().join("extra"), properties(options, proxy.as_ref()))?;
@@ -98,20 +100,20 @@ impl Kafka {
     }
 
     fn launch(&mut self) -> Result<()> {
-        let ((port, login), brokers) = (self.way_in(), usize::from(self.brokers));
-        self.server.start(|| sees(port, login, brokers))
+        let ((port, login), brokers) = (self.admin_endpoint(), usize::from(self.brokers));
+        self.server.start(|| is_ready(port, login, brokers))
     }
 
-    /// The one broker that all tests of this process share; make a topic for each test.
+    /// Returns the broker that all tests in the process share. Each test should create its own topic.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If the broker does not start.
     pub fn shared() -> &'static Kafka {
         static SHARED: OnceLock<Kafka> = OnceLock::new();
-        SHARED.get_or_init(|| Kafka::start().expect("Kafka starts"))
+        SHARED.get_or_init(|| Kafka::start().expect("cannot start Kafka"))
     }
 
-    /// For clients: PLAINTEXT, or SASL_SSL when it was asked for.
+    /// The bootstrap address for clients: PLAINTEXT, or SASL_SSL if SASL is enabled.
     pub fn bootstrap(&self) -> String {
         format!("127.0.0.1:{}", self.port())
     }
@@ -119,76 +121,76 @@ impl Kafka {
     pub fn port(&self) -> u16 {
         self.proxy.as_ref().map_or(self.port, TcpProxy::port)
     }
-    /// What is between the clients and the broker, where it was asked for.
+    /// The proxy in front of the broker, if [`KafkaOptions::proxied`] is set.
     pub fn proxy(&self) -> Option<&TcpProxy> {
         self.proxy.as_ref()
     }
-    /// SASL_PLAINTEXT, of a broker with SASL.
+    /// The SASL_PLAINTEXT address, if SASL is enabled.
     pub fn sasl_plaintext_bootstrap(&self) -> Option<String> {
         self.more_ports.map(|[port, _]| format!("127.0.0.1:{port}"))
     }
-    /// SSL, of a broker with SASL.
+    /// The SSL address, if SASL is enabled.
     pub fn ssl_bootstrap(&self) -> Option<String> {
         self.more_ports.map(|[_, port]| format!("127.0.0.1:{port}"))
     }
-    /// A file that `resources/sasl.sh` made: `ca.pem` signed the broker's certificate (for localhost and 127.0.0.1), and a
-    /// client's (`relay.pem`, `relay.key`).
+    /// The path of a file generated by `resources/sasl.sh`. `ca.pem` is the CA of both the broker certificate (for
+    /// localhost and 127.0.0.1) and the client certificate (`relay.pem`, `relay.key`).
     pub fn certificate(&self, name: &str) -> PathBuf {
         self.server.folder().join("node").join(name)
     }
-    /// The broker's process.
+    /// The broker's process id.
     pub fn pid(&self) -> u32 {
         self.server.pid()
     }
 
-    /// Its data and its log; gone when the server is.
+    /// The directory with the broker's data and log. It is removed when the broker is dropped.
     pub fn folder(&self) -> &Path {
         self.server.folder()
     }
 
-    /// Where the broker tells its clients to go: "host:port".
+    /// Returns the advertised broker addresses as "host:port".
     ///
     /// # Errors
     /// The broker does not answer.
     pub fn advertised(&self) -> Result<Vec<String>> {
-        let (port, login) = self.way_in();
+        let (port, login) = self.admin_endpoint();
         KafkaWire::connect(port, login)?.brokers()
     }
 
-    /// Makes a topic, with settings such as `("max.message.bytes", "2000")`.
+    /// Creates a topic, with settings such as `("max.message.bytes", "2000")`.
     ///
     /// # Errors
-    /// The broker's code: 36 when the topic is there, 17 when the name is not valid.
+    /// Returns the Kafka error code: 36 if the topic exists, 17 if the name is invalid.
     pub fn create_topic(&self, name: &str, partitions: u32, settings: &[(&str, &str)]) -> Result<()> {
-        let (port, login) = self.way_in();
+        let (port, login) = self.admin_endpoint();
         KafkaWire::connect(port, login)?.create_topic(name, partitions, self.brokers, settings)
     }
 
-    /// On a broker with SASL: lets a user see a topic, or write to it, too.
+    /// Grants `user` the Describe permission on a topic, or Write if `write` is set. Requires a broker with SASL.
     ///
     /// # Errors
-    /// The broker's code.
+    /// Returns the Kafka error code.
     pub fn allow(&self, user: &str, topic: &str, write: bool) -> Result<()> {
-        let (port, login) = self.way_in();
+        let (port, login) = self.admin_endpoint();
         KafkaWire::connect(port, login)?.allow(user, topic, write)
     }
 
-    /// A clean stop; the folder is removed.
+    /// Shuts the broker down cleanly and removes its directory.
     ///
     /// # Errors
-    /// The broker did not end cleanly.
+    /// Fails if the broker does not exit cleanly.
     pub fn stop(mut self) -> Result<()> {
         let code = self.server.end("TERM")?;
-        ensure!(code == 143, "Kafka ended with code {code}:\n{}", self.server.log_tail()); // the JVM's way on SIGTERM
+        ensure!(code == 143, "Kafka exited with code {code}:\n{}", self.server.log_tail()); // 143 = 128 + SIGTERM
         self.server.finish()
     }
 
-    /// SIGKILL; `restart` brings it back.
+    /// Sends SIGKILL to the broker. Use `restart` to start it again.
     pub fn crash(&mut self) -> Result<()> {
         self.server.kill()
     }
 
-    /// Starts it again on the same port and data; if it still runs, after a clean stop.
+    /// Restarts the broker with the same port and data. A running broker is first shut down cleanly.
     pub fn restart(&mut self) -> Result<()> {
         if self.server.running() {
             self.server.end("TERM").context("cannot stop Kafka")?;
@@ -196,7 +198,7 @@ impl Kafka {
         self.launch()
     }
 
-    fn way_in(&self) -> (u16, Option<(&'static str, &'static str)>) {
+    fn admin_endpoint(&self) -> (u16, Option<(&'static str, &'static str)>) {
         match self.more_ports {
             Some([port, _]) => (port, Some(("admin", "admin-secret-plain"))),
             None => (self.port, None),
@@ -204,12 +206,12 @@ impl Kafka {
     }
 }
 
-/// The broker there takes connections, and knows of so many.
-fn sees(port: u16, login: Option<(&str, &str)>, brokers: usize) -> bool {
+/// Whether the broker at `port` accepts connections and lists exactly `brokers` brokers.
+fn is_ready(port: u16, login: Option<(&str, &str)>, brokers: usize) -> bool {
     KafkaWire::connect(port, login).and_then(|mut wire| wire.brokers()).is_ok_and(|all| all.len() == brokers)
 }
 
-/// The folder of the jars, fetched if need be.
+/// Returns the directory of Kafka's jars, downloading them if necessary.
 pub(super) fn jars() -> Result<PathBuf> {
     cache::once("kafka-4.4.0", |folder| cache::maven(POM, "copy-dependencies", folder))
 }
@@ -244,7 +246,7 @@ fn environment(
 fn properties(options: &KafkaOptions, proxy: Option<&TcpProxy>) -> String {
     let mut lines = String::from("auto.create.topics.enable=false\n");
     if let Some(proxy) = proxy {
-        // Clients go where the broker says it is.
+        // Clients connect to the advertised address, so advertise the proxy.
         lines.push_str(&format!("advertised.listeners=PLAINTEXT://127.0.0.1:{}\n", proxy.port()));
     }
     for (name, value) in &options.extra {

@@ -1,7 +1,7 @@
-//! Real servers for the tests, without containers: fetched through the ordinary package clients, started on free
-//! ports of 127.0.0.1, gone when the test is over, also when it was killed.
+//! Real servers for tests, without containers. Binaries come from ordinary package managers. Each server listens on a
+//! free port of 127.0.0.1 and is removed when the test process exits, even if that process is killed.
 //!
-//! The calls block; a server starts in a fraction of a second (PostgreSQL) to some seconds (Kafka).
+//! All calls block. PostgreSQL starts in under a second, and Kafka in a few seconds.
 
 mod cache;
 mod kafka;
@@ -27,32 +27,33 @@ use socket2::{Domain, Socket, Type};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
-/// Fetches all that the tests need, with a line on stderr for each step, so that tests do not wait for downloads.
+/// Downloads and prepares the servers in advance, so that tests do not wait for them. Reports progress on stderr.
 ///
 /// # Errors
-/// What is missing, and the command that installs it.
+/// Fails with an installation hint if a required program is missing.
 pub fn ensure_all() -> Result<()> {
     for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
-        eprintln!("services: PostgreSQL {version:?}: programs and an empty cluster");
+        eprintln!("services: preparing PostgreSQL {version:?} binaries and template cluster");
         version.template().with_context(|| format!("PostgreSQL {version:?}"))?;
     }
     pgbouncer::program().context("PgBouncer")?;
-    eprintln!("services: Kafka: jars");
+    eprintln!("services: preparing Kafka jars");
     kafka::jars().context("Kafka")?;
-    eprintln!("services: all there");
+    eprintln!("services: ready");
     Ok(())
 }
 
-/// A port of 127.0.0.1 for a server of this process's tests, or for nobody. No other gets it until the process ends: a crashed
-/// server's port would else be the next one's, whose clients and its own would meet.
+/// Reserves a port of 127.0.0.1 until this process exits, for a test server or as an address that refuses connections.
+///
+/// Without the reservation, a new server could get the port of a crashed server and receive that server's clients.
 ///
 /// # Errors
-/// The operating system's.
+/// Fails if the operating system cannot bind a port.
 pub fn free_port() -> Result<u16> {
     static KEPT: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
     let keep = || {
-        // Bound and not listening, it keeps the port from whoever asks for any, and leaves it to those who name it. Servers set
-        // SO_REUSEADDR, as this does.
+        // A socket that is bound but not listening keeps the port out of automatic allocation. A server can still bind
+        // the port explicitly, because both sockets set SO_REUSEADDR.
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;

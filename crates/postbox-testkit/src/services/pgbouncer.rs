@@ -1,7 +1,7 @@
-//! A real PgBouncer before a PostgreSQL, on a free port of 127.0.0.1.
+//! Runs PgBouncer in front of a test PostgreSQL server, on a free port of 127.0.0.1.
 
-use super::postgres::{as_ordinary_user, give_away};
-use super::supervisor::{Plan, Supervisor};
+use super::postgres::{as_ordinary_user, chown_to_server_user};
+use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port, wire};
 use anyhow::{Result, ensure};
 use std::fmt::Write;
@@ -14,15 +14,18 @@ pub struct PgBouncer {
 
 pub(super) fn program() -> Result<&'static str> {
     let program = "/usr/sbin/pgbouncer";
-    ensure!(std::path::Path::new(program).exists(), "PgBouncer is missing: apt-get install pgbouncer");
+    ensure!(
+        std::path::Path::new(program).exists(),
+        "PgBouncer is not installed; hint: run `apt-get install pgbouncer`"
+    );
     Ok(program)
 }
 
 impl PgBouncer {
-    /// A pooler before all databases of the server at `server_port`; `mode` is its `pool_mode`.
+    /// Starts a pooler for all databases of the server at `server_port`, with `mode` as its `pool_mode`.
     ///
     /// # Errors
-    /// It is missing (and the command that installs it), or its own message.
+    /// Fails if PgBouncer is not installed or does not start.
     pub fn start(server_port: u16, mode: &str) -> Result<PgBouncer> {
         let (folder, port) = (cache::server_folder()?, free_port()?);
         let settings = folder.join("pgbouncer.ini");
@@ -33,21 +36,21 @@ impl PgBouncer {
         std::fs::write(&settings, text)?;
         let mut command: Vec<String> = as_ordinary_user().iter().map(ToString::to_string).collect();
         command.extend([program()?.into(), settings.display().to_string()]);
-        let mut server = Supervisor::new(Plan { name: "PgBouncer".into(), command, folder, env: Vec::new() })?;
-        give_away(server.folder())?;
+        let mut server = Supervisor::new(ServerSpec { name: "PgBouncer".into(), command, folder, env: Vec::new() })?;
+        chown_to_server_user(server.folder())?;
         server.start(|| wire::postgres(port, "postgres", "SELECT 1").is_ok())?;
         Ok(PgBouncer { _server: server, port })
     }
 
-    /// Runs SQL through it, without a driver; see [`super::Postgres::execute`].
+    /// Runs SQL through the pooler. See [`super::Postgres::execute`].
     ///
     /// # Errors
-    /// The server's, with SQLSTATE, or the pooler's.
+    /// Returns the pooler's error, or the server's error with its SQLSTATE.
     pub fn execute(&self, database: &str, sql: &str) -> Result<Vec<Vec<Option<String>>>> {
         wire::postgres(self.port, database, sql)
     }
 
-    /// The URL of a database through it.
+    /// The URL that reaches `database` through the pooler.
     pub fn url(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }

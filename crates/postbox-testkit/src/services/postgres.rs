@@ -1,11 +1,12 @@
-//! A real PostgreSQL on a free port of 127.0.0.1, with a data folder of its own, user `postgres` without a password.
+//! Runs PostgreSQL for tests on a free port of 127.0.0.1, with a temporary data directory. The user `postgres` needs no
+//! password.
 
 mod disk;
 mod upgrade;
 
 pub use disk::FILL_DISK;
 
-use super::supervisor::{Plan, Supervisor};
+use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port, wire};
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// The versions that are promised.
+/// A supported major version of PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PgVersion {
     V14,
@@ -26,18 +27,18 @@ pub enum PgVersion {
 const POM: &str = include_str!("../../resources/postgres.pom.xml");
 
 impl PgVersion {
-    /// What most tests run against: the oldest, the one at hand as a Debian package, and the newest.
+    /// The versions that most tests use: the oldest, the one that Debian packages, and the newest.
     pub const ALL: [PgVersion; 3] = [PgVersion::V14, PgVersion::V15, PgVersion::V18];
-    /// Each of them.
+    /// Every supported version.
     pub const PROMISED: [PgVersion; 5] =
         [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
 
-    /// Those of [`PgVersion::ALL`] that the current test tier loops over.
+    /// The versions in [`PgVersion::ALL`] that the current test tier covers.
     pub fn tested() -> impl Iterator<Item = PgVersion> {
         PgVersion::ALL.into_iter().filter(PgVersion::is_in_tier)
     }
 
-    /// The fast tier repeats no test for a second version.
+    /// Whether the current test tier covers this version. The fast tier covers only PostgreSQL 15.
     pub fn is_in_tier(&self) -> bool {
         *self == PgVersion::V15 || std::env::var_os(crate::TIER_VARIABLE).is_none_or(|tier| tier != "fast")
     }
@@ -52,15 +53,18 @@ impl PgVersion {
         }
     }
 
-    /// The folder of its programs, fetched if need be.
+    /// Returns the directory of this version's binaries, downloading them if necessary.
     ///
     /// # Errors
-    /// They are missing, and how to have them.
+    /// Fails with an installation hint if the binaries are unavailable.
     pub fn programs(self) -> Result<PathBuf> {
         match self {
             PgVersion::V15 => {
                 let bin = PathBuf::from("/usr/lib/postgresql/15/bin");
-                ensure!(bin.join("postgres").exists(), "PostgreSQL 15 is missing: apt-get install postgresql-15");
+                ensure!(
+                    bin.join("postgres").exists(),
+                    "PostgreSQL 15 is not installed; hint: run `apt-get install postgresql-15`"
+                );
                 Ok(bin)
             }
             PgVersion::V14 => fetched("14.23.0"),
@@ -70,10 +74,10 @@ impl PgVersion {
         }
     }
 
-    /// A data folder fresh from initdb, to copy.
+    /// Returns the cached output of `initdb`, which each new server copies.
     pub(super) fn template(self) -> Result<PathBuf> {
         cache::once(&format!("initdb-{}", self.number()), |folder| {
-            give_away(folder)?;
+            chown_to_server_user(folder)?;
             self.initdb(&folder.join("data"))
         })
     }
@@ -85,16 +89,19 @@ impl PgVersion {
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg("-D").arg(data);
         command.args(["-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8", "--locale=C.UTF-8"]);
-        cache::run(&mut command, "POSTBOX_CACHE names a folder that every user can reach, if permissions are missing")
+        cache::run(&mut command, "if permission was denied, set POSTBOX_CACHE to a directory that all users can access")
     }
 }
 
-/// The programs of a version that is no package of the system's.
+/// Downloads the binaries of a version that has no system package.
 fn fetched(version: &str) -> Result<PathBuf> {
     let folder = cache::once(&format!("postgres-{version}"), |folder| {
         cache::maven(&POM.replace("{version}", version), "unpack-dependencies", folder)?;
         let archive = folder.join("postgres-linux-x86_64.txz");
-        cache::run(Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(folder), "apt-get install xz-utils")?;
+        cache::run(
+            Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(folder),
+            "run `apt-get install xz-utils`",
+        )?;
         Ok(std::fs::remove_file(archive)?)
     })?;
     Ok(folder.join("bin"))
@@ -103,8 +110,10 @@ fn fetched(version: &str) -> Result<PathBuf> {
 const NAMESPACE: &[&str] = &["unshare", "--user", "--map-user=65534", "--map-group=65534"];
 const NOBODY: &[&str] = &["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
-/// PostgreSQL refuses to run as root. In a user namespace it is somebody else, and its files stay root's; where root
-/// may make none (most containers), it becomes nobody, and its files are given away.
+/// Returns a command prefix that drops root, because PostgreSQL refuses to run as root.
+///
+/// A user namespace is preferred, since files then stay owned by root. Where namespaces are not allowed (most
+/// containers), the server runs as `nobody` and its files need `chown_to_server_user`.
 pub(super) fn as_ordinary_user() -> &'static [&'static str] {
     static PREFIX: OnceLock<&[&str]> = OnceLock::new();
     PREFIX.get_or_init(|| {
@@ -117,19 +126,19 @@ pub(super) fn as_ordinary_user() -> &'static [&'static str] {
     })
 }
 
-/// Makes a folder the property of whom PostgreSQL runs as.
-pub(super) fn give_away(folder: &Path) -> Result<()> {
+/// Transfers ownership of a directory to the user that runs the server.
+pub(super) fn chown_to_server_user(folder: &Path) -> Result<()> {
     if as_ordinary_user() != NOBODY {
         return Ok(());
     }
-    cache::run(Command::new("chown").args(["-R", "65534:65534"]).arg(folder), "see its message")
+    cache::run(Command::new("chown").args(["-R", "65534:65534"]).arg(folder), "see the output of `chown`")
 }
 
-/// How a PostgreSQL server runs.
+/// Options for starting a PostgreSQL server.
 #[derive(Clone, Debug, Default)]
 pub struct PgOptions {
-    /// On for benchmarks and for what only a real flush shows. Off by default: the servers of tests only die by
-    /// signals, and the page cache survives those.
+    /// Enable for benchmarks and tests that need real flushes. Off by default, because tests crash servers with signals
+    /// and the page cache survives those.
     pub fsync: bool,
     /// Further settings, as in postgresql.conf.
     pub extra: Vec<(String, String)>,
@@ -142,10 +151,10 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// A server of one's own, with the default options.
+    /// Starts a dedicated server with the default options.
     ///
     /// # Errors
-    /// A program is missing (and the command that installs it), or the server's own message.
+    /// Fails with an installation hint if a program is missing, or with the server's log if it does not start.
     pub fn start(version: PgVersion) -> Result<Postgres> {
         Postgres::start_with(version, &PgOptions::default())
     }
@@ -156,14 +165,14 @@ impl Postgres {
         let mut server = Postgres::prepare(version, port, options)?;
         let mut copy = Command::new("cp");
         copy.arg("-a").arg(template.join("data")).arg(server.folder().join("data"));
-        cache::run(&mut copy, "is the disk full?")?;
-        give_away(server.folder())?;
+        cache::run(&mut copy, "check for a full disk")?;
+        chown_to_server_user(server.folder())?;
         server.start(|| ready(port))?;
         Ok(Postgres { server, port })
     }
 
-    /// A standby of this server, which follows it by streaming replication; PostgreSQL 15. `port`: where it listens, such as that
-    /// of a server that is gone; another one without it.
+    /// Starts a streaming-replication standby of this server (PostgreSQL 15 only). It listens on `port`, for example
+    /// the port of a stopped server, or on a free port if `None`.
     ///
     /// # Errors
     /// As [`Postgres::start`].
@@ -173,7 +182,7 @@ impl Postgres {
         let mut words = as_ordinary_user().to_vec();
         let program = version.programs()?.join("pg_basebackup").display().to_string();
         words.push(&program);
-        give_away(server.folder())?;
+        chown_to_server_user(server.folder())?;
         let mut copy = Command::new(words[0]);
         copy.args(&words[1..]).args([
             "-h",
@@ -187,7 +196,7 @@ impl Postgres {
             "--no-sync",
         ]);
         copy.args(["-p", &self.port.to_string(), "-D"]).arg(server.folder().join("data"));
-        cache::run(&mut copy, "apt-get install postgresql-client-15")?;
+        cache::run(&mut copy, "run `apt-get install postgresql-client-15`")?;
         server.start(|| ready(port))?;
         Ok(Postgres { server, port })
     }
@@ -195,7 +204,7 @@ impl Postgres {
     fn prepare(version: PgVersion, port: u16, options: &PgOptions) -> Result<Supervisor> {
         let bin = version.programs()?;
         let folder = cache::server_folder()?;
-        Supervisor::new(Plan {
+        Supervisor::new(ServerSpec {
             name: format!("PostgreSQL {}", version.number()),
             command: command(as_ordinary_user(), &bin, &folder, port, options),
             folder,
@@ -203,16 +212,19 @@ impl Postgres {
         })
     }
 
-    /// The one server of this version that all tests of this process share; make a database for each test.
+    /// Returns the server of this version that all tests in the process share. Each test should create its own
+    /// database.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If the server does not start.
     pub fn shared(version: PgVersion) -> &'static Postgres {
         static SHARED: [OnceLock<Postgres>; PgVersion::PROMISED.len()] =
             [const { OnceLock::new() }; PgVersion::PROMISED.len()];
-        // What tests ask to look after the relay is compiled for longer than it runs. The relay's own sessions turn it off.
+        // JIT compilation takes longer than the tests' inspection queries run. The relay disables it in its own
+        // sessions.
         let options = PgOptions { extra: vec![("jit".into(), "off".into())], ..PgOptions::default() };
-        SHARED[version as usize].get_or_init(|| Postgres::start_with(version, &options).expect("PostgreSQL starts"))
+        SHARED[version as usize]
+            .get_or_init(|| Postgres::start_with(version, &options).expect("cannot start PostgreSQL"))
     }
 
     pub fn host(&self) -> &'static str {
@@ -221,11 +233,11 @@ impl Postgres {
     pub fn port(&self) -> u16 {
         self.port
     }
-    /// The server's process.
+    /// The server's process id.
     pub fn pid(&self) -> u32 {
         self.server.pid()
     }
-    /// Its data and its log; gone when the server is.
+    /// The directory with the server's data and log. It is removed when the server is dropped.
     pub fn folder(&self) -> &Path {
         self.server.folder()
     }
@@ -238,51 +250,51 @@ impl Postgres {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }
 
-    /// A fresh database; returns its URL.
+    /// Creates an empty database and returns its URL.
     ///
     /// # Panics
-    /// When the server does not make it.
+    /// If CREATE DATABASE fails.
     pub fn create_database(&self) -> String {
         self.create_database_with("")
     }
 
-    /// As `create_database`, with what follows the name in CREATE DATABASE:
+    /// Like `create_database`, but appends `clauses` to the statement, for example
     /// `TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'`.
     ///
     /// # Panics
-    /// When the server does not make it.
+    /// If CREATE DATABASE fails.
     pub fn create_database_with(&self, clauses: &str) -> String {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let name = format!("test_{}", NEXT.fetch_add(1, Relaxed));
-        self.execute("postgres", &format!("CREATE DATABASE {name} {clauses}")).expect("the database is made");
+        self.execute("postgres", &format!("CREATE DATABASE {name} {clauses}")).expect("cannot create a database");
         self.url(&name)
     }
 
-    /// Runs SQL as superuser over a connection of its own; returns the rows as text. For preparing and looking,
-    /// without a driver.
+    /// Runs SQL as superuser on a new connection and returns the rows as text. Use it for setup and inspection without
+    /// a driver.
     ///
     /// # Errors
-    /// The server's, with SQLSTATE.
+    /// Returns the server's error with its SQLSTATE.
     pub fn execute(&self, database: &str, sql: &str) -> Result<Vec<Vec<Option<String>>>> {
         wire::postgres(self.port, database, sql)
     }
 
-    /// A clean stop: open transactions are rolled back, everything is written, the folder is removed.
+    /// Shuts the server down cleanly, rolling back open transactions, and removes its directory.
     ///
     /// # Errors
-    /// The server did not end cleanly.
+    /// Fails if the server does not exit cleanly.
     pub fn stop(mut self) -> Result<()> {
         let code = self.server.end("INT")?;
-        ensure!(code == 0, "PostgreSQL ended with code {code}:\n{}", self.server.log_tail());
+        ensure!(code == 0, "PostgreSQL exited with code {code}:\n{}", self.server.log_tail());
         self.server.finish()
     }
 
-    /// SIGKILL for the server and its children; `restart` brings it back.
+    /// Sends SIGKILL to the server and its children. Use `restart` to start it again.
     pub fn crash(&mut self) -> Result<()> {
         self.server.kill()
     }
 
-    /// Starts it again on the same port and data; if it still runs, after a clean stop.
+    /// Restarts the server with the same port and data. A running server is first shut down cleanly.
     pub fn restart(&mut self) -> Result<()> {
         if self.server.running() {
             self.server.end("INT").context("cannot stop PostgreSQL")?;

@@ -1,5 +1,7 @@
-//! A TCP proxy in front of a real server, to make its network fail on command: refuse, fall silent, delay, cut.
-//! Threads, not tasks: it must go on while the runtime under test is blocked, paused or gone.
+//! A TCP proxy that injects network faults in front of a test server: refused, stalled, delayed and cut connections.
+//!
+//! It uses threads instead of tasks, so that it keeps working while the runtime under test is blocked, paused or shut
+//! down.
 
 use super::free_port;
 use super::requests::{Api, Requests};
@@ -11,20 +13,20 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-/// What the proxy does with connections, those that are open included.
+/// How the proxy treats both new and open connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Passes everything on.
+    /// Forwards all traffic.
     Pass,
-    /// Cuts what is open and refuses new connections, as a stopped server does.
+    /// Closes open connections and refuses new ones, like a stopped server.
     Refuse,
-    /// Passes nothing on, not even a close, and says nothing: packets dropped by a firewall, a half-open connection.
-    /// What was held goes on when the mode changes, as TCP's retransmission would have it.
+    /// Forwards nothing, not even a close, like a firewall that drops packets. Buffered data is forwarded when the mode
+    /// changes, as TCP retransmission would do.
     Silent,
-    /// Each piece (64 KiB at most) waits so long, in both directions.
+    /// Delays each chunk (up to 64 KiB) by this duration, in both directions.
     Delay(Duration),
-    /// Once so many bytes were passed on from that side, cuts the connection that it happened on, and passes again.
-    /// Zero bytes of the server: the request arrives, its answer is lost.
+    /// Forwards `bytes` bytes from side `of`, closes the connection that reached the limit, and returns to `Pass`. With
+    /// zero bytes from the server, a request arrives but its response is lost.
     CutAfter { bytes: usize, of: Side },
 }
 
@@ -35,7 +37,7 @@ pub enum Side {
     Server,
 }
 
-/// A proxy on a free port of 127.0.0.1. Dropping it cuts everything.
+/// A proxy on a free port of 127.0.0.1. Dropping it closes all connections.
 pub struct TcpProxy {
     port: u16,
     shared: Arc<Shared>,
@@ -55,18 +57,18 @@ struct State {
     answered: usize,
     asked: HashMap<u16, usize>,
     open: Vec<(usize, TcpStream)>,
-    /// Connections up to this one pass nothing on, whatever the mode.
+    /// Connections numbered up to this value forward nothing, regardless of the mode.
     hung: usize,
 }
 
 impl TcpProxy {
-    /// A proxy to a port of 127.0.0.1 that passes everything on.
+    /// Starts a proxy to port `upstream` of 127.0.0.1, in [`Mode::Pass`].
     ///
     /// # Errors
     /// There is no free port.
     pub fn start(upstream: u16) -> Result<TcpProxy> {
         let port = free_port()?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).context("a port that is ours")?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).context("cannot bind the reserved proxy port")?;
         let state = State {
             mode: Mode::Pass,
             listening: true,
@@ -86,7 +88,7 @@ impl TcpProxy {
     pub fn port(&self) -> u16 {
         self.port
     }
-    /// What it does now: `CutAfter` has become `Pass` once the connection was cut.
+    /// The current mode. `CutAfter` changes to `Pass` once it has closed a connection.
     pub fn mode(&self) -> Mode {
         self.shared.lock().mode
     }
@@ -94,17 +96,17 @@ impl TcpProxy {
     pub fn accepted(&self) -> usize {
         self.shared.lock().accepted
     }
-    /// Bytes of the server passed on so far.
+    /// Bytes forwarded from the server so far.
     pub fn answered(&self) -> usize {
         self.shared.lock().answered
     }
 
-    /// In front of a Kafka broker: requests of this kind that clients have sent so far, passed on or not.
+    /// For a Kafka upstream: the number of requests of this type that clients have sent, whether forwarded or not.
     pub fn asked(&self, api: Api) -> usize {
         self.shared.lock().asked.get(&(api as u16)).copied().unwrap_or_default()
     }
 
-    /// Changes the mode; when it returns, it holds.
+    /// Changes the mode and waits until it is in effect.
     pub fn set(&self, mode: Mode) {
         let mut state = self.shared.lock();
         state.mode = mode;
@@ -114,20 +116,20 @@ impl TcpProxy {
         self.shared.changed.notify_all();
         drop(state);
         if mode == Mode::Refuse {
-            let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wakes the listener, to close itself
+            let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wake the listener so that it closes
         }
         let wanted = mode != Mode::Refuse;
         let state = self.shared.lock();
         drop(self.shared.changed.wait_while(state, |s| s.listening != wanted && !s.stopped));
     }
 
-    /// Leaves the connections that are open now half open: nothing passes on them any more, and nobody closes them.
+    /// Makes the current connections half-open: they stay connected but never forward data again.
     pub fn hang(&self) {
         let mut state = self.shared.lock();
         state.hung = state.accepted;
     }
 
-    /// Cuts the connections that are open now; the mode stays.
+    /// Closes the current connections without changing the mode.
     pub fn cut(&self) {
         self.shared.lock().cut();
     }
@@ -140,14 +142,14 @@ impl Drop for TcpProxy {
         state.cut();
         self.shared.changed.notify_all();
         drop(state);
-        let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wakes the listener, to end
+        let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wake the listener thread so that it exits
     }
 }
 
 impl State {
     fn cut(&mut self) {
         for (_, stream) in self.open.drain(..) {
-            let _ = stream.shutdown(Shutdown::Both); // closed already is as good
+            let _ = stream.shutdown(Shutdown::Both); // the socket may already be closed
         }
     }
 }
@@ -178,7 +180,8 @@ impl Shared {
         }
     }
 
-    /// Waits without a listener until the mode changes; then listens again. `None`: stopped, or the port is taken.
+    /// Waits until the mode leaves `Refuse`, then listens again. Returns `None` if the proxy stopped or the port is
+    /// taken.
     fn refuse(&self, mut state: MutexGuard<'_, State>, port: u16) -> Option<TcpListener> {
         state.listening = false;
         self.changed.notify_all();
@@ -191,12 +194,12 @@ impl Shared {
         listener
     }
 
-    /// Joins a client to the server; without a server the client is cut.
+    /// Connects a client to the upstream server. Closes the client's connection if the server is down.
     fn connect(self: Arc<Self>, client: TcpStream, number: usize) {
         let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, self.upstream)) else { return };
         let (Ok(client2), Ok(server2)) = (client.try_clone(), server.try_clone()) else { return };
         let (Ok(client3), Ok(server3)) = (client.try_clone(), server.try_clone()) else { return };
-        let _ = (client.set_nodelay(true), server.set_nodelay(true)); // only speed rests on it
+        let _ = (client.set_nodelay(true), server.set_nodelay(true)); // a failure only affects speed
         self.lock().open.extend([(number, client3), (number, server3)]);
         let shared = self.clone();
         thread::spawn(move || shared.pump(server2, client2, number, Side::Server));
@@ -218,14 +221,15 @@ impl Shared {
                 break;
             }
         }
-        // A half-closed connection is of no use to the protocols in question: both directions end together.
+        // The proxied protocols do not use half-closed connections, so close both directions.
         let mut state = self.lock();
         for (_, stream) in state.open.extract_if(.., |(of, _)| *of == number) {
-            let _ = stream.shutdown(Shutdown::Both); // closed already is as good
+            let _ = stream.shutdown(Shutdown::Both); // the socket may already be closed
         }
     }
 
-    /// Waits as the mode says; how many of `n` bytes to pass on, and whether to cut then. `None`: stopped.
+    /// Applies the mode to a chunk of `n` bytes, blocking if required. Returns the number of bytes to forward and
+    /// whether to close the connection afterwards, or `None` if the proxy stopped.
     fn pass(&self, n: usize, number: usize, side: Side) -> Option<(usize, bool)> {
         let state = self.lock();
         let silent = |s: &mut State| (s.mode == Mode::Silent || number <= s.hung) && !s.stopped;

@@ -1,6 +1,6 @@
-//! What a client asks a Kafka broker for, told from the bytes that it sends.
+//! Identifies Kafka requests in a client's byte stream, so that the TCP proxy can count them.
 
-/// A kind of request, by its number in Kafka's protocol.
+/// A Kafka request type. The discriminant is its API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Api {
     Produce = 0,
@@ -8,7 +8,7 @@ pub enum Api {
     InitProducerId = 22,
 }
 
-/// One connection's bytes, cut into requests: a length of four bytes, then the kind in two.
+/// An incremental parser for one connection. Each request starts with a 4-byte length and a 2-byte API key.
 #[derive(Default)]
 pub(super) struct Requests {
     head: Vec<u8>,
@@ -16,7 +16,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// The kinds of the requests whose head ends in these bytes.
+    /// Consumes `bytes` and returns the API keys of the request headers that they complete.
     pub(super) fn kinds(&mut self, mut bytes: &[u8]) -> Vec<u16> {
         let mut kinds = Vec::new();
         loop {
@@ -33,7 +33,7 @@ impl Requests {
     }
 }
 
-/// Takes what there is of what is missing.
+/// Subtracts up to `there` available bytes from `missing` and returns the amount subtracted.
 fn take(missing: &mut usize, there: usize) -> usize {
     let taken = there.min(*missing);
     *missing -= taken;

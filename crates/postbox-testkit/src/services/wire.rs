@@ -1,17 +1,17 @@
-//! Just enough of the PostgreSQL and Kafka protocols, blocking and without a driver, to see whether a server is ready
-//! and to prepare it for a test (databases, topics). Never used for what is under test.
+//! Minimal blocking clients for the PostgreSQL and Kafka wire protocols. They probe readiness and set up databases and
+//! topics without a driver. The code under test never uses them.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-/// A server that takes longer for an answer is not ready.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// The read timeout. A slower server counts as not ready.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn connect(port: u16) -> Result<TcpStream> {
     let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -25,7 +25,7 @@ fn read_vec(from: &mut impl Read, n: usize) -> Result<Vec<u8>> {
 /// Runs one simple query as `postgres`, without a password; returns its rows as text.
 ///
 /// # Errors
-/// The server's own, with SQLSTATE and message.
+/// Returns a connection error, or the server's SQLSTATE and message.
 pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<String>>>> {
     let mut stream = connect(port)?;
     let startup = format!("user\0postgres\0database\0{database}\0client_encoding\0UTF8\0\0");
@@ -38,11 +38,11 @@ pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<S
     packet.push(0);
     stream.write_all(&packet)?;
     let (mut rows, mut error, mut ready) = (Vec::new(), None, 0);
-    // ReadyForQuery comes twice: after the start, and after the query.
+    // The server sends ReadyForQuery twice: after startup and after the query.
     while ready < 2 {
         let head = match read_vec(&mut stream, 5) {
             Ok(head) => head,
-            Err(_) if error.is_some() => break, // refused at the start: the server hung up
+            Err(_) if error.is_some() => break, // the server rejected the startup and closed the connection
             Err(e) => return Err(e),
         };
         let length = u32::from_be_bytes(head[1..5].try_into()?) as usize;
@@ -61,7 +61,7 @@ pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<S
 }
 
 fn data_row(body: &[u8]) -> Result<Vec<Option<String>>> {
-    let (count, mut rest) = body.split_at_checked(2).context("a short row")?;
+    let (count, mut rest) = body.split_at_checked(2).context("truncated DataRow message")?;
     let count = u16::from_be_bytes(count.try_into()?);
     let mut row = Vec::new();
     for _ in 0..count {
@@ -91,20 +91,20 @@ impl KafkaWire {
         if let Some((user, password)) = login {
             let mut body = Vec::new();
             string(&mut body, "PLAIN");
-            let answer = wire.ask(17, 1, &body)?; // SaslHandshake
+            let answer = wire.request(17, 1, &body)?; // SaslHandshake
             ensure!(answer.starts_with(&[0, 0]), "the broker does not offer SASL/PLAIN");
             let token = format!("\0{user}\0{password}");
             let mut body = u32::try_from(token.len())?.to_be_bytes().to_vec();
             body.extend_from_slice(token.as_bytes());
-            let answer = wire.ask(36, 0, &body)?; // SaslAuthenticate
-            ensure!(answer.starts_with(&[0, 0]), "the broker refuses the user {user}");
+            let answer = wire.request(36, 0, &body)?; // SaslAuthenticate
+            ensure!(answer.starts_with(&[0, 0]), "SASL authentication failed for user {user}");
         }
         Ok(wire)
     }
 
-    /// The brokers that the metadata lists, as "host:port", provided that there is a controller.
+    /// Returns the brokers in the cluster metadata as "host:port". Fails if there is no controller yet.
     pub(super) fn brokers(&mut self) -> Result<Vec<String>> {
-        let answer = self.ask(3, 1, &0_u32.to_be_bytes())?; // Metadata of no topics
+        let answer = self.request(3, 1, &0_u32.to_be_bytes())?; // Metadata of no topics
         let mut rest = &answer[..];
         let mut brokers = Vec::new();
         for _ in 0..int32(&mut rest)? {
@@ -117,7 +117,7 @@ impl KafkaWire {
         Ok(brokers)
     }
 
-    /// Makes a topic and waits until the broker has it.
+    /// Creates a topic and waits for the broker to confirm it.
     pub(super) fn create_topic(
         &mut self,
         name: &str,
@@ -129,49 +129,49 @@ impl KafkaWire {
         string(&mut body, name);
         body.extend_from_slice(&partitions.to_be_bytes());
         body.extend_from_slice(&replicas.to_be_bytes());
-        body.extend_from_slice(&0_u32.to_be_bytes()); // no assignments of our own
+        body.extend_from_slice(&0_u32.to_be_bytes()); // no manual replica assignments
         body.extend_from_slice(&u32::try_from(settings.len())?.to_be_bytes());
         for (key, value) in settings {
             string(&mut body, key);
             string(&mut body, value);
         }
         body.extend_from_slice(&30_000_u32.to_be_bytes()); // time-out, ms
-        body.push(0); // not only validated
-        let answer = self.ask(19, 2, &body)?; // CreateTopics
-        let mut rest = answer.get(8..).context("a short answer")?; // throttle time, one topic
+        body.push(0); // validate_only = false
+        let answer = self.request(19, 2, &body)?; // CreateTopics
+        let mut rest = answer.get(8..).context("truncated Kafka response")?; // throttle time, one topic
         read_string(&mut rest)?;
         let code = i16::from_be_bytes(read_vec(&mut rest, 2)?.try_into().expect("two bytes were asked for"));
-        ensure!(code == 0, "the broker does not make the topic {name}: error {code}");
+        ensure!(code == 0, "cannot create topic {name}: error {code}");
         Ok(())
     }
 
-    /// Lets a user see a topic, or write to it, too.
+    /// Grants `user` the Describe permission on a topic, or Write (which implies Describe) if `write` is set.
     pub(super) fn allow(&mut self, user: &str, topic: &str, write: bool) -> Result<()> {
         let mut body = 1_u32.to_be_bytes().to_vec();
-        body.push(2); // a topic
+        body.push(2); // resource type: topic
         string(&mut body, topic);
-        body.push(3); // of just this name
+        body.push(3); // pattern type: literal
         string(&mut body, &format!("User:{user}"));
         string(&mut body, "*"); // from any host
-        body.extend_from_slice(&[if write { 4 } else { 8 }, 3]); // the right to write, or to describe: allowed
-        let answer = self.ask(30, 1, &body)?; // CreateAcls
-        let code = answer.get(8..10).context("a short answer")?; // behind throttle time and count
-        ensure!(code == [0, 0], "the broker does not let {user} have {topic}: error {code:?}");
+        body.extend_from_slice(&[if write { 4 } else { 8 }, 3]); // operation: Write or Describe; permission: Allow
+        let answer = self.request(30, 1, &body)?; // CreateAcls
+        let code = answer.get(8..10).context("truncated Kafka response")?; // skips throttle time and count
+        ensure!(code == [0, 0], "cannot grant {user} access to topic {topic}: error {code:?}");
         Ok(())
     }
 
-    fn ask(&mut self, api: u16, version: u16, body: &[u8]) -> Result<Vec<u8>> {
+    fn request(&mut self, api: u16, version: u16, body: &[u8]) -> Result<Vec<u8>> {
         let mut request = Vec::new();
         request.extend_from_slice(&api.to_be_bytes());
         request.extend_from_slice(&version.to_be_bytes());
-        request.extend_from_slice(&7_u32.to_be_bytes()); // correlation id; one request at a time needs no other
+        request.extend_from_slice(&7_u32.to_be_bytes()); // correlation id, constant because requests never overlap
         string(&mut request, "postbox-testkit");
         request.extend_from_slice(body);
         self.0.write_all(&u32::try_from(request.len())?.to_be_bytes())?;
         self.0.write_all(&request)?;
         let length = int32(&mut self.0)?;
         let answer = read_vec(&mut self.0, length.try_into()?)?;
-        Ok(answer.get(4..).context("a short answer")?.to_vec())
+        Ok(answer.get(4..).context("truncated Kafka response")?.to_vec())
     }
 }
 
@@ -182,7 +182,7 @@ fn string(into: &mut Vec<u8>, text: &str) {
 fn int32(from: &mut impl Read) -> Result<i32> {
     Ok(i32::from_be_bytes(read_vec(from, 4)?.try_into().expect("four bytes were asked for")))
 }
-/// Empty for null, too.
+/// Reads a nullable string. Null becomes the empty string.
 fn read_string(from: &mut impl Read) -> Result<String> {
     let length = i16::from_be_bytes(read_vec(from, 2)?.try_into().expect("two bytes were asked for"));
     Ok(String::from_utf8(read_vec(from, usize::try_from(length).unwrap_or_default())?)?)

@@ -1,11 +1,12 @@
-//! What is in a message: body, headers, key, size, destination.
+//! Sink rules for message content: body, headers, key, size and destination.
 
-use super::hand::*;
+use super::helpers::*;
 use super::{Destination, Harness};
 use bytes::Bytes;
 use postbox_engine::{Headers, Message, SendErrorKind, Sink};
 
-/// P1, P2. JSON as it was written, binary, and an envelope's body in place of the payload.
+/// P1, P2. JSON and binary bodies arrive unchanged. If a message has an envelope body, the sink sends that body instead
+/// of the event's payload.
 pub async fn bodies_arrive_byte_for_byte<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
@@ -23,25 +24,26 @@ pub async fn bodies_arrive_byte_for_byte<H: Harness>(harness: &H) {
     let envelope = Message { body: Some(Bytes::from_static(b"{\"data\":1}")), ..message(&to, "envelope", Some(b"1")) };
     sent.push(envelope);
     bodies.push(b"{\"data\":1}".to_vec());
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     let all = received(&destination, sent.len()).await;
     for (message, body) in sent.iter().zip(&bodies) {
-        assert_eq!(only(&all, message).body.as_ref(), Some(body), "{}", String::from_utf8_lossy(body));
+        assert_eq!(sole_delivery(&all, message).body.as_ref(), Some(body), "{}", String::from_utf8_lossy(body));
     }
 }
 
-/// K10. No body and an empty one are two things, as far as the destination can tell them apart.
+/// K10. A tombstone (no body) arrives as the harness declares in `Nature::tombstone`. An empty body arrives empty.
 pub async fn a_tombstone_is_not_an_empty_body<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let sent = [message(&destination.name(), "a", None), message(&destination.name(), "b", Some(b""))];
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     let all = received(&destination, 2).await;
-    assert_eq!(only(&all, &sent[0]).body, destination.nature().tombstone);
-    assert_eq!(only(&all, &sent[1]).body.as_deref(), Some(&b""[..]));
+    assert_eq!(sole_delivery(&all, &sent[0]).body, destination.nature().tombstone);
+    assert_eq!(sole_delivery(&all, &sent[1]).body.as_deref(), Some(&b""[..]));
 }
 
-/// K10. Headers arrive as they are, or their message is rejected; never changed in silence, never at the cost of others.
+/// K10. Ordinary headers arrive unchanged. Unless `Nature::any_header` is set, the sink may return `Rejected` for a
+/// message with unusual headers. A rejection does not affect the rest of the batch, and a value never injects a header.
 pub async fn headers_arrive_or_are_refused_with_their_message<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
@@ -75,42 +77,48 @@ pub async fn headers_arrive_or_are_refused_with_their_message<H: Harness>(harnes
     for (message, outcome) in sent.iter().zip(outcomes) {
         let is_plain = plain.iter().any(|p| p.event.event_id() == message.event.event_id());
         match outcome {
-            Ok(()) => assert_headers(&only(&all, message).headers, message, is_plain || any_header),
+            Ok(()) => assert_headers(&sole_delivery(&all, message).headers, message, is_plain || any_header),
             Err(e) => {
-                assert!(!is_plain && !any_header, "{:?} is refused: {e}", message.headers);
+                assert!(
+                    !is_plain && !any_header,
+                    "the sink rejected headers that it must accept, {:?}: {e}",
+                    message.headers
+                );
                 assert_eq!(e.kind, SendErrorKind::Rejected, "{e}");
             }
         }
     }
-    assert_eq!(all.len(), accepted, "what is refused does not arrive");
+    assert_eq!(all.len(), accepted, "a rejected message must not arrive");
 }
 
 fn assert_headers(arrived: &[(String, Vec<u8>)], message: &Message, exactly: bool) {
-    assert!(!arrived.iter().any(|(name, _)| name.contains("injected")), "a value became a header");
+    assert!(!arrived.iter().any(|(name, _)| name.contains("injected")), "a header value injected another header");
     for (name, _) in message.headers.iter() {
         let same = |n: &str| n.eq_ignore_ascii_case(name);
         let sent: Vec<_> = message.headers.iter().filter(|(n, _)| same(n)).map(|(_, v)| v.to_vec()).collect();
-        let came: Vec<_> = arrived.iter().filter(|(n, _)| same(n)).map(|(_, v)| v.clone()).collect();
-        assert!(came == sent || !exactly, "{name}: {came:?} for {sent:?}");
+        let seen: Vec<_> = arrived.iter().filter(|(n, _)| same(n)).map(|(_, v)| v.clone()).collect();
+        assert!(seen == sent || !exactly, "header {name}: received {seen:?}, sent {sent:?}");
     }
 }
 
-/// W5. Keys of 300 characters, with spaces, quotes, other scripts.
+/// W5. The sink accepts keys that are empty, 300 characters long, or contain whitespace, quotes or non-ASCII text.
 pub async fn long_and_odd_keys_arrive<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let keys = ["k".repeat(300), "ж".repeat(300), " \"'/\\ %00 ☃".into(), "a\nb".into(), String::new()];
     let sent: Vec<_> = keys.iter().map(|key| message(&destination.name(), key, Some(b"{}"))).collect();
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     let all = received(&destination, sent.len()).await;
     for (message, key) in sent.iter().zip(&keys) {
-        let arrived = only(&all, message);
-        assert!(!destination.nature().keyed || arrived.key == *key, "{:?} for {key:?}", arrived.key);
+        let arrived = sole_delivery(&all, message);
+        assert!(!destination.nature().keyed || arrived.key == *key, "received key {:?}, sent {key:?}", arrived.key);
     }
 }
 
-/// W5, O5. A message that is too large is rejected for good, with a reason. Those beside it arrive; those behind it in its
-/// key are left out where several of a key are in flight, until the relay knows, and arrive then.
+/// W5, O5. An oversized message gets `Rejected`, with a size in the error text. Messages of other keys still arrive.
+///
+/// A sink with `keeps_key_order` returns `Behind` for later messages of the same key in the batch, and accepts them
+/// when the relay sends them again.
 pub async fn too_large_a_message_is_rejected_alone<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let Some(max) = destination.nature().body_bytes_max else { return assert_large_arrives(&destination).await };
@@ -121,49 +129,50 @@ pub async fn too_large_a_message_is_rejected_alone<H: Harness>(harness: &H) {
         let bodies = [&b"1"[..], &large, b"3", &small];
         let sent: Vec<_> = keys.iter().zip(bodies).map(|(key, body)| message(&to, key, Some(body))).collect();
         let outcomes = send(&sink, &sent).await;
-        let error = outcomes[1].as_ref().expect_err("too large");
+        let error = outcomes[1].as_ref().expect_err("an oversized message must be rejected");
         assert_eq!(error.kind, SendErrorKind::Rejected, "{error}");
-        assert!(error.message.chars().any(|c| c.is_ascii_digit()), "the reason names the size: {error}");
+        assert!(error.message.chars().any(|c| c.is_ascii_digit()), "the error must state the size: {error}");
         for i in [0, 3] {
-            assert_eq!(outcomes[i], Ok(()), "message {i} beside a large one");
+            assert_eq!(outcomes[i], Ok(()), "message {i} must succeed despite the oversized message");
         }
         if keys[2] == keys[1] && sink.limits().keeps_key_order {
-            let behind = outcomes[2].as_ref().expect_err("nothing overtakes a refused message");
+            let behind = outcomes[2].as_ref().expect_err("a message must not overtake a rejected message of its key");
             assert_eq!(behind.kind, SendErrorKind::Behind, "{behind}");
-            send_well(&sink, &sent[2..3]).await;
+            send_ok(&sink, &sent[2..3]).await;
         } else {
-            assert_eq!(outcomes[2], Ok(()), "the message after a large one");
+            assert_eq!(outcomes[2], Ok(()), "the message after the oversized message must succeed");
         }
-        let well = [sent[0].clone(), sent[2].clone(), sent[3].clone()];
-        let all = received_each(&destination, &well).await;
-        assert!(!all.iter().any(|r| r.event_id == sent[1].event.event_id()), "what is rejected does not arrive");
+        let accepted = [sent[0].clone(), sent[2].clone(), sent[3].clone()];
+        let all = received_each(&destination, &accepted).await;
+        assert!(!all.iter().any(|r| r.event_id == sent[1].event.event_id()), "a rejected message arrived");
     }
 }
 
-/// Where there is no limit, a large body arrives whole.
+/// For a destination without a size limit: checks that a 3 MiB body arrives intact.
 async fn assert_large_arrives(destination: &impl Destination) {
     let sink = destination.sink().await;
     let sent = [message(&destination.name(), "a", Some(&vec![b'x'; 3 << 20]))];
-    send_well(&sink, &sent).await;
-    assert_eq!(only(&received(destination, 1).await, &sent[0]).body.as_deref(), sent[0].body());
+    send_ok(&sink, &sent).await;
+    assert_eq!(sole_delivery(&received(destination, 1).await, &sent[0]).body.as_deref(), sent[0].body());
 }
 
-/// O6. A topic that is not there: an answer about its messages, which names it; the others arrive, the sink lives.
+/// O6. A message for a destination that does not exist, such as a missing topic, gets `Rejected` or `Failed` with the
+/// destination's name in the error. Other messages arrive, and the sink stays usable.
 pub async fn a_missing_destination_concerns_its_messages_only<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let Some(missing) = destination.nature().missing else {
-        return send_well(&sink, &messages(&destination.name(), "a1")).await; // any destination is as good
+        return send_ok(&sink, &messages(&destination.name(), "a1")).await; // this sink accepts any destination
     };
     let mut sent = messages(&destination.name(), "a1 b1 c1");
     sent[1].destination = missing.as_str().into();
     let outcomes = send(&sink, &sent).await;
-    let error = outcomes[1].as_ref().expect_err("there is no such destination");
+    let error = outcomes[1].as_ref().expect_err("a send to a missing destination must fail");
     assert!(matches!(error.kind, SendErrorKind::Rejected | SendErrorKind::Failed), "{:?}: {error}", error.kind);
-    assert!(error.message.contains(&missing), "the reason names {missing}: {error}");
+    assert!(error.message.contains(&missing), "the error must name {missing}: {error}");
     assert_eq!((&outcomes[0], &outcomes[2]), (&Ok(()), &Ok(())));
     let later = messages(&destination.name(), "b2");
-    send_well(&sink, &later).await;
-    let well = [sent[0].clone(), sent[2].clone(), later[0].clone()];
-    assert_order(&received(&destination, 3).await, &well);
+    send_ok(&sink, &later).await;
+    let accepted = [sent[0].clone(), sent[2].clone(), later[0].clone()];
+    assert_order(&received(&destination, 3).await, &accepted);
 }

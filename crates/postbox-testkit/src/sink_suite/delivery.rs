@@ -1,22 +1,22 @@
-//! Outcomes and order.
+//! Sink rules for normal delivery: one outcome per message, per-key order and batch sizes.
 
-use super::hand::*;
+use super::helpers::*;
 use super::{Destination, Harness};
 use futures_util::future::join_all;
 use postbox_engine::Sink;
 use tokio::time::timeout;
 
-/// One outcome per message; each arrives once, with its id, its key and its body, in the order of its key.
+/// `send` returns one outcome per message. Each message arrives once, in per-key order, with its id, key and body.
 pub async fn each_message_has_its_outcome_and_arrives_once_in_order<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let names: Vec<_> = (1..=12).flat_map(|i| ["a", "b", "c"].map(|key| format!("{key}{i}"))).collect();
     let sent = messages(&destination.name(), &names.join(" "));
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     let all = received(&destination, sent.len()).await;
     assert_order(&all, &sent);
     for message in &sent {
-        let arrived = only(&all, message);
+        let arrived = sole_delivery(&all, message);
         assert_eq!(arrived.body.as_deref(), message.body());
         if destination.nature().keyed {
             assert_eq!(arrived.key, message.event.aggregate_id());
@@ -24,7 +24,7 @@ pub async fn each_message_has_its_outcome_and_arrives_once_in_order<H: Harness>(
     }
 }
 
-/// Several batches at once, up to the sink's limit: a key's messages arrive in the order of the calls.
+/// With up to `in_flight_max` concurrent batches, the messages of a key arrive in the order of the `send` calls.
 pub async fn calls_keep_the_order_of_a_key<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
@@ -33,14 +33,14 @@ pub async fn calls_keep_the_order_of_a_key<H: Harness>(harness: &H) {
     let mut sent = Vec::new();
     for round in 1..=10 {
         let named = |key: &String| messages(&destination.name(), &format!("{key}{round}"));
-        // Where the sink keeps the order, all batches hold all keys; elsewhere each has a key of its own.
+        // With `keeps_key_order`, every batch contains every key. Otherwise concurrent batches must not share a key.
         let whole = || keys.iter().flat_map(named).collect::<Vec<_>>();
         let batches: Vec<Vec<_>> = match limits.keeps_key_order {
             true => (0..limits.in_flight_max).map(|_| whole()).collect(),
             false => keys.iter().map(named).collect(),
         };
         let calls: Vec<_> = batches.iter().map(|batch| sink.send(batch)).collect();
-        let outcomes = timeout(soon(), join_all(calls)).await.expect("batches have their outcomes in time");
+        let outcomes = timeout(wait_timeout(), join_all(calls)).await.expect("concurrent sends timed out");
         for (outcomes, batch) in outcomes.into_iter().zip(&batches) {
             assert_eq!(outcomes.len(), batch.len());
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -52,37 +52,37 @@ pub async fn calls_keep_the_order_of_a_key<H: Harness>(harness: &H) {
     assert_order(&all, &sent);
 }
 
-/// As many messages as the sink says it takes in one call.
+/// The sink delivers `batch_max` messages (capped at 5,000 here).
 pub async fn a_full_batch_arrives<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let n = sink.limits().batch_max.min(5000);
     let sent: Vec<_> = (0..n).map(|i| message(&destination.name(), &format!("key-{i}"), Some(b"{}"))).collect();
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     let all = received(&destination, n).await;
     assert_eq!(all.len(), n);
     assert_order(&all, &sent);
 }
 
-/// Two relays' sinks to one destination, one of them dropped in between.
+/// Two sinks can share a destination, as two relays would. Dropping one sink does not affect the other.
 pub async fn two_sinks_do_not_disturb_each_other<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let (first, second) = (destination.sink().await, destination.sink().await);
     let sent = messages(&destination.name(), "a1 b1 a2 b2 a3 b3");
-    send_well(&first, &sent[..2]).await;
-    send_well(&second, &sent[2..4]).await;
+    send_ok(&first, &sent[..2]).await;
+    send_ok(&second, &sent[2..4]).await;
     drop(first);
-    send_well(&second, &sent[4..]).await;
+    send_ok(&second, &sent[4..]).await;
     assert_order(&received(&destination, sent.len()).await, &sent);
 }
 
-/// Nothing in, nothing out.
+/// Sending an empty batch returns no outcomes and leaves the sink usable.
 pub async fn an_empty_batch_has_no_outcomes<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
-    let outcomes = timeout(soon(), sink.send(&[])).await.expect("an empty batch has its outcomes in time");
+    let outcomes = timeout(wait_timeout(), sink.send(&[])).await.expect("sending an empty batch timed out");
     assert!(outcomes.is_empty(), "{outcomes:?}");
     let sent = messages(&destination.name(), "a1");
-    send_well(&sink, &sent).await;
+    send_ok(&sink, &sent).await;
     assert_order(&received(&destination, 1).await, &sent);
 }

@@ -1,12 +1,15 @@
-//! The rules that every [`Sink`] must pass. A sink's tests implement [`Harness`] and say
-//! `postbox_testkit::sink_suite!(MyHarness)`: one test per rule, each on a fresh destination.
+//! The conformance suite that every [`Sink`] must pass.
 //!
-//! The rules send as the engine does: within the sink's limits, and no two messages of a key at once where the sink
-//! does not keep their order.
+//! To test a sink, implement [`Harness`] and [`Destination`] in its test file and invoke
+//! `postbox_testkit::sink_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh destination.
+//! This crate's `tests/sink_suite.rs` is a complete in-memory example.
+//!
+//! The rules call the sink as the engine does. They respect its limits, and have at most one message per key in flight
+//! unless the sink declares `keeps_key_order`.
 
 mod content;
 mod delivery;
-mod hand;
+mod helpers;
 mod outage;
 
 pub use content::*;
@@ -16,62 +19,66 @@ pub use outage::*;
 use postbox_engine::Sink;
 use std::future::Future;
 
-/// Makes destinations for the rules.
+/// Creates a destination for each rule.
 pub trait Harness: Sync {
     type Destination: Destination;
-    /// A fresh, empty topic, endpoint or file.
+    /// Creates an empty topic, endpoint or file.
     fn destination(&self) -> impl Future<Output = Self::Destination> + Send;
 }
 
-/// A place that a rule sends to, and looks at from the other side.
+/// A topic, endpoint or file that a rule sends to and then reads as a consumer.
 pub trait Destination: Sync {
     type Sink: Sink;
+    /// Describes the destination's capabilities, which decide what the rules expect.
     fn nature(&self) -> Nature;
-    /// What the messages' `destination` says.
+    /// The value for the `destination` field of messages, such as the topic name.
     fn name(&self) -> String;
-    /// A sink of its own to this destination, as another relay would have it.
+    /// Creates an independent sink for this destination, as a separate relay would.
     fn sink(&self) -> impl Future<Output = Self::Sink> + Send;
-    /// All that is there, those of one key in their order; waits until there are so many (the rule has the deadline).
+    /// Waits for `at_least` messages, then returns all messages received so far, in arrival order within each key. The
+    /// caller applies the timeout.
     fn received(&self, at_least: usize) -> impl Future<Output = Vec<Received>> + Send;
-    /// Takes the destination down, as a crash or a refused connection does; returns when it is.
+    /// Starts an outage, such as a crash or refused connections. Returns once the outage is in effect.
     fn down(&self) -> impl Future<Output = ()> + Send;
-    /// Brings it back.
+    /// Ends the outage.
     fn up(&self) -> impl Future<Output = ()> + Send;
-    /// What the sink finds wrong with a destination before it sends anything; `None` where it cannot know.
+    /// Returns the problems that the sink diagnoses for destination `name` without sending a message, or `None` if the
+    /// sink has no such diagnostics.
     fn complaints(&self, sink: &Self::Sink, name: &str) -> impl Future<Output = Option<Vec<String>>> + Send;
 }
 
-/// What is particular to a kind of destination.
+/// The capabilities and limits of a kind of destination.
 #[derive(Clone, Debug)]
 pub struct Nature {
-    /// A message with a body of more bytes is rejected. `None`: there is no limit.
+    /// The body size in bytes above which a message is rejected, or `None` if there is no limit.
     pub body_bytes_max: Option<usize>,
-    /// What arrives of a tombstone. `None`: no body, other than an empty one.
+    /// The body that a consumer receives for a tombstone. `None` means an absent body, as distinct from an empty body.
     pub tombstone: Option<Vec<u8>>,
-    /// Headers arrive whatever they hold, also binary, and repeated. Otherwise such a message may be rejected, and the
-    /// others must arrive.
+    /// Whether all headers arrive unchanged, including binary and repeated ones. If false, the sink may reject a
+    /// message with such headers, but must deliver the other messages.
     pub any_header: bool,
-    /// The key arrives.
+    /// Whether the consumer receives the message key.
     pub keyed: bool,
-    /// `down` and `up` do something.
+    /// Whether [`Destination::down`] and [`Destination::up`] simulate an outage.
     pub outage: bool,
-    /// A destination that does not exist, where there is such a thing; an answer about it concerns one event only.
+    /// The name of a destination that does not exist, or `None` if every name is valid. Sending to it must fail only
+    /// the messages addressed to it.
     pub missing: Option<String>,
 }
 
-/// What the destination has of one message.
+/// One message as the destination received it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received {
     pub event_id: [u8; 16],
-    /// Empty where keys do not arrive.
+    /// Empty if the destination does not carry keys.
     pub key: String,
-    /// `None`: no body at all.
+    /// `None` if the message has no body.
     pub body: Option<Vec<u8>>,
-    /// In their order; others than those of the message may be among them.
+    /// Headers in the order received. May include headers that the sink or transport added.
     pub headers: Vec<(String, Vec<u8>)>,
 }
 
-/// One `#[test]` per rule, for a harness: `postbox_testkit::sink_suite!(MyHarness)`.
+/// Generates one `#[test]` per sink rule: `postbox_testkit::sink_suite!(MyHarness)`.
 #[macro_export]
 macro_rules! sink_suite {
     ($harness:expr) => {

@@ -1,52 +1,54 @@
-//! Events in trouble, those behind them, and those that are not due yet.
+//! Source rules for held events: retries, dead events, delayed events, and events queued behind a failed event of their
+//! key.
 
-use super::hand::*;
+use super::helpers::*;
 use super::{Draft, End, Harness, Outbox, Payload, Setup};
 use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Settlement, Source, Verdict};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-const PAUSE: Duration = Duration::from_millis(700);
+const BACKOFF: Duration = Duration::from_millis(700);
 
-/// Q15. A retry comes when it is due, with what it has cost so far; other keys flow meanwhile.
+/// Q15. A retry is claimed only after its backoff, and keeps its event id, attempt count and time spent failing.
 pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 2).await;
     let start = Instant::now();
-    let first = [verdict(find(&taken, "a1"), retry(PAUSE, 3)), verdict(find(&taken, "b1"), Verdict::Published)];
+    let first = [verdict(find(&taken, "a1"), retry(BACKOFF, 3)), verdict(find(&taken, "b1"), Verdict::Published)];
     settle(&source, &first).await;
     let back = take(&source, 1).await;
-    assert!(start.elapsed() >= PAUSE, "due after {PAUSE:?}, came after {:?}", start.elapsed());
+    assert!(start.elapsed() >= BACKOFF, "due after {BACKOFF:?}, but claimed after {:?}", start.elapsed());
     assert_eq!((name(&back[0]), back[0].attempts, back[0].replay), ("a1".into(), 3, false));
-    assert_eq!(back[0].failing, PAUSE, "the pause was its own");
+    assert_eq!(back[0].failing, BACKOFF, "the backoff must count as time spent failing");
     let outage = [verdict(&back[0], retry(Duration::from_millis(50), 3))];
     settle(&source, &outage).await;
     let back = take(&source, 1).await;
-    assert_eq!((back[0].attempts, back[0].failing), (3, PAUSE), "one that no answer about it caused is not");
-    assert_eq!(back[0].event.event_id(), find(&taken, "a1").event.event_id(), "rule 9: the id never changes");
+    assert_eq!((back[0].attempts, back[0].failing), (3, BACKOFF), "a backoff without a new attempt must not count");
+    assert_eq!(back[0].event.event_id(), find(&taken, "a1").event.event_id(), "the event id must not change");
     publish(&source, &back).await;
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Settles a claim as a relay does whose sink fails the named events so many times more.
+/// Settles a claim as a relay would if the sink failed some events. `fails` maps event names to their remaining
+/// failures. Published names are appended to `done`.
 async fn settle_failing(
     source: &impl Source,
     taken: &[Claimed],
     fails: &mut HashMap<&str, u32>,
     done: &mut Vec<String>,
 ) {
-    let mut ended: Vec<u64> = Vec::new(); // lanes
+    let mut failed_keys: Vec<u64> = Vec::new(); // keys with a failure in this claim
     let mut settled: Vec<Settlement> = Vec::new();
     for claimed in taken {
         let (key, name) = (claimed.event.key(), name(claimed));
-        let outcome = if ended.contains(&key) {
+        let outcome = if failed_keys.contains(&key) {
             Verdict::Release
         } else if let Some(left) = fails.get_mut(name.as_str()).filter(|left| **left > 0) {
             *left -= 1;
-            ended.push(key);
+            failed_keys.push(key);
             retry(Duration::from_millis(150), claimed.attempts + 1)
         } else {
             done.push(name);
@@ -57,8 +59,8 @@ async fn settle_failing(
     settle(source, &settled).await;
 }
 
-/// Rule 2; O1, O2. What is behind a failed event of its key, claimed already or written later, comes after it, however
-/// often it and others behind it fail; other keys flow before its time has come.
+/// O1, O2. Later events of a key wait for a failed event, whether they were already claimed or are written afterwards.
+/// The order survives repeated failures, and other keys do not wait.
 pub async fn events_behind_a_retry_wait_for_it<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1 a2 b2 a3").await;
@@ -74,16 +76,16 @@ pub async fn events_behind_a_retry_wait_for_it<H: Harness>(harness: &H) {
         let taken = claim(&source).await;
         settle_failing(&source, &taken, &mut fails, &mut done).await;
     }
-    assert_eq!(of_key(&done, "a"), row("a", 7));
-    assert_eq!(of_key(&done, "b"), row("b", 4));
-    assert_eq!(of_key(&done, "c"), row("c", 2));
-    let place = |wanted: &str| done.iter().position(|n| n == wanted).expect("it was published");
-    assert!(place("b1") < place("a1"), "a failing key holds up its neighbours: {done:?}");
+    assert_eq!(of_key(&done, "a"), sequence("a", 7));
+    assert_eq!(of_key(&done, "b"), sequence("b", 4));
+    assert_eq!(of_key(&done, "c"), sequence("c", 2));
+    let position = |wanted: &str| done.iter().position(|n| n == wanted).expect("the event was not published");
+    assert!(position("b1") < position("a1"), "a failing key delayed another key: {done:?}");
     assert!(fails.values().all(|left| *left == 0));
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// The same over a restart: a relay that knows only what is stored keeps pause, attempts and order.
+/// A retry's backoff, attempt count and position in its key are persisted, so the next relay honours them.
 pub async fn a_retry_survives_a_restart<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
@@ -91,45 +93,46 @@ pub async fn a_retry_survives_a_restart<H: Harness>(harness: &H) {
     let taken = take(&source, 3).await;
     let start = Instant::now();
     let failed = [
-        verdict(find(&taken, "a1"), retry(PAUSE, 2)),
+        verdict(find(&taken, "a1"), retry(BACKOFF, 2)),
         verdict(find(&taken, "a2"), Verdict::Release),
         verdict(find(&taken, "b1"), Verdict::Published),
     ];
     settle(&source, &failed).await;
-    source.release().await.expect("released");
+    source.release().await.expect("`release` failed");
     drop(source);
     write(&outbox, "a3").await;
     let source = open(&outbox, TWO).await;
     let taken = claim(&source).await;
-    assert!(start.elapsed() >= PAUSE, "due after {PAUSE:?}, came after {:?}", start.elapsed());
-    assert_eq!((name(&taken[0]), taken[0].attempts, taken[0].failing), ("a1".into(), 2, PAUSE));
+    assert!(start.elapsed() >= BACKOFF, "due after {BACKOFF:?}, but claimed after {:?}", start.elapsed());
+    assert_eq!((name(&taken[0]), taken[0].attempts, taken[0].failing), ("a1".into(), 2, BACKOFF));
     publish(&source, &taken).await;
-    let mut came = names(&taken);
-    came.extend(names(&publish_next(&source, 3 - came.len()).await));
-    assert_eq!(came, row("a", 3));
+    let mut seen = names(&taken);
+    seen.extend(names(&publish_next(&source, 3 - seen.len()).await));
+    assert_eq!(seen, sequence("a", 3));
 }
 
-/// O2 over a restart: a retry blocks its key also where an older event, delayed and due meanwhile, waits behind it.
+/// O2. After a restart, a retry still blocks its key, even if an older delayed event has become due and queued behind
+/// it.
 pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let delay = Duration::from_secs(2); // a2 is taken before, on a busy machine too
+    let delay = Duration::from_secs(2); // long enough to claim a2 first on a busy machine
     outbox.write(&[Draft { delay: Some(delay), ..draft("a1") }, draft("a2")], End::Commit).await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 1).await;
     settle(&source, &[verdict(find(&taken, "a2"), retry(LEASE, 1))]).await;
-    // a1 is due within this claim, and queues up behind a2.
-    let nothing = tokio::time::timeout(delay + PAUSE, source.claim(LIMIT)).await;
+    // a1 becomes due during this claim and queues behind a2.
+    let nothing = tokio::time::timeout(delay + BACKOFF, source.claim(LIMIT)).await;
     assert!(nothing.is_err(), "a1 overtook a2: {nothing:?}");
-    source.release().await.expect("released");
+    source.release().await.expect("`release` failed");
     drop(source);
     let source = open(&outbox, TWO).await;
     write(&outbox, "a3 b1").await;
     assert_eq!(names(&take(&source, 1).await), ["b1"]);
-    let nothing = tokio::time::timeout(PAUSE, source.claim(LIMIT)).await;
-    assert!(nothing.is_err(), "the key of a2 is blocked: {nothing:?}");
+    let nothing = tokio::time::timeout(BACKOFF, source.claim(LIMIT)).await;
+    assert!(nothing.is_err(), "the retry of a2 must block its key: {nothing:?}");
 }
 
-/// Q16; O3. Under `skip` the key goes on behind its dead event, which never comes by itself again.
+/// Q16; O3. With the `skip` policy, a key continues past a dead event. The dead event is not claimed again.
 pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
@@ -142,24 +145,24 @@ pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
     ];
     settle(&source, &died).await;
     write(&outbox, "a3").await;
-    let mut came = Vec::new();
-    while came.len() < 2 {
+    let mut seen = Vec::new();
+    while seen.len() < 2 {
         let taken = claim(&source).await;
         let (b1, rest): (Vec<_>, Vec<_>) = taken.into_iter().partition(|c| name(c) == "b1");
-        // One that had failed before dies too.
+        // Also cover an event that becomes dead after a retry.
         settle(&source, &b1.iter().map(|c| verdict(c, dead(2))).collect::<Vec<_>>()).await;
         publish(&source, &rest).await;
-        came.extend(names(&rest));
+        seen.extend(names(&rest));
     }
-    assert_eq!(came, ["a2", "a3"]);
+    assert_eq!(seen, ["a2", "a3"]);
     write(&outbox, "b2").await;
-    nothing_left_but(&outbox, &source, &["b2"]).await;
-    source.release().await.expect("released");
+    assert_remaining(&outbox, &source, &["b2"]).await;
+    source.release().await.expect("`release` failed");
     let source = open(&outbox, TWO).await;
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Q16; O3. Under `block` the key stands behind its dead event, also for the next relay; the others flow.
+/// Q16; O3. With the `block` policy, a dead event blocks its key, even after a restart. Other keys continue.
 pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
@@ -172,18 +175,18 @@ pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
     ];
     settle(&source, &died).await;
     write(&outbox, "a3 c1").await;
-    let mut came = names(&publish_next(&source, 2).await);
-    came.sort();
-    assert_eq!(came, ["b1", "c1"]);
-    nothing_left_but(&outbox, &source, &[]).await;
-    source.release().await.expect("released");
+    let mut seen = names(&publish_next(&source, 2).await);
+    seen.sort();
+    assert_eq!(seen, ["b1", "c1"]);
+    assert_remaining(&outbox, &source, &[]).await;
+    source.release().await.expect("`release` failed");
     let source = open(&outbox, Setup { policy: DeadPolicy::Block, ..TWO }).await;
     write(&outbox, "a4").await;
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Q17. An event with a later `available_at` comes when it is due; neither its key nor the cursor waits for it, and
-/// a restart does not forget it.
+/// Q17. An event with a future `available_at` is claimed when it is due, even after a restart. It blocks neither its
+/// key nor the cursor.
 pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let delay = Duration::from_secs(2);
@@ -196,23 +199,24 @@ pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
     assert_eq!(of_key(&names(&taken), "a"), ["a2", "a3"]);
     assert_eq!(of_key(&names(&taken), "b"), ["b1"]);
     publish(&source, &taken).await;
-    source.release().await.expect("released");
+    source.release().await.expect("`release` failed");
     drop(source);
     let source = open(&outbox, TWO).await;
     let mut taken = claim(&source).await;
-    assert!(start.elapsed() >= delay, "due after {delay:?}, came after {:?}", start.elapsed());
+    assert!(start.elapsed() >= delay, "due after {delay:?}, but claimed after {:?}", start.elapsed());
     while taken.len() < 2 {
         taken.extend(claim(&source).await);
     }
     publish(&source, &taken).await;
-    let mut came = names(&taken);
-    came.sort();
-    assert_eq!(came, ["a1", "d1"]);
+    let mut seen = names(&taken);
+    seen.sort();
+    assert_eq!(seen, ["a1", "d1"]);
     assert!(taken.iter().all(|c| c.attempts == 0));
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Q17. While no relay works, delayed events of one key come due in another order than they were written in.
+/// Q17. Delayed events of one key that become due while no relay runs are claimed in due-time order. Ties keep their
+/// write order.
 pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let (start, second) = (Instant::now(), Duration::from_secs(1));
@@ -220,15 +224,15 @@ pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(
     outbox.write(&[late("a1", 5), late("a2", 3), draft("b1"), late("a3", 4), late("a4", 3)], End::Commit).await;
     let source = open(&outbox, ONE).await;
     publish_next(&source, 1).await;
-    source.release().await.expect("released");
+    source.release().await.expect("`release` failed");
     tokio::time::sleep((2 * second).saturating_sub(start.elapsed())).await; // the schedule
     let source = open(&outbox, TWO).await;
     assert_eq!(names(&publish_next(&source, 4).await), ["a2", "a4", "a3", "a1"]);
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// O9. A key that waits for its retry with thousands behind it neither fills the claims nor hides other keys; when
-/// its time has come all of it goes, in order.
+/// O9. Thousands of events queued behind a retry neither fill the claims nor starve other keys. Once the retry is due,
+/// they are all claimed in order.
 pub async fn a_blocked_key_with_many_waiting_slows_no_other<H: Harness>(harness: &H) {
     const MANY: usize = 3000;
     let outbox = harness.outbox().await;
@@ -240,42 +244,46 @@ pub async fn a_blocked_key_with_many_waiting_slows_no_other<H: Harness>(harness:
         write(&outbox, &names.join(" ")).await;
         write(&outbox, &format!("b{}", chunk[0])).await;
     }
-    // Not before all is written, however long that took.
+    // Start the backoff after the writes, so that slow writes cannot use it up.
     settle(&source, &[verdict(&taken[0], retry(Duration::from_secs(8), 1))]).await;
-    let mut came = Vec::new();
-    while of_key(&came, "b").len() < 6 {
+    let mut seen = Vec::new();
+    while of_key(&seen, "b").len() < 6 {
         let taken = claim(&source).await;
         publish(&source, &taken).await;
-        came.extend(names(&taken));
+        seen.extend(names(&taken));
     }
     let last = format!("a{MANY}");
-    if !came.contains(&last) {
-        came.extend(publish_until(&source, &last).await);
+    if !seen.contains(&last) {
+        seen.extend(publish_until(&source, &last).await);
     }
-    assert_eq!(of_key(&came, "a"), row("a", MANY));
-    assert!(came[0].starts_with('b'), "another key goes first: {}", came[0]);
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert_eq!(of_key(&seen, "a"), sequence("a", MANY));
+    assert!(seen[0].starts_with('b'), "the unblocked key must be claimed first, got {}", seen[0]);
+    assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Rule 10. What is held comes in claims of `bytes_max`, one event more at most, and the rest with the claims after.
+/// A claim of held events exceeds `bytes_max` by at most one event. Later claims return the rest in order.
 pub async fn held_events_come_within_the_bytes_and_in_order<H: Harness>(harness: &H) {
     const MANY: usize = 90;
     let outbox = harness.outbox().await;
     write(&outbox, "a1").await;
     let source = open(&outbox, ONE).await;
-    settle(&source, &[verdict(&take(&source, 1).await[0], retry(PAUSE, 1))]).await;
+    settle(&source, &[verdict(&take(&source, 1).await[0], retry(BACKOFF, 1))]).await;
     let sizes = [10, 200_000, 20, 90_000];
     let large = |n: usize| Draft { payload: Payload::Binary(vec![n as u8; sizes[n % 4]]), ..draft("a0") };
     outbox.write(&(2..=MANY).map(large).collect::<Vec<_>>(), End::Commit).await;
-    let (limit, mut came) = (ClaimLimit { bytes_max: 100_000, ..LIMIT }, Vec::new());
-    while came.len() < MANY {
-        let taken = timeout(soon(), source.claim(limit)).await.expect("the rest comes").expect("a claim").events;
+    let (limit, mut seen) = (ClaimLimit { bytes_max: 100_000, ..LIMIT }, Vec::new());
+    while seen.len() < MANY {
+        let taken = timeout(wait_timeout(), source.claim(limit))
+            .await
+            .expect("`claim` timed out")
+            .expect("`claim` failed")
+            .events;
         let bytes: usize = taken.iter().map(|c| c.event.bytes()).sum();
         assert!(bytes < 100_000 + 201_000, "{bytes} bytes in one claim");
         publish(&source, &taken).await;
-        came.extend(taken.iter().map(|c| c.event.payload().map(|p| p[0])));
+        seen.extend(taken.iter().map(|c| c.event.payload().map(|p| p[0])));
     }
     let wanted = (1..=MANY).map(|n| Some(if n == 1 { b'1' } else { n as u8 }));
-    assert!(came.iter().copied().eq(wanted), "{came:?}");
-    nothing_left_but(&outbox, &source, &[]).await;
+    assert!(seen.iter().copied().eq(wanted), "{seen:?}");
+    assert_remaining(&outbox, &source, &[]).await;
 }

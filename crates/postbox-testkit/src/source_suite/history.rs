@@ -1,7 +1,7 @@
-//! Histories that nobody thought of: writers, claims, verdicts and new tenures in any order, checked against what the
-//! relay knows. A failure is shrunk to its shortest history.
+//! A property test for sources: runs random sequences of writes, claims, verdicts and lease changes against a reference
+//! model. A failing sequence is shrunk to a minimal one.
 
-use super::hand::*;
+use super::helpers::*;
 use super::{End, Harness, Outbox};
 use postbox_engine::{Claimed, Settlement, Source, Verdict};
 use proptest::prelude::*;
@@ -14,16 +14,17 @@ use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Each is a fresh outbox in a real database.
+/// Few, because each history needs a fresh outbox in a real database.
 const HISTORIES: u32 = 12;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many events, each of one of the keys, in one transaction.
+    /// Writes one event per element in a single transaction. Each element is an index into `KEYS`.
     Write(Vec<usize>, End),
-    /// Claims, perhaps twice, then settles: for each key in hand how many are published before one has another fate.
+    /// Claims once or twice, then settles. For each key, `published` events succeed and the next event gets `then`.
     Serve { twice: bool, published: [usize; 3], then: Fate },
-    /// The relay takes its lease anew, as after an error; or another one follows after a clean stop.
+    /// If `clean`, another relay takes over after a clean stop. Otherwise the relay reacquires its lease, as after an
+    /// error.
     Acquire { clean: bool },
 }
 
@@ -60,7 +61,8 @@ impl ReferenceStateMachine for Steps {
     fn apply((): (), _: &Step) {}
 }
 
-/// Rules 1 and 2. Whatever happens, first deliveries of each key are in order, and everything is delivered or dead.
+/// In every generated history, first deliveries are in per-key order and every committed event ends up published or
+/// dead.
 pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: &H) {
     let config = Config { cases: HISTORIES, max_shrink_iters: 200, failure_persistence: None, ..Config::default() };
     let histories = Steps::sequential_strategy(1..25);
@@ -75,7 +77,7 @@ pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: 
     }
 }
 
-/// The events of each key that were written, and whether their fate is decided.
+/// For each key, one flag per committed event: true once the event is published or dead.
 #[derive(Default)]
 struct Model(BTreeMap<String, Vec<bool>>);
 
@@ -89,7 +91,7 @@ impl Model {
         let events = self.0.get_mut(&name[..1]).unwrap_or_else(|| panic!("{name} was never committed"));
         let number: usize = name[1..].parse().expect("a number");
         assert!(number <= events.len(), "{name} was never committed");
-        assert!(events[..number - 1].iter().all(|decided| *decided), "{name} overtook one before it: {events:?}");
+        assert!(events[..number - 1].iter().all(|decided| *decided), "{name} overtook an earlier event: {events:?}");
         events[number - 1] = true;
     }
 }
@@ -117,30 +119,31 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
             }
             Step::Serve { .. } if !model.open() => {}
             Step::Serve { twice, published, then } => {
-                let mut hand = claim(&source).await;
+                let mut in_flight = claim(&source).await;
                 if *twice && let Ok(more) = timeout(Duration::from_millis(20), source.claim(LIMIT)).await {
-                    hand.extend(more.expect("a claim").events);
+                    in_flight.extend(more.expect("`claim` failed").events);
                 }
-                settle(&source, &judge(&hand, published, *then, &mut model)).await;
+                settle(&source, &verdicts_for(&in_flight, published, *then, &mut model)).await;
             }
-            Step::Acquire { clean: false } => _ = source.acquire().await.expect("the lease is ours"),
+            Step::Acquire { clean: false } => _ = source.acquire().await.expect("the owner cannot reacquire its lease"),
             Step::Acquire { clean: true } => {
-                source.release().await.expect("the lease is given back");
+                source.release().await.expect("`release` failed");
                 source = open(&outbox, TWO).await;
             }
         }
     }
     while model.open() {
-        let hand = claim(&source).await;
-        settle(&source, &judge(&hand, &[usize::MAX; 3], Fate::Release, &mut model)).await;
+        let in_flight = claim(&source).await;
+        settle(&source, &verdicts_for(&in_flight, &[usize::MAX; 3], Fate::Release, &mut model)).await;
     }
 }
 
-/// What a relay says of its hand: of each key so many published, the next one's fate, and all behind it released.
-fn judge(hand: &[Claimed], published: &[usize; 3], then: Fate, model: &mut Model) -> Vec<Settlement> {
+/// Builds verdicts for the claimed events. For each key, the first `published` events succeed, the next event gets
+/// `then`, and the rest are released.
+fn verdicts_for(in_flight: &[Claimed], published: &[usize; 3], then: Fate, model: &mut Model) -> Vec<Settlement> {
     let mut settled = Vec::new();
     for (key, published) in KEYS.iter().zip(published) {
-        let events = hand.iter().filter(|claimed| claimed.event.aggregate_id() == *key);
+        let events = in_flight.iter().filter(|claimed| claimed.event.aggregate_id() == *key);
         for (n, claimed) in events.enumerate() {
             let fate = if n == *published { then } else { Fate::Release };
             let attempts = claimed.attempts + 1;

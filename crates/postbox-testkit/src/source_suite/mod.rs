@@ -1,12 +1,15 @@
-//! The rules that every [`Source`] must pass. A source's tests implement [`Harness`] and say
-//! `postbox_testkit::source_suite!(MyHarness)`: one test per rule, each on a fresh outbox.
+//! The conformance suite that every [`Source`] must pass.
 //!
-//! That something does not come is shown by what comes instead: an event written later, of another key. A source may
-//! record a verdict only with those of the events read beside it, so the rules settle all that is in hand; and after a
-//! crash, not after a clean stop, what was published may come again.
+//! To test a source, implement [`Harness`] and [`Outbox`] in its test file and invoke
+//! `postbox_testkit::source_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh outbox. This
+//! crate's `tests/memory/mod.rs` is a complete in-memory example.
+//!
+//! To prove that an event is not delivered, a rule writes a later event with another key and waits for that event. A
+//! source may defer persisting a verdict until the events read with it are settled too, so the rules settle every
+//! claimed event. Published events may be redelivered after a crash, but not after a clean stop.
 
-mod hand;
 mod held;
+mod helpers;
 mod history;
 mod lease;
 mod order;
@@ -22,27 +25,27 @@ use postbox_engine::{DeadPolicy, Source};
 use std::future::Future;
 use std::time::Duration;
 
-/// Makes outboxes for the rules.
+/// Creates an outbox for each rule.
 pub trait Harness: Sync {
     type Outbox: Outbox;
-    /// A fresh, empty outbox.
+    /// Creates an empty outbox.
     fn outbox(&self) -> impl Future<Output = Self::Outbox> + Send;
 }
 
-/// An outbox that a rule writes into and opens sources over.
+/// An outbox that a rule writes to as an application and reads through the source under test.
 pub trait Outbox: Sync {
     type Source: Source;
-    /// A source of its own, with connections of its own: as another relay would have it. Dropping it is the relay's
-    /// crash: its lease is left to expire.
+    /// Creates a source with its own connections, as a separate relay would. Dropping the source simulates a crash, so
+    /// the drop must not release the lease.
     fn source(&self, setup: Setup) -> impl Future<Output = Self::Source> + Send;
     /// Writes events, in this order, in one transaction that commits or rolls back.
     fn write(&self, drafts: &[Draft], end: End) -> impl Future<Output = ()> + Send;
 }
 
-/// How a source is opened.
+/// The settings for opening a source.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// The name of the relay, and what makes it another one.
+    /// The relay's identity. Sources with different names act as different relays.
     pub relay: &'static str,
     pub stream: &'static str,
     pub lease: Duration,
@@ -56,10 +59,10 @@ pub enum End {
     Rollback,
 }
 
-/// What an application writes.
+/// An event for the harness to insert into the outbox.
 #[derive(Clone, Debug)]
 pub struct Draft {
-    /// `None`: the table makes it.
+    /// `None` lets the database generate the id.
     pub event_id: Option<[u8; 16]>,
     pub aggregate_type: String,
     pub aggregate_id: String,
@@ -71,11 +74,11 @@ pub struct Draft {
     /// A JSON object of strings.
     pub headers: String,
     pub destination: Option<String>,
-    /// Not available before so long after the write.
+    /// The time from the write until the event becomes available.
     pub delay: Option<Duration>,
 }
 
-/// The three things that must stay three.
+/// An event's payload. A source must preserve each of the three forms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// SQL NULL: a tombstone.
@@ -85,7 +88,7 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// What must arrive.
+    /// The bytes that the source must return for this payload.
     pub fn bytes(&self) -> Option<&[u8]> {
         match self {
             Payload::Null => None,
@@ -113,7 +116,7 @@ impl Default for Draft {
     }
 }
 
-/// One `#[test]` per rule, for a harness: `postbox_testkit::source_suite!(MyHarness)`.
+/// Generates one `#[test]` per source rule: `postbox_testkit::source_suite!(MyHarness)`.
 #[macro_export]
 macro_rules! source_suite {
     ($harness:expr) => {

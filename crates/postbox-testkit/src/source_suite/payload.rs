@@ -1,10 +1,11 @@
-//! What was written is what comes, byte for byte.
+//! Source rules for event content: payloads and all other fields are returned exactly as written.
 
-use super::hand::*;
+use super::helpers::*;
 use super::{Draft, End, Harness, Outbox, Payload};
 use postbox_engine::{Claimed, Verdict};
 
-/// P1, P2. The payload is opaque: texts that a parser would change, binary, null and empty all stay themselves.
+/// P1, P2. Payloads are opaque bytes. JSON that a parser would normalize, binary data, NULL and empty payloads are all
+/// returned unchanged.
 pub async fn payload_bytes_in_are_bytes_out<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let payloads = payloads();
@@ -17,20 +18,20 @@ pub async fn payload_bytes_in_are_bytes_out<H: Harness>(harness: &H) {
     for (i, payload) in payloads.iter().enumerate() {
         let claimed = of_aggregate(&taken, &i.to_string());
         let same = claimed.event.payload() == payload.bytes();
-        assert!(same, "payload {i} came otherwise: {:.80}", format!("{payload:?}"));
+        assert!(same, "payload {i} was altered: {:.80}", format!("{payload:?}"));
     }
-    // Once more by way of the held rows.
+    // Retry every event, so that its payload is also read back from a held row.
     let failed: Vec<_> = taken.iter().map(|c| verdict(c, retry(std::time::Duration::ZERO, 1))).collect();
     settle(&source, &failed).await;
     let again = take(&source, payloads.len()).await;
     for (i, payload) in payloads.iter().enumerate() {
         let same = of_aggregate(&again, &i.to_string()).event.payload() == payload.bytes();
-        assert!(same, "payload {i} came otherwise from held: {:.80}", format!("{payload:?}"));
+        assert!(same, "payload {i} was altered on retry: {:.80}", format!("{payload:?}"));
     }
 }
 
 fn of_aggregate<'a>(taken: &'a [Claimed], id: &str) -> &'a Claimed {
-    taken.iter().find(|c| c.event.aggregate_id() == id).unwrap_or_else(|| panic!("the event of {id} did not come"))
+    taken.iter().find(|c| c.event.aggregate_id() == id).unwrap_or_else(|| panic!("no event for aggregate {id}"))
 }
 
 fn payloads() -> Vec<Payload> {
@@ -58,7 +59,7 @@ fn payloads() -> Vec<Payload> {
     payloads
 }
 
-/// Q3, rule 9. Every field arrives as it was written; the id is the writer's own where there is one.
+/// Q3. Every field is returned as written, including an event id that the writer supplied.
 pub async fn all_fields_arrive_as_written<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let event_id = *uuid::Uuid::now_v7().as_bytes();
@@ -88,19 +89,22 @@ pub async fn all_fields_arrive_as_written<H: Harness>(harness: &H) {
     assert_eq!(event.payload(), Some(&[1, 2, 3][..]));
     assert_eq!(event.content_type(), full.content_type);
     assert_eq!(event.destination(), full.destination.as_deref());
-    let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("headers are JSON");
+    let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("headers must be valid JSON");
     assert_eq!(parse(event.headers()), parse(&full.headers));
 
     let (a, b) = (&of_aggregate(&taken, "a").event, &of_aggregate(&taken, "b").event);
     assert_eq!((a.aggregate_seq(), a.destination(), a.content_type()), (None, None, "application/json"));
     assert_ne!(a.event_id(), b.event_id());
     assert_ne!(a.event_id(), [0; 16]);
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_micros();
-    let age = i128::try_from(now).expect("this side of year 292,000") - i128::from(a.created_at());
-    assert!((0..600_000_000).contains(&age), "created_at is microseconds since 1970, {age} µs ago");
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .expect("the system clock is before 1970")
+        .as_micros();
+    let age = i128::try_from(now).expect("the current time fits in an i128") - i128::from(a.created_at());
+    assert!((0..600_000_000).contains(&age), "created_at must be in microseconds since 1970, but is {age} µs old");
 }
 
-/// W5. Names of 300 characters, more in bytes, are nobody's limit here.
+/// W5. Types and aggregate ids of 300 characters, including multi-byte characters, are not truncated.
 pub async fn long_names_arrive_whole<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let long = Draft {

@@ -1,4 +1,5 @@
-//! An outbox in memory behind the engine's log source: what the suites' own tests run on, whole or with a planted bug.
+//! An in-memory outbox that implements the engine's `Log`, optionally with a planted bug. The source suite and the
+//! fault wrappers are tested against it.
 
 use postbox_engine::{
     Changes, ClaimLimit, Event, EventParts, HeldChange, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Loaded, Log,
@@ -11,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// What a suite must notice.
+/// A planted bug that the source suite must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     SettleUnfenced,
@@ -46,7 +47,7 @@ pub(crate) struct MemoryOutbox {
 struct Db {
     state: Mutex<State>,
     written: Notify,
-    /// When its clock said zero.
+    /// The zero point of the database clock.
     began: Instant,
 }
 
@@ -113,7 +114,7 @@ pub(crate) struct MemoryLog {
     bug: Option<Bug>,
     db: Arc<Db>,
     setup: Setup,
-    /// Epoch, and how far it has read.
+    /// The lease epoch and the read position.
     tenure: Mutex<(u64, usize)>,
 }
 
@@ -126,7 +127,7 @@ impl MemoryLog {
         self.db.state.lock().unwrap()
     }
 
-    /// The stream's rows, if the lease is ours.
+    /// Runs `then` on the stream's state if this log holds the lease.
     fn fenced<T>(&self, then: impl FnOnce(&mut Stream) -> T) -> Result<T, SourceError> {
         let mut state = self.state();
         let stream = state.streams.entry(self.setup.stream).or_default();
@@ -138,7 +139,7 @@ impl MemoryLog {
         if self.has(Bug::RetryTooEarly) { Duration::ZERO } else { due.saturating_duration_since(now) }
     }
 
-    /// What its clock says then.
+    /// Converts an instant to microseconds on the database clock.
     fn micros(&self, then: Instant) -> i64 {
         then.duration_since(self.db.began).as_micros() as i64
     }
@@ -267,7 +268,7 @@ impl Log for MemoryLog {
         }
         page.events = HeldEvent::in_turn(ready);
         if page.next_due == Some(Duration::ZERO) {
-            page.due_until = 0; // some may be due for as long as any
+            page.due_until = 0; // the page is full, and the omitted rows may have any due time
         }
         Ok(page)
     }
@@ -292,7 +293,7 @@ impl Log for MemoryLog {
     }
 }
 
-/// States that wait for their time.
+/// Whether a held row in this state has a due time.
 fn timed(state: HeldState) -> bool {
     matches!(state, HeldState::Retry | HeldState::Delayed | HeldState::Replay)
 }

@@ -1,9 +1,9 @@
-//! Rules that must notice a bug, shared by both suites' tests.
+//! Helpers for checking that a conformance rule detects a planted bug. The tests of both suites use them.
 
 use postbox_testkit::run_rule;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// What a rule says of a harness with a bug; that it says nothing is a failure.
+/// Runs a rule against a faulty harness and returns its panic message. Panics if the rule passes.
 pub(crate) fn caught<H: 'static, F: Future<Output = ()>>(harness: H, rule: impl FnOnce(&'static H) -> F) -> String {
     postbox_testkit::be_impatient();
     let harness: &'static H = Box::leak(Box::new(harness));
@@ -12,7 +12,8 @@ pub(crate) fn caught<H: 'static, F: Future<Output = ()>>(harness: H, rule: impl 
     text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default()
 }
 
-/// A test for each bug: the suite's rule catches it, and its message holds the text. `$harness` makes one with the bug.
+/// Generates one test per bug, asserting that `$rule` fails with a message that contains `$text`. `$harness` builds a
+/// harness with the given bug.
 macro_rules! planted {
     ($suite:ident, $harness:expr; $($test:ident: $bug:ident is caught by $rule:ident as $text:literal)*) => {
         $(#[test]

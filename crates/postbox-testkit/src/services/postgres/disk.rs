@@ -1,26 +1,27 @@
-//! A server whose disk is small, and can be filled and emptied under it.
+//! Runs PostgreSQL on a small private file system, for disk-full tests.
 
 use super::{NAMESPACE, PgOptions, PgVersion, Postgres, command, ready};
-use crate::services::supervisor::{Plan, Supervisor};
+use crate::services::supervisor::{ServerSpec, Supervisor};
 use crate::services::{cache, free_port};
 use anyhow::{Context, Result};
 use std::path::PathBuf;
 
-/// SQL for such a server: takes all the room that its disk has left. In a transaction, its commit still finds room in the log.
+/// SQL that fills the disk of a server started with [`Postgres::on_a_disk_of`]. A transaction that runs it still has
+/// enough WAL space to commit.
 pub const FILL_DISK: &str =
     "COPY (SELECT) TO PROGRAM 'cat > /dev/null; dd if=/dev/zero bs=4k >> ../ballast 2> /dev/null; true'";
 
-/// The disk is there for the server alone, and gone with it. A server whose log finds no room ends, and cannot start before there
-/// is some: a service manager tries it again and again, and so does this.
+/// Mounts a tmpfs that only this server sees, then runs the server in a restart loop as a service manager would.
+/// PostgreSQL exits when it cannot write WAL, and cannot start until space is freed.
 const SCRIPT: &str = r#"mount -t tmpfs -o size="$1"m none "$2" && cp -a "$3" "$2" && shift 3 || exit
 while :; do "$@"; sleep 0.1; done"#;
 
 impl Postgres {
-    /// A server with all its files on a disk of so many megabytes, of which an empty one takes forty. It starts again by itself
-    /// when it ends, so `crash` and `restart` are not for it.
+    /// Starts a server on a disk of the given size, of which an empty cluster uses 40 MB. The server restarts
+    /// automatically, so do not call `crash` or `restart` on it.
     ///
     /// # Errors
-    /// As [`Postgres::start`]; or this machine lets us mount nothing in a namespace of our own.
+    /// Fails like [`Postgres::start`], or if this machine does not allow mounts in a user namespace.
     pub fn on_a_disk_of(megabytes: u32) -> Result<Postgres> {
         let (version, port) = (PgVersion::V15, free_port()?);
         let (template, folder) = (version.template()?, cache::server_folder()?);
@@ -33,22 +34,22 @@ impl Postgres {
         ]);
         words.extend(command(NAMESPACE, &version.programs()?, &folder, port, &PgOptions::default()));
         let name = format!("PostgreSQL on a disk of {megabytes} MB");
-        let mut server = Supervisor::new(Plan { name, command: words, folder, env: Vec::new() })?;
+        let mut server = Supervisor::new(ServerSpec { name, command: words, folder, env: Vec::new() })?;
         server.start(|| ready(port))?;
         Ok(Postgres { server, port })
     }
 
-    /// Gives the room back.
+    /// Frees the space that [`FILL_DISK`] used.
     ///
     /// # Errors
-    /// Nobody had taken it.
+    /// Fails if the disk was not filled.
     pub fn free_disk(&self) -> Result<()> {
-        std::fs::remove_file(self.ballast()).context("cannot make room")
+        std::fs::remove_file(self.ballast()).context("cannot remove the file that fills the disk")
     }
 
-    /// As the server's shell sees it, which alone has the disk.
+    /// The path of the filler file. It goes through `/proc` because the disk is mounted only in the server's namespace.
     fn ballast(&self) -> PathBuf {
-        let folder = self.folder().strip_prefix("/").expect("it is absolute");
+        let folder = self.folder().strip_prefix("/").expect("the server directory is an absolute path");
         PathBuf::from(format!("/proc/{}/root", self.pid())).join(folder).join("ballast")
     }
 }

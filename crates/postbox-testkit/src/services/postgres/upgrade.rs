@@ -1,36 +1,38 @@
-//! What becomes of a server when its owners move to a new one.
+//! Runs `pg_upgrade` on a test server, for tests of an outbox after a cluster upgrade.
 
-use super::{PgVersion, Postgres, as_ordinary_user, give_away};
+use super::{PgVersion, Postgres, as_ordinary_user, chown_to_server_user};
 use crate::services::{cache, free_port};
 use anyhow::{Context, Result, ensure};
 use std::fs::{create_dir, remove_dir_all, rename};
 use std::process::Command;
 
 impl Postgres {
-    /// Stops it, and has pg_upgrade bring all into a new cluster, which then answers at the same port. From PostgreSQL 15 to
-    /// itself: pg_upgrade takes that too, and does the same.
+    /// Stops the server, migrates it to a new cluster with `pg_upgrade`, and starts that cluster on the same port. Both
+    /// clusters are PostgreSQL 15: `pg_upgrade` performs the same steps as between versions.
     ///
     /// # Errors
-    /// pg_upgrade's own message.
+    /// Returns the output of `pg_upgrade` if it fails.
     pub fn upgrade(&mut self) -> Result<()> {
-        ensure!(self.server.end("INT")? == 0, "PostgreSQL did not end well:\n{}", self.server.log_tail());
+        ensure!(self.server.end("INT")? == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
         let (folder, version) = (self.folder().to_owned(), PgVersion::V15);
         let bin = version.programs()?;
         let path = |name: &str| folder.join(name);
         if path("upgrade").exists() {
-            remove_dir_all(path("upgrade")).and_then(|()| remove_dir_all(path("old")))?; // of the time before
+            remove_dir_all(path("upgrade")).and_then(|()| remove_dir_all(path("old")))?; // left by a previous upgrade
         }
         create_dir(path("upgrade"))?;
-        give_away(&folder)?;
-        version.initdb(&path("new"))?; // no copy of the template: that would be the same cluster
+        chown_to_server_user(&folder)?;
+        version.initdb(&path("new"))?; // a copy of the template would have the same system identifier
         let mut words: Vec<_> = as_ordinary_user().iter().map(std::ffi::OsString::from).collect();
         words.push(bin.join("pg_upgrade").into());
         let mut upgrade = Command::new(&words[0]);
         upgrade.args(&words[1..]).current_dir(path("upgrade")).args(["-U", "postgres", "--no-sync"]);
         upgrade.arg("-b").arg(&bin).arg("-B").arg(&bin).arg("-d").arg(path("data")).arg("-D").arg(path("new"));
         upgrade.args(["-p", &free_port()?.to_string(), "-P", &free_port()?.to_string()]);
-        cache::run(&mut upgrade, "apt-get install postgresql-15")?;
-        rename(path("data"), path("old")).and_then(|()| rename(path("new"), path("data"))).context("cannot move it")?;
+        cache::run(&mut upgrade, "run `apt-get install postgresql-15`")?;
+        rename(path("data"), path("old"))
+            .and_then(|()| rename(path("new"), path("data")))
+            .context("cannot swap the data directories")?;
         self.restart()
     }
 }

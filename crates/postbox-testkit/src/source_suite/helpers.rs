@@ -1,7 +1,8 @@
-//! A relay by hand: claims and settles for the rules, with a deadline on each wait, and names events by key and
-//! number ("a1", "a2", "b1").
+//! Helpers for the source rules: they claim and settle events as a relay would. Every wait has a timeout.
+//!
+//! Test events are named by key and sequence number ("a1", "a2", "b1"). The number is the payload.
 
-pub(super) use crate::soon;
+pub(super) use crate::wait_timeout;
 
 use super::{Draft, End, Outbox, Payload, Setup};
 use postbox_engine::{Claim, ClaimLimit, Claimed, DeadPolicy, Settlement, Source, SourceError, Verdict};
@@ -9,9 +10,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
-/// Longer than any rule takes.
+/// A lease that outlasts any rule.
 pub(super) const LEASE: Duration = Duration::from_secs(600);
-/// Short enough to wait for its end.
+/// A lease for rules that wait for it to expire.
 pub(super) const LEASE_SHORT: Duration = Duration::from_secs(2);
 
 pub(super) const LIMIT: ClaimLimit = ClaimLimit { events_max: 1000, bytes_max: 16 << 20 };
@@ -19,7 +20,7 @@ pub(super) const LIMIT: ClaimLimit = ClaimLimit { events_max: 1000, bytes_max: 1
 pub(super) const ONE: Setup = Setup { relay: "one", stream: "main", lease: LEASE, policy: DeadPolicy::Skip };
 pub(super) const TWO: Setup = Setup { relay: "two", ..ONE };
 
-/// Drafts by name: "a1 a2 b1".
+/// Builds one draft for each name in a list such as "a1 a2 b1".
 pub(super) fn drafts(names: &str) -> Vec<Draft> {
     names.split(' ').map(draft).collect()
 }
@@ -38,21 +39,21 @@ pub(super) fn names(claimed: &[Claimed]) -> Vec<String> {
     claimed.iter().map(name).collect()
 }
 
-/// Those of one key, in the order they came.
+/// Returns the names that belong to `key`, preserving their order.
 pub(super) fn of_key(names: &[String], key: &str) -> Vec<String> {
     names.iter().filter(|n| n.starts_with(key)).cloned().collect()
 }
 
-/// "a1", "a2", .. up to `n`.
-pub(super) fn row(key: &str, n: usize) -> Vec<String> {
+/// Returns the first `n` names of a key: "a1", "a2" and so on.
+pub(super) fn sequence(key: &str, n: usize) -> Vec<String> {
     (1..=n).map(|i| format!("{key}{i}")).collect()
 }
 
-/// The source over the outbox, with the lease in its hands.
+/// Opens a source on the outbox and acquires its lease.
 pub(super) async fn open<O: Outbox>(outbox: &O, setup: Setup) -> O::Source {
     let source = outbox.source(setup).await;
-    let acquired = timeout(soon(), source.acquire()).await.expect("the lease comes in time");
-    acquired.expect("the lease is free");
+    let acquired = timeout(wait_timeout(), source.acquire()).await.expect("timed out acquiring the lease");
+    acquired.expect("cannot acquire the lease");
     source
 }
 
@@ -61,23 +62,25 @@ pub(super) async fn write<O: Outbox>(outbox: &O, names: &str) {
 }
 
 pub(super) async fn claim(source: &impl Source) -> Vec<Claimed> {
-    let Claim { events } =
-        timeout(soon(), source.claim(LIMIT)).await.expect("there is something to claim").expect("a claim");
-    assert!(!events.is_empty(), "a claim is never empty");
+    let Claim { events } = timeout(wait_timeout(), source.claim(LIMIT))
+        .await
+        .expect("timed out waiting for events")
+        .expect("`claim` failed");
+    assert!(!events.is_empty(), "a claim must not be empty");
     events
 }
 
-/// Claims until `n` events are in hand.
+/// Claims exactly `n` events without settling them.
 pub(super) async fn take(source: &impl Source, n: usize) -> Vec<Claimed> {
     let mut taken = Vec::new();
     while taken.len() < n {
         taken.extend(claim(source).await);
     }
-    assert_eq!(taken.len(), n, "more than expected: {:?}", names(&taken));
+    assert_eq!(taken.len(), n, "claimed more events than expected: {:?}", names(&taken));
     taken
 }
 
-/// The one event of that name in hand.
+/// Returns the claimed event named `wanted`.
 pub(super) fn find<'a>(taken: &'a [Claimed], wanted: &str) -> &'a Claimed {
     taken.iter().find(|c| name(c) == wanted).unwrap_or_else(|| panic!("{wanted} is not among {:?}", names(taken)))
 }
@@ -95,11 +98,11 @@ pub(super) fn dead(attempts: u32) -> Verdict {
 }
 
 pub(super) async fn try_settle(source: &impl Source, settlements: &[Settlement]) -> Result<(), SourceError> {
-    timeout(soon(), source.settle(settlements, Instant::now())).await.expect("a settle answers in time")
+    timeout(wait_timeout(), source.settle(settlements, Instant::now())).await.expect("`settle` timed out")
 }
 
 pub(super) async fn settle(source: &impl Source, settlements: &[Settlement]) {
-    try_settle(source, settlements).await.expect("a settle under a lease");
+    try_settle(source, settlements).await.expect("`settle` failed for the lease owner");
 }
 
 pub(super) async fn publish(source: &impl Source, taken: &[Claimed]) {
@@ -107,7 +110,7 @@ pub(super) async fn publish(source: &impl Source, taken: &[Claimed]) {
     settle(source, &all).await;
 }
 
-/// Claims and publishes until `n` events were published, as they came.
+/// Claims exactly `n` events, settles them as published and returns them in claim order.
 pub(super) async fn publish_next(source: &impl Source, n: usize) -> Vec<Claimed> {
     let mut published = Vec::new();
     while published.len() < n {
@@ -115,11 +118,11 @@ pub(super) async fn publish_next(source: &impl Source, n: usize) -> Vec<Claimed>
         publish(source, &taken).await;
         published.extend(taken);
     }
-    assert_eq!(published.len(), n, "more than expected: {:?}", names(&published));
+    assert_eq!(published.len(), n, "claimed more events than expected: {:?}", names(&published));
     published
 }
 
-/// Claims and publishes until the event of that name was published; the names as they came.
+/// Claims and publishes events until `last` is published. Returns their names in claim order.
 pub(super) async fn publish_until(source: &impl Source, last: &str) -> Vec<String> {
     let mut published = Vec::new();
     while !published.iter().any(|n| n == last) {
@@ -130,18 +133,19 @@ pub(super) async fn publish_until(source: &impl Source, last: &str) -> Vec<Strin
     published
 }
 
-/// Shows that nothing but what is named is left: an event written now comes, and with it (in any order) only those.
-pub(super) async fn nothing_left_but<O: Outbox>(outbox: &O, source: &O::Source, left: &[&str]) {
+/// Asserts that only the events in `left` remain to be claimed. Writes a sentinel event, then expects exactly the
+/// sentinel and those events, in any order.
+pub(super) async fn assert_remaining<O: Outbox>(outbox: &O, source: &O::Source, left: &[&str]) {
     write(outbox, "z1").await;
-    let mut came = publish_until(source, "z1").await;
-    while came.len() <= left.len() {
+    let mut seen = publish_until(source, "z1").await;
+    while seen.len() <= left.len() {
         let taken = claim(source).await;
         publish(source, &taken).await;
-        came.extend(names(&taken));
+        seen.extend(names(&taken));
     }
-    came.sort();
+    seen.sort();
     let mut wanted: Vec<String> = left.iter().map(ToString::to_string).collect();
     wanted.push("z1".into());
     wanted.sort();
-    assert_eq!(came, wanted);
+    assert_eq!(seen, wanted);
 }

@@ -1,7 +1,9 @@
-//! Sends as the engine would, with a deadline on each wait, and looks at what arrived. Messages are named by key and
-//! number ("a1", "a2", "b1"), which is their body.
+//! Helpers for the sink rules: they send messages as the engine would and check the deliveries. Every wait has a
+//! timeout.
+//!
+//! Test messages are named by key and sequence number ("a1", "a2", "b1"). The name is also the message body.
 
-pub(super) use crate::soon;
+pub(super) use crate::wait_timeout;
 
 use super::{Destination, Received};
 use postbox_engine::{Event, EventParts, Headers, Limits, Message, SendError, SendErrorKind, Sink};
@@ -9,14 +11,14 @@ use std::collections::HashSet;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// A relay that gives a send up after this.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-/// A destination that was down is used again within this.
-pub(super) const LATE: Duration = Duration::from_secs(90);
+/// The simulated relay abandons a send after this time.
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// A sink must deliver again within this time after its destination recovers.
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) type Outcomes = Vec<Result<(), SendError>>;
 
-/// A message for a destination; the rest is the rule's.
+/// Builds a message for destination `to`, with a new event id and no headers.
 pub(super) fn message(to: &str, key: &str, body: Option<&[u8]>) -> Message {
     let event = Event::new(&EventParts {
         event_id: *uuid::Uuid::now_v7().as_bytes(),
@@ -32,12 +34,12 @@ pub(super) fn message(to: &str, key: &str, body: Option<&[u8]>) -> Message {
     Message { event, destination: to.into(), headers: Headers::default(), body: None }
 }
 
-/// Messages by name: "a1 a2 b1".
+/// Builds one message for each name in a list such as "a1 a2 b1".
 pub(super) fn messages(to: &str, names: &str) -> Vec<Message> {
     names.split(' ').map(|name| message(to, &name[..1], Some(format!("\"{name}\"").as_bytes()))).collect()
 }
 
-/// Cuts messages into batches as the engine may send them.
+/// Splits messages into batches that respect the sink's limits.
 pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>> {
     let mut batches: Vec<Vec<Message>> = Vec::new();
     for message in messages {
@@ -54,45 +56,45 @@ pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>>
     batches
 }
 
-/// Sends messages batch after batch; all outcomes, in order.
+/// Sends the messages one batch at a time and returns all outcomes in order.
 pub(super) async fn send(sink: &impl Sink, messages: &[Message]) -> Outcomes {
     let mut outcomes = Vec::new();
     for batch in batches(sink.limits(), messages) {
-        let answered = timeout(soon(), sink.send(&batch)).await.expect("a batch has its outcomes in time");
-        assert_eq!(answered.len(), batch.len(), "one outcome per message");
+        let answered = timeout(wait_timeout(), sink.send(&batch)).await.expect("`send` timed out");
+        assert_eq!(answered.len(), batch.len(), "`send` must return one outcome per message");
         outcomes.extend(answered);
     }
     outcomes
 }
 
-pub(super) async fn send_well(sink: &impl Sink, messages: &[Message]) {
+pub(super) async fn send_ok(sink: &impl Sink, messages: &[Message]) {
     for (outcome, message) in send(sink, messages).await.into_iter().zip(messages) {
         outcome.unwrap_or_else(|e| panic!("{:?}: {e}", message.event));
     }
 }
 
-/// Sends until all is acknowledged: what failed, and what was behind it, again.
+/// Resends failed and unsent messages until the sink has acknowledged all of them.
 pub(super) async fn send_until_done(sink: &impl Sink, messages: &[Message]) {
     let again = async {
         let mut left = messages.to_vec();
         while !left.is_empty() {
-            let outcomes = match timeout(PATIENCE, send_once(sink, &left)).await {
+            let outcomes = match timeout(SEND_TIMEOUT, send_once(sink, &left)).await {
                 Ok(outcomes) => outcomes,
-                Err(_) => continue, // given up: nothing counts as acknowledged
+                Err(_) => continue, // an abandoned send acknowledges nothing
             };
             let mut outcomes = outcomes.into_iter();
             left.retain(|_| !matches!(outcomes.next(), Some(Ok(()))));
         }
     };
-    timeout(LATE, again).await.expect("all is acknowledged in time, once the destination is back");
+    timeout(RECOVERY_TIMEOUT, again).await.expect("timed out retrying sends to an available destination");
 }
 
-/// One round; it ends with the first batch that does not go through.
+/// Makes one attempt, stopping after the first batch that has an error.
 async fn send_once(sink: &impl Sink, messages: &[Message]) -> Outcomes {
     let mut outcomes = Vec::new();
     for batch in batches(sink.limits(), messages) {
         let answered = sink.send(&batch).await;
-        assert_none_passed(&batch, &answered);
+        assert_no_overtaking(&batch, &answered);
         outcomes.extend(answered);
         if outcomes.iter().any(Result::is_err) {
             tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait with a deadline
@@ -102,24 +104,26 @@ async fn send_once(sink: &impl Sink, messages: &[Message]) -> Outcomes {
     outcomes
 }
 
-/// Behind a message that the destination did not take, none of its key was taken.
-fn assert_none_passed(batch: &[Message], outcomes: &Outcomes) {
+/// Asserts that no message succeeded after an earlier message of its key got `Unavailable`.
+fn assert_no_overtaking(batch: &[Message], outcomes: &Outcomes) {
     let mut stopped = HashSet::new();
     for (message, outcome) in batch.iter().zip(outcomes) {
         match outcome {
-            Ok(()) => assert!(!stopped.contains(&message.event.key()), "{:?} overtook one of its key", message.event),
+            Ok(()) => {
+                assert!(!stopped.contains(&message.event.key()), "{:?} overtook an unsent message", message.event)
+            }
             Err(e) if e.kind == SendErrorKind::Unavailable => _ = stopped.insert(message.event.key()),
-            Err(_) => {} // rejected, or nobody knows
+            Err(_) => {} // rejected, or the outcome is unknown
         }
     }
 }
 
-/// All that arrived, once so many have.
+/// Waits for `at_least` deliveries and returns all deliveries.
 pub(super) async fn received(destination: &impl Destination, at_least: usize) -> Vec<Received> {
-    timeout(soon(), destination.received(at_least)).await.expect("what was acknowledged is there")
+    timeout(wait_timeout(), destination.received(at_least)).await.expect("an acknowledged message did not arrive")
 }
 
-/// All that arrived, once each of the messages has, however often.
+/// Waits until each message has arrived at least once and returns all deliveries.
 pub(super) async fn received_each(destination: &impl Destination, messages: &[Message]) -> Vec<Received> {
     let mut at_least = messages.len();
     loop {
@@ -131,24 +135,24 @@ pub(super) async fn received_each(destination: &impl Destination, messages: &[Me
     }
 }
 
-/// The one delivery of a message.
-pub(super) fn only<'a>(all: &'a [Received], message: &Message) -> &'a Received {
+/// Returns the delivery of `message`, asserting that there is exactly one.
+pub(super) fn sole_delivery<'a>(all: &'a [Received], message: &Message) -> &'a Received {
     let found: Vec<_> = all.iter().filter(|r| r.event_id == message.event.event_id()).collect();
     assert_eq!(found.len(), 1, "{:?} arrived {} times", message.event, found.len());
     found[0]
 }
 
-/// First deliveries of each key are in the order of the messages, and nothing else arrived.
+/// Asserts that the first deliveries of each key follow the order of `messages`, and that no other message arrived.
 pub(super) fn assert_order(all: &[Received], messages: &[Message]) {
     let mut seen = HashSet::new();
     let first: Vec<_> = all.iter().map(|r| r.event_id).filter(|id| seen.insert(*id)).collect();
     let keys: HashSet<_> = messages.iter().map(|m| m.event.key()).collect();
     for key in keys {
         let sent: Vec<_> = messages.iter().filter(|m| m.event.key() == key).map(|m| m.event.event_id()).collect();
-        let came: Vec<_> = first.iter().copied().filter(|id| sent.contains(id)).collect();
-        let place = |id: &[u8; 16]| sent.iter().position(|s| s == id);
-        assert_eq!(came, sent, "order of first deliveries: {:?}", came.iter().map(place).collect::<Vec<_>>());
+        let seen: Vec<_> = first.iter().copied().filter(|id| sent.contains(id)).collect();
+        let position = |id: &[u8; 16]| sent.iter().position(|s| s == id);
+        assert_eq!(seen, sent, "wrong order of first deliveries: {:?}", seen.iter().map(position).collect::<Vec<_>>());
     }
     let sent: HashSet<_> = messages.iter().map(|m| m.event.event_id()).collect();
-    assert!(first.iter().all(|id| sent.contains(id)), "something arrived that was not sent");
+    assert!(first.iter().all(|id| sent.contains(id)), "a message arrived that was never sent");
 }
