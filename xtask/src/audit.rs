@@ -1,5 +1,5 @@
-//! The consumer that counts: every delivery of every partition, by key and sequence. What is a loss, a reordering
-//! or a duplicate is decided in [`Audit`], which is pure; [`Listener`] feeds it from a real broker.
+//! Verifies deliveries for the crash, soak and benchmark runs. [`Audit`] is pure and counts lost, reordered and
+//! duplicated events by key and sequence number. [`Listener`] feeds it from all partitions of a Kafka topic.
 
 use crate::world::{PARTITIONS, TOPIC};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Acquire, Ordering::Rela
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// One event as the harness writes it: aggregate `key` (its id in decimals), `seq` from 1 on in commit order.
+/// Identifies a test event. `key` is the numeric aggregate id, and `seq` counts from 1 in commit order.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Seen {
     pub(crate) key: u64,
@@ -23,21 +23,22 @@ pub(crate) struct Seen {
 /// What was delivered so far.
 #[derive(Default)]
 pub(crate) struct Audit {
-    /// By key: the event ids of the first deliveries by sequence (0: not yet), and the highest sequence of them.
+    /// Indexed by key: the first delivered event id of each sequence number (0 if none), and the highest sequence
+    /// number delivered.
     keys: Vec<(Vec<u128>, u64)>,
     pub(crate) deliveries: u64,
     /// Distinct events.
     pub(crate) delivered: u64,
     /// Deliveries of an event that was delivered before.
     pub(crate) duplicated: u64,
-    /// First deliveries after that of a later event of the same key.
+    /// First deliveries that arrived after a later event of the same key.
     pub(crate) reordered: u64,
-    /// Two events with one key and sequence, so one of them was never committed.
-    foreign: u64,
+    /// Deliveries that reuse a key and sequence number with another event id. One of the two events never committed.
+    phantom: u64,
 }
 
 impl Audit {
-    /// Takes a delivery; true when it is the first of its event.
+    /// Records a delivery. Returns true if it is the event's first delivery.
     pub(crate) fn take(&mut self, seen: Seen) -> bool {
         self.deliveries += 1;
         let (key, at) = (seen.key as usize, seen.seq as usize);
@@ -51,7 +52,7 @@ impl Audit {
         if ids[at] != 0 {
             let same = ids[at] == seen.event_id;
             self.duplicated += u64::from(same);
-            self.foreign += u64::from(!same);
+            self.phantom += u64::from(!same);
             return false;
         }
         ids[at] = seen.event_id;
@@ -66,70 +67,69 @@ impl Audit {
         self.keys.get(key as usize).and_then(|(ids, _)| ids.get(seq as usize)).copied().unwrap_or(0)
     }
 
-    /// How many events of the truth were never delivered, and how many were that are not in it. An event id of 0 in the
-    /// truth means: any.
-    pub(crate) fn against(&self, truth: impl Iterator<Item = Seen>) -> Wrong {
+    /// Compares the deliveries with `truth`, the committed events. An event id of 0 in `truth` matches any id.
+    pub(crate) fn against(&self, truth: impl Iterator<Item = Seen>) -> Mismatch {
         let (mut lost, mut arrived) = (0, 0);
         for event in truth {
             let id = self.id(event.key, event.seq);
             let came = id != 0 && (event.event_id == 0 || id == event.event_id);
             *(if came { &mut arrived } else { &mut lost }) += 1;
         }
-        Wrong { lost, foreign: self.foreign + self.delivered - arrived }
+        Mismatch { lost, phantom: self.phantom + self.delivered - arrived }
     }
 }
 
 /// How the deliveries differ from what was committed.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Wrong {
+pub(crate) struct Mismatch {
     pub(crate) lost: u64,
-    /// Delivered, and never committed.
-    pub(crate) foreign: u64,
+    /// Events that were delivered but never committed.
+    pub(crate) phantom: u64,
 }
 
-/// How often the listener looks whether it shall finish.
+/// How often the listener checks whether it should stop.
 const POLL: Duration = Duration::from_millis(50);
-/// A broker on the same machine that gives nothing for so long has nothing.
+/// If the local broker returns nothing for this long, no more messages are coming.
 const QUIET_MAX: Duration = Duration::from_secs(20);
 
-/// A pause between events is longer only where the flow has stopped.
-const PAUSE_MS: u64 = 500;
-/// After this long without such a pause the flow has not stopped.
-const NO_SILENCE: Duration = Duration::from_secs(5);
+/// A longer gap between events counts as a stall.
+const STALL_MIN_MS: u64 = 500;
+/// If no stall starts within this time, the kill did not cause one.
+const STALL_WINDOW: Duration = Duration::from_secs(5);
 
-/// A consumer in a thread of its own, from the first message on.
+/// A Kafka consumer thread that audits the topic from its beginning.
 pub(crate) struct Listener {
     thread: JoinHandle<Result<Audit>>,
     finish: Arc<AtomicBool>,
     delivered: Arc<AtomicU64>,
     received: Arc<AtomicU64>,
-    /// The longest time between two new events since `silence` was asked for, in milliseconds.
+    /// The longest gap between first deliveries since the last call to `watch_stall`, in milliseconds.
     silence_ms: Arc<AtomicU64>,
     begun: Instant,
-    /// When the newest of them came, in milliseconds since then.
+    /// The time of the latest first delivery, in milliseconds since `begun`.
     newest_ms: Arc<AtomicU64>,
 }
 
-/// A stretch of time in which the flow may stop.
-pub(crate) struct Silence<'a>(&'a Listener, Instant);
+/// Measures how long delivery stalls after a kill.
+pub(crate) struct StallWatch<'a>(&'a Listener, Instant);
 
-impl Silence<'_> {
-    /// Waits until the flow has stopped and goes on, at most for `patience`, and tells for how long nothing new arrived, in milliseconds.
-    pub(crate) fn longest(self, patience: Duration) -> u64 {
-        while self.1.elapsed() < patience {
+impl StallWatch<'_> {
+    /// Waits up to `timeout` for delivery to stall and resume. Returns the longest gap in milliseconds.
+    pub(crate) fn longest(self, timeout: Duration) -> u64 {
+        while self.1.elapsed() < timeout {
             let longest = self.0.silence_ms.load(Relaxed);
             let now = (self.0.begun.elapsed().as_millis() as u64).saturating_sub(self.0.newest_ms.load(Relaxed));
-            if longest > PAUSE_MS || self.1.elapsed() > NO_SILENCE && now < PAUSE_MS {
+            if longest > STALL_MIN_MS || self.1.elapsed() > STALL_WINDOW && now < STALL_MIN_MS {
                 return longest;
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        patience.as_millis() as u64 // whether anything is lost is told at the end
+        timeout.as_millis() as u64 // the final audit reports any loss
     }
 }
 
 impl Listener {
-    /// Begins to listen; `first` hears of each event's first delivery as it comes in.
+    /// Starts consuming. Calls `first` on the first delivery of each event.
     pub(crate) fn start(bootstrap: &str, mut first: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
         let consumer = consumer(bootstrap, TOPIC)?;
         let finish = Arc::new(AtomicBool::new(false));
@@ -156,7 +156,7 @@ impl Listener {
                         continue;
                     };
                     let message = match message {
-                        Err(KafkaError::MessageConsumption(_)) if end.is_none() => continue, // a broker that died, perhaps
+                        Err(KafkaError::MessageConsumption(_)) if end.is_none() => continue, // a broker may be down
                         other => other?,
                     };
                     let seen = parse(&message)?;
@@ -173,10 +173,10 @@ impl Listener {
         Ok(Listener { thread, finish, delivered, received, silence_ms, begun, newest_ms })
     }
 
-    /// From now on, how long nothing new arrives.
-    pub(crate) fn silence(&self) -> Silence<'_> {
+    /// Starts measuring gaps between first deliveries.
+    pub(crate) fn watch_stall(&self) -> StallWatch<'_> {
         self.silence_ms.store(0, Relaxed);
-        Silence(self, Instant::now())
+        StallWatch(self, Instant::now())
     }
 
     /// Distinct events so far.
@@ -184,15 +184,15 @@ impl Listener {
         self.delivered.load(Relaxed)
     }
 
-    /// Messages so far, those that came again included; what `delivered` says is at least as new.
+    /// Messages received so far, including duplicates. A later call to `delivered` reflects at least these messages.
     pub(crate) fn received(&self) -> u64 {
         self.received.load(Acquire)
     }
 
-    /// Waits until that many distinct events are there; gives up when for `patience` none has come.
-    pub(crate) fn wait_for(&self, events: u64, patience: Duration) -> bool {
+    /// Waits for `events` distinct events. Returns false if no new event arrives within `timeout`.
+    pub(crate) fn wait_for(&self, events: u64, timeout: Duration) -> bool {
         let (mut last, mut since) = (self.delivered(), Instant::now());
-        while last < events && since.elapsed() < patience && !self.ended() {
+        while last < events && since.elapsed() < timeout && !self.ended() {
             std::thread::sleep(Duration::from_millis(20));
             if self.delivered() != last {
                 (last, since) = (self.delivered(), Instant::now());
@@ -201,37 +201,37 @@ impl Listener {
         last >= events
     }
 
-    /// Whether it gave up, over a message or the broker; `finish` says why.
+    /// Whether the consumer stopped on an invalid message or a broker error. `finish` returns the error.
     pub(crate) fn ended(&self) -> bool {
         self.thread.is_finished()
     }
 
-    /// Reads what is in the topic by now, then returns the count.
+    /// Consumes up to the current end of the topic and returns the audit.
     pub(crate) fn finish(self) -> Result<Audit> {
         self.finish.store(true, Relaxed);
         self.thread.join().map_err(|_| anyhow!("the consumer panicked"))?
     }
 }
 
-/// Messages in the topic, as its partitions' end offsets say.
+/// Counts the messages in a topic by summing its partitions' end offsets.
 pub(crate) fn messages(client: &BaseConsumer, topic: &str) -> Result<u64> {
     let mut sum = 0;
     for partition in 0..PARTITIONS {
         let (_, high) = client.fetch_watermarks(topic, partition, Duration::from_secs(10))?;
-        sum += u64::try_from(high).context("a partition's end is negative")?;
+        sum += u64::try_from(high).context("a partition has a negative end offset")?;
     }
     Ok(sum)
 }
 
-/// A client that can ask the broker; it fetches nothing by itself.
+/// Creates a client for offset queries. It has no assigned partitions.
 pub(crate) fn client(bootstrap: &str) -> Result<BaseConsumer> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", bootstrap).set("enable.auto.commit", "false");
-    config.set("group.id", "harness"); // the client insists on one; nothing is committed under it
+    config.set("group.id", "harness"); // required by the client, although no offsets are committed
     Ok(config.set("queued.max.messages.kbytes", "65536").create()?)
 }
 
-/// All that is in a topic by now.
+/// Audits all messages that are currently in a topic.
 pub(crate) fn read(bootstrap: &str, topic: &str) -> Result<Audit> {
     let (consumer, mut audit) = (consumer(bootstrap, topic)?, Audit::default());
     let end = messages(&consumer, topic)?;
@@ -267,7 +267,7 @@ fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     let event_id = id.and_then(|id| u128::from_str_radix(&id.replace('-', ""), 16).ok());
     match (key, seq, event_id) {
         (Some(key), Some(seq), Some(event_id)) => Ok(Seen { key, seq, event_id }),
-        _ => bail!("a message that nobody wrote: key {:?}, {} bytes", text(message.key()), payload.len()),
+        _ => bail!("unexpected message: key {:?}, {} bytes", text(message.key()), payload.len()),
     }
 }
 
@@ -289,8 +289,8 @@ mod tests {
     #[test]
     fn a_clean_run_counts_nothing() {
         let audit = audit(&[(1, 1), (2, 1), (1, 2), (1, 3)]);
-        assert_eq!((audit.delivered, audit.duplicated, audit.reordered, audit.foreign), (4, 0, 0, 0));
-        assert_eq!(audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)])), Wrong { lost: 0, foreign: 0 });
+        assert_eq!((audit.delivered, audit.duplicated, audit.reordered, audit.phantom), (4, 0, 0, 0));
+        assert_eq!(audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)])), Mismatch { lost: 0, phantom: 0 });
     }
 
     #[test]
@@ -309,20 +309,20 @@ mod tests {
     fn a_missing_event_is_lost() {
         let audit = audit(&[(1, 1), (1, 3)]);
         let wrong = audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)]));
-        assert_eq!((audit.reordered, wrong), (0, Wrong { lost: 2, foreign: 0 }));
+        assert_eq!((audit.reordered, wrong), (0, Mismatch { lost: 2, phantom: 0 }));
     }
 
     #[test]
     fn an_event_that_was_rolled_back_is_foreign() {
         let mut audit = audit(&[(1, 1)]);
         audit.take(Seen { key: 1, seq: 1, event_id: 7 });
-        assert_eq!((audit.duplicated, audit.foreign), (0, 1));
+        assert_eq!((audit.duplicated, audit.phantom), (0, 1));
         let committed = || [Seen { key: 1, seq: 1, event_id: 7 }].into_iter();
-        assert_eq!(audit.against(committed()).lost, 1, "the committed one never came");
+        assert_eq!(audit.against(committed()).lost, 1, "the committed event never arrived");
         let mut last = Audit::default();
         for (seq, event_id) in [(1, 7), (2, 8)] {
             last.take(Seen { key: 1, seq, event_id });
         }
-        assert_eq!(last.against(committed()), Wrong { lost: 0, foreign: 1 }, "the last of its key");
+        assert_eq!(last.against(committed()), Mismatch { lost: 0, phantom: 1 }, "a phantom at the end of its key");
     }
 }

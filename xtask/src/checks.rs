@@ -1,6 +1,6 @@
-//! The verbs that say whether the tree is in order: simulation, house rules, the whole of it.
+//! The small `cargo x` subcommands: `tidy`, `ci`, `sim` and `services`.
 
-use crate::{Told, shell, tidy};
+use crate::{AlreadyReported, shell, tidy};
 use anyhow::{Result, bail};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};
 use serde_json::json;
@@ -14,12 +14,12 @@ pub(crate) fn tidy() -> Result<()> {
     }
     println!("{}", json!({ "files": tree.len(), "problems": problems.len() }));
     if !problems.is_empty() {
-        bail!(Told(format!("{} problems", problems.len())));
+        bail!(AlreadyReported(format!("{} problems", problems.len())));
     }
     Ok(())
 }
 
-/// `cargo x ci`: the script that a build machine runs.
+/// `cargo x ci`: runs the CI script.
 pub(crate) fn ci() -> Result<()> {
     shell::run(shell::command("bash", &[".ci/run"]))
 }
@@ -31,14 +31,14 @@ pub(crate) fn sim(seeds: std::ops::Range<u64>) -> Result<()> {
     shell::run(shell::cargo(&run))
 }
 
-/// `cargo x services`: servers to play with.
+/// `cargo x services`: runs PostgreSQL and Kafka for manual experiments.
 pub(crate) fn services() -> Result<()> {
     let postgres = Postgres::start(PgVersion::V15)?;
     let kafka = Kafka::start()?;
-    kafka.create_topic("order", 6, &[])?; // where the README's event goes
+    kafka.create_topic("order", 6, &[])?; // the topic that the README's example uses
     println!("{}", json!({ "postgres": postgres.admin_url(), "kafka": kafka.bootstrap() }));
     eprintln!("data and logs: {}, {}", postgres.folder().display(), kafka.folder().display());
-    eprintln!("Ctrl-C ends them");
+    eprintln!("press Ctrl-C to stop the servers");
     tokio::runtime::Runtime::new()?.block_on(tokio::signal::ctrl_c())?;
     kafka.stop()?;
     postgres.stop()

@@ -1,14 +1,16 @@
-//! `cargo x crash`: writers at work, relays on one stream, and SIGKILL for one part of it again and again: a relay, a broker, the
-//! database. The truth is a journal that each transaction writes beside its events; a consumer says what of it arrived, in order.
-//! Moments and transactions come from a seed: a run can be repeated as far as the machine's own timing allows.
+//! `cargo x crash`: repeatedly sends SIGKILL to a relay, a broker or the database while writers publish events.
+//!
+//! Each transaction also records its events in a journal table. At the end, the journal is compared with the events
+//! that a consumer received. Kill times and transactions derive from a seed, so a run is repeatable apart from the
+//! machine's timing.
 
 mod matrix;
 mod relays;
 mod servers;
 
-use crate::audit::{Audit, Listener, Seen, Wrong};
+use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::world::{World, connect};
-use crate::{Told, load};
+use crate::{AlreadyReported, load};
 use anyhow::{Result, bail};
 use clap::Args;
 use postbox_engine::Rng;
@@ -21,37 +23,38 @@ use tokio::task::JoinSet;
 use tokio_postgres::{Client, Statement};
 
 const WRITERS: u64 = 4;
-/// Few enough that writers meet on the same aggregate all the time.
+/// Small, so that writers constantly contend for the same aggregates.
 const AGGREGATES: u64 = 100;
-/// Of each writer, from one transaction to the next: the relay's CPU is needed too, and a backlog builds up anyway while a lease runs out.
+/// The interval between one writer's transactions. It leaves CPU for the relay, and still builds a backlog while a
+/// lease expires.
 const PACE: Duration = Duration::from_millis(4);
-/// Events of one statement.
+/// The most events that one statement inserts.
 const BURST_MAX: u64 = 3_000;
 /// Long enough for a lease to run out and the backlog to drain.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone)]
 pub(crate) struct Options {
-    /// How often [default: 50; 10 for servers]
+    /// Number of kills [default: 50 for relays, 10 for servers]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     kills: Option<u64>,
-    /// Of the moments and the transactions; by default another one each time
+    /// Seed for kill times and transactions [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Into so many the stream is divided, which the relays share
+    /// Number of shards that the relays share
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256), conflicts_with = "servers")]
     shards: u16,
-    /// Kills one of three Kafka brokers instead of relays
+    /// Kill one of three Kafka brokers instead of a relay
     #[arg(long, group = "servers")]
     broker: bool,
-    /// Kills PostgreSQL instead, which comes back
+    /// Kill and restart PostgreSQL instead of a relay
     #[arg(long, group = "servers")]
     database: bool,
-    /// Kills the primary PostgreSQL instead and promotes its standby
+    /// Kill the PostgreSQL primary instead of a relay, and promote the standby
     #[arg(long, group = "servers")]
     failover: bool,
-    /// Crashes relays at every failpoint on each source, and around a send on each sink; or in all combinations with
-    /// this in their names, as sent/sqlite/kafka
+    /// Crash at every failpoint on each source, and around a send on each sink. With CELLS, run every
+    /// FAILPOINT/SOURCE/SINK combination whose name contains that text, such as sent/sqlite/kafka
     #[arg(long, value_name = "CELLS", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["kills", "seed", "servers"])]
     matrix: Option<String>,
 }
@@ -78,7 +81,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
     })
 }
 
-/// Another seed each time; it is printed, so that the run can be repeated.
+/// Derives a seed from the clock. The caller prints it so that the run can be repeated.
 fn new_seed() -> u64 {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     now.as_secs() ^ u64::from(now.subsec_nanos())
@@ -91,12 +94,12 @@ struct Writers {
 }
 
 impl Writers {
-    /// `patient`: the database may go away under them.
-    async fn start(world: &World, seed: u64, patient: bool) -> Result<Writers> {
+    /// Starts the writers. With `reconnect`, they tolerate database outages.
+    async fn start(world: &World, seed: u64, reconnect: bool) -> Result<Writers> {
         world.connect().await?.batch_execute(APP).await?;
         let (stop, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
         for w in 0..WRITERS {
-            tasks.spawn(write(world.url().to_owned(), Rng::new(seed ^ (w + 1)), stop.clone(), patient));
+            tasks.spawn(write(world.url().to_owned(), Rng::new(seed ^ (w + 1)), stop.clone(), reconnect));
         }
         Ok(Writers { tasks, stop })
     }
@@ -107,24 +110,24 @@ impl Writers {
     }
 }
 
-/// What a run did.
+/// The parameters and stall measurements of a run.
 struct Run {
     kills: u64,
     seed: u64,
-    /// How long nothing new arrived after each kill that could stop the flow, in milliseconds, the shortest first. None where
-    /// other shards go on.
+    /// How long delivery stalled after each measured kill, in milliseconds, ascending. Empty when relays are killed on
+    /// a sharded stream, because the other shards keep delivering.
     silent_ms: Vec<u64>,
-    /// The longest where a relay had been killed shortly before, too.
+    /// The longest stall after a kill that closely followed another kill.
     again_ms_max: Option<u64>,
 }
 
-/// What a run must end with: all that is in the journal has arrived, in order.
+/// Prints the result, and fails unless exactly the journal's events arrived in per-key order.
 async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
     let Run { kills, seed, silent_ms, again_ms_max } = run;
     let journal = journal(world).await?;
     let written = journal.len();
     let audit = listener.finish()?;
-    let Wrong { lost, foreign } = audit.against(journal.into_iter());
+    let Mismatch { lost, phantom } = audit.against(journal.into_iter());
     let Audit { delivered, reordered, duplicated, .. } = audit;
     let silent = |percent: usize| silent_ms.get((silent_ms.len() * percent).div_ceil(100).saturating_sub(1));
     println!(
@@ -133,9 +136,9 @@ async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
             "silent_ms_median": silent(50), "silent_ms_p99": silent(99), "silent_ms_max": silent(100),
             "again_ms_max": again_ms_max })
     );
-    if lost + reordered + foreign > 0 {
-        let what = format!("{lost} lost, {reordered} reordered, {foreign} delivered that never committed; seed {seed}");
-        bail!(Told(what));
+    if lost + reordered + phantom > 0 {
+        let what = format!("{lost} lost, {reordered} reordered, {phantom} delivered but never committed; seed {seed}");
+        bail!(AlreadyReported(what));
     }
     Ok(audit)
 }
@@ -143,8 +146,8 @@ async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
 /// Waits until as many events have arrived as were written.
 async fn arrived(world: &World, listener: &Listener) -> Result<()> {
     let written: i64 = world.connect().await?.query_one("SELECT count(*) FROM app.journal", &[]).await?.get(0);
-    if !listener.wait_for(written as u64, PATIENCE) {
-        eprintln!("{} of {written} arrived, then nothing for {PATIENCE:?}", listener.delivered());
+    if !listener.wait_for(written as u64, WAIT_TIMEOUT) {
+        eprintln!("{} of {written} arrived, then nothing for {WAIT_TIMEOUT:?}", listener.delivered());
     }
     Ok(())
 }
@@ -160,7 +163,7 @@ const EVENT: &str = "WITH event AS (
     VALUES ('order', $1::bigint::text, $2, 'order.changed', $3::text::json) RETURNING event_id)
   INSERT INTO app.journal SELECT $1, $2, event_id FROM event";
 
-/// Many events of one aggregate in one statement: what waits then is larger than what a relay takes at a time.
+/// Inserts many events of one aggregate at once, creating a backlog larger than one claim.
 const BURST: &str = "WITH aggregate AS (
     UPDATE app.aggregate SET version = version + $2 WHERE id = $1 RETURNING version - $2 AS before),
   event AS (
@@ -169,11 +172,11 @@ const BURST: &str = "WITH aggregate AS (
     FROM aggregate, generate_series(1, $2::bigint) n ORDER BY n RETURNING aggregate_seq, event_id)
   INSERT INTO app.journal SELECT $1, aggregate_seq, event_id FROM event";
 
-/// Transactions of all kinds until `stop`.
-async fn write(url: String, mut random: Rng, stop: Arc<AtomicBool>, patient: bool) -> Result<()> {
+/// Runs random transactions until `stop` is set.
+async fn write(url: String, mut random: Rng, stop: Arc<AtomicBool>, reconnect: bool) -> Result<()> {
     while !stop.load(Relaxed) {
         match write_while_connected(&url, &mut random, &stop).await {
-            Err(_) if patient => tokio::time::sleep(PACE * 10).await, // what became of its transaction the journal says
+            Err(_) if reconnect => tokio::time::sleep(PACE * 10).await, // the journal shows whether it committed
             ended => ended?,
         }
     }
@@ -183,16 +186,16 @@ async fn write(url: String, mut random: Rng, stop: Arc<AtomicBool>, patient: boo
 async fn write_while_connected(url: &str, random: &mut Rng, stop: &AtomicBool) -> Result<()> {
     let mut client = connect(url).await?;
     let statements = [client.prepare(CHANGE).await?, client.prepare(EVENT).await?, client.prepare(BURST).await?];
-    let mut beat = tokio::time::interval(PACE);
+    let mut ticker = tokio::time::interval(PACE);
     while !stop.load(Relaxed) {
-        beat.tick().await;
+        ticker.tick().await;
         transaction(&mut client, &statements, random).await?;
     }
     Ok(())
 }
 
-/// One business transaction. One in four has its transaction id long before it locks its aggregate, so that its
-/// events come with an old id; some hold several events, some go back to a savepoint, one in ten rolls back.
+/// Runs one business transaction. One in four takes its transaction id well before locking the aggregate, so its events
+/// have an old id. Some write several events or roll back to a savepoint, and one in ten rolls back entirely.
 async fn transaction(client: &mut Client, [change, event, burst]: &[Statement; 3], random: &mut Rng) -> Result<()> {
     let mut outer = client.transaction().await?;
     if random.below(4) == 0 {
@@ -218,7 +221,7 @@ async fn transaction(client: &mut Client, [change, event, burst]: &[Statement; 3
     Ok(())
 }
 
-/// What committed, as the database tells it.
+/// Reads the committed events from the journal.
 async fn journal(world: &World) -> Result<Vec<Seen>> {
     let rows = world.connect().await?.query("SELECT aggregate, seq, event_id::text FROM app.journal", &[]).await?;
     let seen = |row: &tokio_postgres::Row| {

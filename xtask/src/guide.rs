@@ -1,4 +1,5 @@
-//! The guide as a book. Its pages link to others of this repository, and these to more: all of them go in, each at its place in the tree.
+//! `cargo x guide`: builds the guide with mdBook. Every file that the guide links to, directly or indirectly, is
+//! included under its repository path so that relative links keep working.
 
 use crate::shell;
 use crate::tidy::{join, targets};
@@ -10,7 +11,7 @@ use std::fs;
 const SUMMARY: &str = "docs/guide/SUMMARY.md";
 const MDBOOK: &str = "0.5.4";
 
-/// Builds it below the target folder, with an mdBook of its own, and prints where it begins.
+/// Installs mdBook and builds the book, both under the target directory, then prints the path of the index page.
 pub(crate) fn guide() -> Result<()> {
     let target = shell::root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()));
     let (tools, book) = (target.join("tools"), target.join("guide"));
@@ -33,8 +34,8 @@ pub(crate) fn guide() -> Result<()> {
     summary += "\n# More\n\n";
     while let Some(place) = waiting.pop() {
         let (from, to) = (shell::root().join(&place), book.join("src").join(&place));
-        fs::create_dir_all(to.parent().context("a file is in a folder")?)?;
-        fs::copy(&from, to).with_context(|| format!("no file {place}"))?;
+        fs::create_dir_all(to.parent().context("the page has no parent directory")?)?;
+        fs::copy(&from, to).with_context(|| format!("cannot copy {place}"))?;
         if !place.ends_with(".md") {
             continue;
         }

@@ -1,6 +1,8 @@
-//! A build without a feature says so when it is asked for it. The tests are built with all features, so the question
-//! goes to the program itself, in the build that the README asks for and in one without Kafka. That one is a debug build
-//! and has the webhook, so that it shares all dependencies with the tests and costs three crates.
+//! Checks that a binary built without a feature rejects a configuration that needs it, and names the feature.
+//!
+//! Ordinary tests enable all features, so the full tier runs two other binaries: the default release build and a debug
+//! build without Kafka. The debug build keeps the webhook feature, so it shares all dependencies with the tests and
+//! recompiles only three crates.
 
 use crate::shell;
 use anyhow::{Result, ensure};
@@ -10,27 +12,27 @@ use std::process::Command;
 #[derive(Debug)]
 enum Build {
     WithoutKafka,
-    OfTheReadme,
+    Default,
 }
 
-/// A configuration, what this build lacks for it, and the feature that has it.
-struct Asked {
+/// A configuration that needs a missing feature, and two fragments of the expected error.
+struct Unsupported {
     config: &'static str,
     lacks: &'static str,
     feature: &'static str,
 }
 
-/// Which build, and what it is then asked for.
-const BUILDS: [(Build, &[Asked]); 2] = [
+/// Each build, with the configurations that it must reject.
+const BUILDS: [(Build, &[Unsupported]); 2] = [
     (
         Build::WithoutKafka,
         &[
-            Asked {
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9092\"\n",
                 lacks: "this build has no kafka sink",
                 feature: "--features kafka",
             },
-            Asked {
+            Unsupported {
                 config: "[schemas]\ndir = \"schemas\"\n",
                 lacks: "this build cannot look into events",
                 feature: "--features schemas",
@@ -38,14 +40,14 @@ const BUILDS: [(Build, &[Asked]); 2] = [
         ],
     ),
     (
-        Build::OfTheReadme,
+        Build::Default,
         &[
-            Asked {
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9093\"\nsecurity = \"ssl\"\n",
                 lacks: "this build has no TLS/SASL",
                 feature: "--features kafka-tls",
             },
-            Asked {
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9093\"\n\
                          security = \"sasl_ssl\"\nuser = \"u\"\npassword = \"p\"\n",
                 lacks: "this build has no TLS/SASL",
@@ -55,25 +57,25 @@ const BUILDS: [(Build, &[Asked]); 2] = [
     ),
 ];
 
-/// Asks each build for what it lacks.
+/// Runs each build against its unsupported configurations.
 ///
 /// # Errors
-/// One does not say so, or does not name the feature.
+/// Fails if a build does not exit with code 2 and the expected error.
 pub(crate) fn check() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    for (build, asked) in BUILDS {
+    for (build, cases) in BUILDS {
         let binary = match build {
             Build::WithoutKafka => shell::build_without_kafka()?,
-            Build::OfTheReadme => shell::build_postbox()?,
+            Build::Default => shell::build_postbox()?,
         };
-        for Asked { config, lacks, feature } in asked {
+        for Unsupported { config, lacks, feature } in cases {
             std::fs::write(folder.path().join("postbox.toml"), config)?;
             for command in ["relay", "check"] {
-                let (ended, said) = ask(&binary, folder.path(), command)?;
+                let (ended, printed) = run_command(&binary, folder.path(), command)?;
                 ensure!(
-                    ended == Some(2) && said.contains(lacks) && said.contains(feature),
-                    "`postbox {command}`, {build:?}, must end with 2 and say {lacks:?} and \
-                     {feature:?}; it ended with {ended:?} and said:\n{said}\nasked for:\n{config}"
+                    ended == Some(2) && printed.contains(lacks) && printed.contains(feature),
+                    "`postbox {command}`, {build:?}, must exit with code 2 and print {lacks:?} and \
+                     {feature:?}; it exited with {ended:?} and printed:\n{printed}\nconfiguration:\n{config}"
                 );
             }
         }
@@ -81,9 +83,9 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-/// How it ended, and all that it said.
-fn ask(binary: &Path, folder: &Path, command: &str) -> Result<(Option<i32>, String)> {
+/// Runs a command and returns its exit code and combined output.
+fn run_command(binary: &Path, folder: &Path, command: &str) -> Result<(Option<i32>, String)> {
     let output = Command::new(binary).arg(command).current_dir(folder).env_clear().output()?;
-    let said = [output.stdout, output.stderr].concat();
-    Ok((output.status.code(), String::from_utf8_lossy(&said).into_owned()))
+    let printed = [output.stdout, output.stderr].concat();
+    Ok((output.status.code(), String::from_utf8_lossy(&printed).into_owned()))
 }

@@ -1,6 +1,8 @@
-//! What writers do: numbered events, one per transaction. Event n belongs to aggregate `n % KEYS` and is its
-//! `n / KEYS + 1`-th; a writer has every `writers`-th number, so all events of an aggregate come from one writer,
-//! in order, and what must arrive is known without asking the database.
+//! Load generators for benchmarks and soak runs. They write numbered events, one per transaction.
+//!
+//! Event `n` has aggregate `n % KEYS` and sequence number `n / KEYS + 1`. Event numbers are dealt round-robin to the
+//! writers, so each aggregate has a single writer. The expected deliveries are therefore known without querying the
+//! database.
 
 use crate::audit::Seen;
 use crate::world::{World, connect};
@@ -11,30 +13,30 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Aggregates; a multiple of every number of writers that is used here.
+/// The number of aggregates. It must be a multiple of every writer count in use.
 pub(crate) const KEYS: u64 = 9_600;
 
 pub(crate) const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
     VALUES ('order', $1, $2, 'order.placed', $3::text::json, '{\"correlation_id\": \"7c9e6679-7425-40de-944b-e07fc1f90ae7\"}')";
 
-/// Where event `n` belongs.
+/// Returns the key and sequence number of event `n`.
 pub(crate) fn place(n: u64) -> Seen {
     Seen { key: n % KEYS, seq: n / KEYS + 1, event_id: 0 }
 }
 
-/// The number of an event; `place` the other way round.
+/// Returns the number of an event. This is the inverse of `place`.
 pub(crate) fn number(seen: Seen) -> u64 {
     (seen.seq - 1) * KEYS + seen.key
 }
 
-/// A JSON payload of `bytes` bytes that says its sequence.
+/// Builds a JSON payload of `bytes` bytes that contains the sequence number.
 pub(crate) fn payload(seq: u64, bytes: usize) -> String {
     let head = format!("{{\"seq\":{seq},\"fill\":\"");
     let width = bytes.saturating_sub(head.len() + 2);
     format!("{head}{:x<width$}\"}}", "")
 }
 
-/// What each writer has committed so far.
+/// The number of events that each writer has committed.
 #[derive(Clone)]
 pub(crate) struct Written(Arc<Vec<AtomicU64>>);
 
@@ -48,21 +50,21 @@ impl Written {
     pub(crate) fn events(&self) -> u64 {
         self.0.iter().map(|n| n.load(Relaxed)).sum()
     }
-    /// The next number of a writer.
+    /// The number of this writer's next event.
     pub(crate) fn next(&self, writer: usize) -> u64 {
         writer as u64 + self.0[writer].load(Relaxed) * self.writers() as u64
     }
     pub(crate) fn committed(&self, writer: usize) {
         self.0[writer].fetch_add(1, Relaxed);
     }
-    /// All that must arrive.
+    /// The committed events, all of which must be delivered.
     pub(crate) fn truth(&self) -> impl Iterator<Item = Seen> {
         let writers = self.writers() as u64;
         (0..writers).flat_map(move |w| (0..self.0[w as usize].load(Relaxed)).map(move |i| place(w + i * writers)))
     }
 }
 
-/// Writes without pause for `time`, one event per transaction, each writer over its own connection.
+/// Writes in a closed loop for `time`, with one connection per writer. Returns events per second.
 pub(crate) async fn write_for(world: &World, written: &Written, size: usize, time: Duration) -> Result<f64> {
     let (before, start, mut tasks) = (written.events(), Instant::now(), JoinSet::new());
     for writer in 0..written.writers() {
@@ -83,8 +85,8 @@ pub(crate) async fn write_for(world: &World, written: &Written, size: usize, tim
     Ok((written.events() - before) as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Writes these events, one per transaction, so many a second from `begin` on, whatever the database answers (an open loop);
-/// `committed` hears of each by its number.
+/// Writes `events` at `rate` per second from `begin`, on a schedule that ignores response times (an open loop). Calls
+/// `committed` with the number of each committed event.
 pub(crate) fn write_steadily(
     world: &World,
     writers: u64,
@@ -94,7 +96,7 @@ pub(crate) fn write_steadily(
     begin: Instant,
     committed: impl Fn(u64) + Clone + Send + 'static,
 ) -> JoinSet<Result<()>> {
-    assert!(KEYS.is_multiple_of(writers), "an aggregate has one writer");
+    assert!(KEYS.is_multiple_of(writers), "each aggregate must have a single writer");
     let mut tasks = JoinSet::new();
     for writer in 0..writers {
         let (url, committed, events) = (world.url().to_owned(), committed.clone(), events.clone());
@@ -116,7 +118,7 @@ pub(crate) fn write_steadily(
     tasks
 }
 
-/// Waits for all; the first error ends the rest.
+/// Waits for all writers. The first error cancels the others.
 pub(crate) async fn all(mut tasks: JoinSet<Result<()>>) -> Result<()> {
     while let Some(done) = tasks.join_next().await {
         done.context("a writer panicked")??;
@@ -124,12 +126,12 @@ pub(crate) async fn all(mut tasks: JoinSet<Result<()>>) -> Result<()> {
     Ok(())
 }
 
-/// Which aggregates the events of a backlog belong to. Each kind has its own, and those of one aggregate have one writer.
+/// How a backlog is distributed over aggregates. The variants use disjoint aggregates, each with a single writer.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Spread {
-    /// As `place` has it.
+    /// Round-robin over `KEYS` aggregates.
     Even,
-    /// Every second event belongs to one aggregate, the others as above.
+    /// Every second event belongs to one hot aggregate. The rest are spread evenly.
     Hot,
     /// A million aggregates.
     Wide,
@@ -149,7 +151,7 @@ impl Spread {
         Seen { key, seq: seq + 1, event_id: 0 }
     }
 
-    /// The same in SQL: the aggregate, and its events before this one.
+    /// The SQL equivalent of `place`: expressions for the aggregate and its count of earlier events.
     fn sql(self) -> (String, String) {
         match self {
             Spread::Even => (format!("n % {KEYS}"), format!("n / {KEYS}")),
@@ -175,9 +177,9 @@ BEGIN
   END LOOP;
 END $$";
 
-/// Fills the outbox with the events `first .. past`, one per transaction, by two writers inside the server that do
-/// not wait for the disk (`synchronous_commit = off`): the rows are those of two million single transactions, the
-/// hour that these would take is not part of what is measured.
+/// Fills the outbox with events `first..past`, one per transaction, from two server-side loops. With
+/// `synchronous_commit = off`, the rows are the same as those of ordinary transactions, without the hour that two
+/// million durable commits would take.
 pub(crate) async fn fill(world: &World, spread: Spread, first: u64, past: u64, size: usize) -> Result<()> {
     let (key, seq) = spread.sql();
     world.connect().await?.batch_execute(&FILL.replace("{key}", &key).replace("{seq}", &seq)).await?;

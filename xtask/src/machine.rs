@@ -1,4 +1,5 @@
-//! How busy the machine was with what is not ours: a figure taken beside a compiler says little about the relay.
+//! Reads CPU usage from `/proc`. Benchmarks report the load from unrelated processes, such as a compiler, because it
+//! distorts their results.
 
 use anyhow::{Context, Result};
 use std::collections::HashMap;
@@ -7,19 +8,19 @@ use std::time::Instant;
 /// The kernel counts CPU time in hundredths of a second, on every Linux that we build for.
 pub(crate) const TICK_US: u64 = 10_000;
 
-/// Counts from its start on.
-pub(crate) struct Watch {
+/// Measures CPU usage from the moment it is started.
+pub(crate) struct CpuMonitor {
     start: Instant,
     busy: u64,
     ours: u64,
 }
 
-impl Watch {
-    pub(crate) fn start() -> Result<Watch> {
-        Ok(Watch { start: Instant::now(), busy: busy()?, ours: ours()? })
+impl CpuMonitor {
+    pub(crate) fn start() -> Result<CpuMonitor> {
+        Ok(CpuMonitor { start: Instant::now(), busy: busy()?, ours: ours()? })
     }
 
-    /// Cores that were busy, on average, with processes that neither this one nor its children started.
+    /// The average number of cores used by processes other than this process and its descendants.
     pub(crate) fn foreign_cores(&self) -> Result<f64> {
         let foreign = (busy()? - self.busy).saturating_sub(ours()? - self.ours);
         let seconds = foreign as f64 * TICK_US as f64 / 1e6;
@@ -27,27 +28,27 @@ impl Watch {
     }
 }
 
-/// Ticks of all CPUs outside idle and waiting.
+/// Ticks of all CPUs, excluding idle and iowait.
 fn busy() -> Result<u64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let line =
         stat.lines().next().and_then(|l| l.strip_prefix("cpu ")).context("/proc/stat does not begin with cpu")?;
     let ticks: Vec<u64> = line.split_whitespace().filter_map(|t| t.parse().ok()).collect();
-    // user, nice, system, idle, iowait, irq, softirq; what virtual guests take is in user already.
+    // The columns are user, nice, system, idle, iowait, irq and softirq. Guest time is included in user.
     Ok(ticks.iter().enumerate().filter(|(n, _)| ![3, 4].contains(n) && *n < 7).map(|(_, t)| t).sum())
 }
 
 /// Ticks of this process and of its descendants.
 fn ours() -> Result<u64> {
-    family(std::process::id())
+    process_tree_ticks(std::process::id())
 }
 
-/// Ticks of a process and of all that descend from it, with those that they have buried.
-pub(crate) fn family(root: u32) -> Result<u64> {
+/// Ticks of a process and its descendants, including children that they have reaped.
+pub(crate) fn process_tree_ticks(root: u32) -> Result<u64> {
     let mut processes = HashMap::new();
     for entry in std::fs::read_dir("/proc")? {
         let pid = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
-        // A process may end while we look; then it counts with its parent.
+        // A process may exit during the scan. Its time then counts towards its parent.
         if let Some((pid, times)) = pid.and_then(|pid| Some((pid, times(pid)?))) {
             processes.insert(pid, times);
         }
@@ -61,23 +62,23 @@ pub(crate) fn family(root: u32) -> Result<u64> {
         }
         true
     };
-    Ok(processes.iter().filter(|(pid, _)| descends(**pid)).map(|(_, t)| t.own + t.buried).sum())
+    Ok(processes.iter().filter(|(pid, _)| descends(**pid)).map(|(_, t)| t.own + t.reaped).sum())
 }
 
-/// What the kernel counts about a process, in ticks.
+/// The CPU times of a process, in ticks.
 pub(crate) struct Times {
     parent: u32,
     pub(crate) own: u64,
-    buried: u64,
+    reaped: u64,
 }
 
-/// Of one process, while it is there.
+/// Reads the CPU times of a process, or returns `None` if it has exited.
 pub(crate) fn times(pid: u32) -> Option<Times> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name in brackets may hold anything. After it: state, ppid, .., utime, stime, cutime, cstime.
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let tick = |n: usize| fields.get(n)?.parse::<u64>().ok();
-    Some(Times { parent: fields.get(1)?.parse().ok()?, own: tick(11)? + tick(12)?, buried: tick(13)? + tick(14)? })
+    Some(Times { parent: fields.get(1)?.parse().ok()?, own: tick(11)? + tick(12)?, reaped: tick(13)? + tick(14)? })
 }
 
 #[cfg(test)]
@@ -89,8 +90,8 @@ mod tests {
         let (busy_before, ours_before) = (busy().unwrap(), ours().unwrap());
         let start = Instant::now();
         while ours().unwrap() - ours_before < 20 {
-            assert!(start.elapsed().as_secs() < 60, "a busy loop of 0.2 s is not seen");
+            assert!(start.elapsed().as_secs() < 60, "0.2 s of CPU time was not counted");
         }
-        assert!(busy().unwrap() - busy_before >= 15, "the machine was as busy as we were");
+        assert!(busy().unwrap() - busy_before >= 15, "the machine's CPU time must include this process");
     }
 }

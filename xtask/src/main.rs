@@ -1,11 +1,13 @@
-//! `cargo x`: the project's own commands. Each verb that measures or counts ends with one line of JSON on stdout;
-//! progress and talk go to stderr. Nothing here is part of the product.
+//! `cargo x`: development tasks such as tests, simulation, crash tests and benchmarks. This crate is not shipped.
+//!
+//! Subcommands that produce results end with one line of JSON on stdout. Progress goes to stderr.
 
 mod audit;
 mod bench;
 mod checks;
 mod crash;
 mod guide;
+mod latencies;
 mod lean;
 mod load;
 mod machine;
@@ -15,7 +17,6 @@ mod shell;
 mod soak;
 mod tidy;
 mod tiers;
-mod way;
 mod world;
 
 use anyhow::{Context, Result, anyhow};
@@ -24,34 +25,34 @@ use serde_json::json;
 use std::process::ExitCode;
 
 #[derive(Parser)]
-#[command(name = "cargo x", about = "The project's own commands", after_help = EXAMPLES)]
+#[command(name = "cargo x", about = "Development tasks for postbox", after_help = EXAMPLES)]
 struct Args {
     #[command(subcommand)]
-    verb: Verb,
+    task: Task,
 }
 
 const EXAMPLES: &str = "Examples:
-  cargo x test                      the fast tier: every source and sink, on real servers
-  cargo x test --full               adds other server versions, examples, lean builds, benchmarks and long crash runs
-  cargo x test -- --test e2e upgrade      only the tests with this name
-  cargo x sim --seeds 20000         the engine under 20,000 seeded schedules of failure
-  cargo x sim --seed 4711           one schedule again
-  cargo x crash --kills 50          real PostgreSQL and Kafka, two relays, 50 times SIGKILL
-  cargo x crash --broker            the same for one of three brokers; --database, --failover: for PostgreSQL
-  cargo x crash --matrix            a crash at every failpoint on each source, and around a send on each sink
-  cargo x crash --matrix sent/sqlite/kafka      one of these
-  cargo x mutate                    without each important mechanism in turn, its test must fail
-  cargo x mutate case_r1            one of these
-  cargo x soak --minutes 30         a steady rate with the broker out for 10 minutes: memory, backlog, recovery
-  cargo x bench s4                  2 million waiting events into Kafka
-  cargo x bench s1 s4 s2 --small    whether these scenarios run, in a minute
-  cargo x guide                     the guide as a book, in target/guide
-  cargo x services                  PostgreSQL and Kafka to play with, until Ctrl-C
-  cargo x ci                        all that must be green before a merge";
+  cargo x test                              Run the fast tier: every source and sink, on real servers
+  cargo x test --full                       Add more server versions, examples, lean builds, benchmarks and crash runs
+  cargo x test -- --test e2e upgrade        Run only the end-to-end tests that match `upgrade`
+  cargo x sim --seeds 20000                 Simulate the engine under 20,000 fault schedules
+  cargo x sim --seed 4711                   Replay one schedule
+  cargo x crash --kills 50                  Kill one of two relays 50 times, with real PostgreSQL and Kafka
+  cargo x crash --broker                    Kill Kafka brokers instead (--database or --failover for PostgreSQL)
+  cargo x crash --matrix                    Crash at every failpoint on each source, and around a send on each sink
+  cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
+  cargo x mutate                            Remove each safety mechanism in turn and check that its test fails
+  cargo x mutate case_r1                    Run only the mutations that match `case_r1`
+  cargo x soak --minutes 30                 Track memory, backlog and recovery through a 10-minute broker outage
+  cargo x bench s4                          Drain a backlog of 2 million events into Kafka
+  cargo x bench s1 s4 s2 --small            Smoke-test three benchmarks in about a minute
+  cargo x guide                             Build the guide as HTML in target/guide
+  cargo x services                          Run PostgreSQL and Kafka until Ctrl-C
+  cargo x ci                                Run the checks required before a merge";
 
 #[derive(Subcommand)]
-enum Verb {
-    /// Installs and starts what the tests need, and runs the fast tier; arguments after `--` go to `cargo test`
+enum Task {
+    /// Install test dependencies and run the fast test tier. Arguments after `--` go to `cargo test`
     Test {
         /// Run the full tier
         #[arg(long)]
@@ -59,94 +60,95 @@ enum Verb {
         #[arg(last = true)]
         cargo: Vec<String>,
     },
-    /// Runs the engine under seeded schedules of failure, in virtual time
+    /// Simulate the engine under seeded fault schedules, in virtual time
     Sim {
-        /// How many schedules [default: 1000, or the one of --seed]
+        /// Number of seeds to run [default: 1000, or 1 with --seed]
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: Option<u64>,
         /// The first seed [default: 0]
         #[arg(long)]
         seed: Option<u64>,
     },
-    /// Kills real relays, brokers or databases under load, and counts what a consumer receives
+    /// Kill real relays, brokers or databases under load, and verify what a consumer receives
     Crash(crash::Options),
-    /// Takes one important mechanism after the other out of a copy of the tree; the test that guards it must fail
+    /// Run mutation tests: remove each safety mechanism from a copy of the repository and check that its test fails
     Mutate {
-        /// A part of the test's name, or of the file's [default: all]
+        /// Run only mutations whose test name or file path contains this text [default: all]
         #[arg(default_value = "", hide_default_value = true)]
         filter: String,
     },
-    /// Writes events at a steady rate for long, with the broker out in the middle; watches memory, backlog and its age
+    /// Run a long, steady load with a broker outage in the middle, tracking memory and the backlog's size and age
     Soak(soak::Options),
-    /// Measures; see docs/benchmarks.md. One line of JSON for each scenario; s2 comes last
+    /// Run benchmarks (see docs/benchmarks.md). Prints one line of JSON per scenario; s2 runs last
     Bench {
         #[arg(required = true)]
         scenarios: Vec<bench::Scenario>,
         #[command(flatten)]
         scale: bench::Scale,
     },
-    /// Builds the guide as a book, to be read in a browser
+    /// Build the guide as HTML with mdBook
     Guide,
-    /// PostgreSQL 15 and Kafka on free ports, until Ctrl-C
+    /// Run PostgreSQL 15 and Kafka on free ports until Ctrl-C
     Services,
-    /// Checks the rules of the house: sizes, words, arrows between crates, documents, requirements
+    /// Lint the repository: file sizes, forbidden words, crate dependencies, documents and requirements
     Tidy,
-    /// All that must be green before a merge; the same script that runs on a new machine
+    /// Run the CI script, with all checks required before a merge
     Ci,
 }
 
-impl Verb {
-    /// It measures or counts, and ends with a line of JSON in any case.
-    fn has_a_line(&self) -> bool {
-        !matches!(self, Verb::Services | Verb::Guide | Verb::Ci)
+impl Task {
+    /// Whether the subcommand must end with a line of JSON, even when it fails.
+    fn prints_json(&self) -> bool {
+        !matches!(self, Task::Services | Task::Guide | Task::Ci)
     }
 }
 
-/// What went wrong was told by a line of JSON already.
+/// A failure whose JSON result line is already printed, so `main` must not print another.
 #[derive(Debug)]
-struct Told(String);
+struct AlreadyReported(String);
 
-impl std::fmt::Display for Told {
+impl std::fmt::Display for AlreadyReported {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Told {}
+impl std::error::Error for AlreadyReported {}
 
 fn main() -> ExitCode {
-    let verb = Args::parse().verb;
-    let has_a_line = verb.has_a_line();
-    let result = std::panic::catch_unwind(|| run(verb)).unwrap_or_else(|_| Err(anyhow!("it panicked: see above")));
+    let task = Args::parse().task;
+    let prints_json = task.prints_json();
+    let result = std::panic::catch_unwind(|| run(task))
+        .unwrap_or_else(|_| Err(anyhow!("the task panicked; see the output above")));
     let Err(error) = result else { return ExitCode::SUCCESS };
-    if has_a_line && !error.is::<Told>() {
+    if prints_json && !error.is::<AlreadyReported>() {
         println!("{}", json!({ "error": format!("{error:#}") }));
     }
     eprintln!("cargo x: {error:#}");
     ExitCode::FAILURE
 }
 
-fn run(verb: Verb) -> Result<()> {
+fn run(task: Task) -> Result<()> {
     if matches!(
-        verb,
-        Verb::Test { .. } | Verb::Crash(_) | Verb::Mutate { .. } | Verb::Soak(_) | Verb::Bench { .. } | Verb::Services
+        task,
+        Task::Test { .. } | Task::Crash(_) | Task::Mutate { .. } | Task::Soak(_) | Task::Bench { .. } | Task::Services
     ) {
-        let packages = if matches!(verb, Verb::Test { full: true, .. }) { "examples" } else { "servers" };
+        let packages = if matches!(task, Task::Test { full: true, .. }) { "examples" } else { "servers" };
         shell::run(shell::command("bash", &[".ci/packages", packages]))?;
     }
-    match verb {
-        Verb::Test { full, cargo } => tiers::run(full, &cargo),
-        Verb::Sim { seeds, seed } => {
+    match task {
+        Task::Test { full, cargo } => tiers::run(full, &cargo),
+        Task::Sim { seeds, seed } => {
             let (first, count) = (seed.unwrap_or(0), seeds.unwrap_or(if seed.is_some() { 1 } else { 1_000 }));
-            checks::sim(first..first.checked_add(count).context("there are no seeds beyond 2^64")?)
+            checks::sim(first..first.checked_add(count).context("--seed plus --seeds must be less than 2^64")?)
         }
-        Verb::Crash(options) => crash::run(options),
-        Verb::Mutate { filter } => mutate::run(&filter),
-        Verb::Soak(options) => soak::run(options),
-        Verb::Bench { scenarios, scale } => bench::run(scenarios, scale),
-        Verb::Services => checks::services(),
-        Verb::Guide => guide::guide(),
-        Verb::Tidy => checks::tidy(),
-        Verb::Ci => checks::ci(),
+        Task::Crash(options) => crash::run(options),
+        Task::Mutate { filter } => mutate::run(&filter),
+        Task::Soak(options) => soak::run(options),
+        Task::Bench { scenarios, scale } => bench::run(scenarios, scale),
+        Task::Services => checks::services(),
+        Task::Guide => guide::guide(),
+        Task::Tidy => checks::tidy(),
+        Task::Ci => checks::ci(),
     }
 }

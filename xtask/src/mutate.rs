@@ -1,29 +1,30 @@
-//! `cargo x mutate`: takes one important mechanism after the other out of a copy of the tree, and demands that the test
-//! which guards it fails, for the reason that it has. What survives shows a test that is missing. The tree itself is never touched.
+//! `cargo x mutate`: mutation testing. Removes one safety mechanism at a time from a copy of the repository and checks
+//! that the test guarding it fails with the expected message. A surviving mutation reveals a gap in the tests. The
+//! working tree is never modified.
 
 mod copy;
 mod list;
 
-use crate::Told;
+use crate::AlreadyReported;
 use anyhow::{Result, bail, ensure};
 use copy::Copy;
 pub(crate) use list::MUTATIONS;
 use serde_json::json;
 use std::time::Instant;
 
-/// One mechanism less, and who must notice.
+/// A source edit that removes one mechanism, and the test that must detect it.
 #[derive(Debug)]
 pub(crate) struct Mutation {
-    /// What is missing then, with its case in docs/cases.md.
+    /// The removed mechanism, with its case id from docs/cases.md.
     pub(crate) without: &'static str,
     pub(crate) file: &'static str,
-    /// Stands in the file once.
+    /// The text to replace with `instead`. It must occur exactly once in `file`.
     pub(crate) text: &'static str,
     pub(crate) instead: &'static str,
-    /// The binary that the test is in, and its name.
+    /// The test binary that contains `test`.
     pub(crate) binary: &'static str,
     pub(crate) test: &'static str,
-    /// A part of what the failing test says, so that no broken SQL and no missing server passes for it.
+    /// A fragment of the expected failure, so that invalid SQL or a missing server does not count as detection.
     pub(crate) says: &'static str,
 }
 
@@ -31,27 +32,27 @@ pub(crate) struct Mutation {
 enum Outcome {
     Caught,
     Survived,
-    /// It does not compile, or the test fails for another reason.
+    /// The mutated code does not compile, or the test fails for another reason.
     Unclear(String),
 }
 
-/// `filter`: a part of the test's name, or of the file's.
+/// Runs the mutations whose test name or file path contains `filter`.
 pub(crate) fn run(filter: &str) -> Result<()> {
     let chosen: Vec<&Mutation> =
         MUTATIONS.iter().filter(|m| m.test.contains(filter) || m.file.contains(filter)).collect();
     ensure!(!chosen.is_empty(), "no mutation has {filter:?} in the name of its test or file");
     let copy = Copy::of_repository()?;
-    eprintln!("the tests as they are, in {} ..", copy.root.display());
-    let said = copy.test(&chosen)?;
+    eprintln!("running the tests without mutations in {}", copy.root.display());
+    let printed = copy.test(&chosen)?;
     for m in &chosen {
-        let (passed, failed) = count(m.test, &said);
-        ensure!(passed > 0 && failed == 0, "`{}` does not pass without any mutation:\n{}", m.test, tail(&said));
+        let (passed, failed) = count(m.test, &printed);
+        ensure!(passed > 0 && failed == 0, "`{}` does not pass on unmodified code:\n{}", m.test, tail(&printed));
     }
     let mut missed = Vec::new();
     for m in &chosen {
         let begin = Instant::now();
-        let said = copy.changed(m, || copy.test(&[m]))?;
-        let (outcome, took) = (judge(m, &said), begin.elapsed().as_secs());
+        let printed = copy.changed(m, || copy.test(&[m]))?;
+        let (outcome, took) = (judge(m, &printed), begin.elapsed().as_secs());
         eprintln!("{:<10}{took:>4} s   {:<64}{}", word(&outcome), m.without, m.test);
         if let Outcome::Unclear(why) = &outcome {
             eprintln!("{why}");
@@ -62,7 +63,7 @@ pub(crate) fn run(filter: &str) -> Result<()> {
     }
     println!("{}", json!({ "mutations": chosen.len(), "caught": chosen.len() - missed.len(), "missed": missed }));
     if !missed.is_empty() {
-        bail!(Told(format!("{} of {} mechanisms can be taken out unnoticed", missed.len(), chosen.len())));
+        bail!(AlreadyReported(format!("{} of {} mutations were not caught", missed.len(), chosen.len())));
     }
     Ok(())
 }
@@ -75,27 +76,27 @@ fn word(outcome: &Outcome) -> &'static str {
     }
 }
 
-/// How often a test passed and failed, by what `cargo test` wrote: one may run on several versions of a server.
-fn count(test: &str, said: &str) -> (usize, usize) {
+/// Counts a test's passes and failures in `cargo test` output. A test may run once per server version.
+fn count(test: &str, printed: &str) -> (usize, usize) {
     let ended = |how: &str| {
-        let ran = said.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(how));
+        let ran = printed.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(how));
         ran.filter(|name| name.split("::").any(|part| part == test)).count()
     };
     (ended(" ... ok"), ended(" ... FAILED"))
 }
 
-fn judge(m: &Mutation, said: &str) -> Outcome {
-    match count(m.test, said) {
+fn judge(m: &Mutation, printed: &str) -> Outcome {
+    match count(m.test, printed) {
         (1.., _) => Outcome::Survived,
-        (0, 1..) if said.contains(m.says) => Outcome::Caught,
-        _ => Outcome::Unclear(format!("expected the test to say {:?}:\n{}", m.says, tail(said))),
+        (0, 1..) if printed.contains(m.says) => Outcome::Caught,
+        _ => Outcome::Unclear(format!("expected the test output to contain {:?}:\n{}", m.says, tail(printed))),
     }
 }
 
-/// The end of it, where compilers and tests say what is wrong.
-fn tail(said: &str) -> String {
+/// Returns the last lines of the output, where compilers and tests report errors.
+fn tail(printed: &str) -> String {
     const LINES: usize = 40;
-    let lines: Vec<&str> = said.lines().filter(|line| !line.trim().is_empty()).collect();
+    let lines: Vec<&str> = printed.lines().filter(|line| !line.trim().is_empty()).collect();
     lines[lines.len().saturating_sub(LINES)..].join("\n")
 }
 

@@ -1,4 +1,4 @@
-//! The product's relay as a process: started, killed, stopped, and what the kernel counts about it.
+//! Controls a `postbox relay` child process and reads its log, CPU time and memory use.
 
 use crate::machine;
 use anyhow::{Context, Result, bail, ensure};
@@ -16,11 +16,11 @@ pub(crate) struct Relay {
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Relay {
-    /// Starts it; what it says is appended to `log`.
+    /// Starts the relay and appends its output to `log`.
     pub(crate) fn spawn(mut command: Command, log: PathBuf) -> Result<Relay> {
         let file = File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-        let child = command.spawn().context("cannot start the relay; setpriv is in the package util-linux")?;
+        let child = command.spawn().context("cannot start the relay; hint: install util-linux for `setpriv`")?;
         Ok(Relay { child, log })
     }
 
@@ -28,10 +28,10 @@ impl Relay {
         self.child.id()
     }
 
-    /// SIGKILL, and the wait until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Errors
-    /// It had ended before, by itself; with the end of its log.
+    /// Fails with the end of the log if the relay had already exited.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.alive()?;
         self.child.kill()?;
@@ -39,26 +39,26 @@ impl Relay {
         Ok(())
     }
 
-    /// SIGTERM; it must drain and exit with 0.
+    /// Sends SIGTERM and checks that the relay drains and exits with code 0.
     pub(crate) fn stop(mut self) -> Result<()> {
         self.alive()?;
         self.terminate()?;
         let status = self.ended(STOP_TIMEOUT).context("after SIGTERM")?;
-        ensure!(status.success(), "the relay ended with {status}:\n{}", self.log_tail());
+        ensure!(status.success(), "the relay exited with {status}:\n{}", self.log_tail());
         Ok(())
     }
 
-    /// SIGTERM, and no wait.
+    /// Sends SIGTERM without waiting.
     pub(crate) fn terminate(&self) -> Result<()> {
         let term = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status()?;
-        ensure!(term.success(), "kill -TERM ended with {term}");
+        ensure!(term.success(), "kill -TERM exited with {term}");
         Ok(())
     }
 
-    /// How it ended, by itself or because it was asked to.
+    /// Waits for the relay to exit and returns its status.
     ///
     /// # Errors
-    /// It has not, for so long; with the end of its log.
+    /// Fails with the end of the log if the relay is still running after `within`.
     pub(crate) fn ended(&mut self, within: Duration) -> Result<ExitStatus> {
         let deadline = Instant::now() + within;
         while Instant::now() < deadline {
@@ -67,30 +67,30 @@ impl Relay {
                 None => std::thread::sleep(Duration::from_millis(20)),
             }
         }
-        bail!("the relay did not end within {within:?}:\n{}", self.log_tail())
+        bail!("the relay did not exit within {within:?}:\n{}", self.log_tail())
     }
 
     /// # Errors
-    /// It has ended by itself; with the end of its log.
+    /// Fails with the end of the log if the relay has exited.
     pub(crate) fn alive(&mut self) -> Result<()> {
         match self.child.try_wait()? {
-            Some(status) => bail!("the relay ended by itself with {status}:\n{}", self.log_tail()),
+            Some(status) => bail!("the relay exited unexpectedly with {status}:\n{}", self.log_tail()),
             None => Ok(()),
         }
     }
 
     /// CPU time of all its threads, user and system.
     pub(crate) fn cpu_us(&self) -> Result<u64> {
-        let times = machine::times(self.pid()).with_context(|| format!("the relay ended:\n{}", self.log_tail()))?;
+        let times = machine::times(self.pid()).with_context(|| format!("the relay exited:\n{}", self.log_tail()))?;
         Ok(times.own * machine::TICK_US)
     }
 
-    /// The most memory it ever had in RAM.
+    /// Peak resident memory.
     pub(crate) fn rss_max_mb(&self) -> Result<f64> {
         self.memory_mb("VmHWM:")
     }
 
-    /// What it has in RAM now.
+    /// Current resident memory.
     pub(crate) fn rss_mb(&self) -> Result<f64> {
         self.memory_mb("VmRSS:")
     }
@@ -103,8 +103,8 @@ impl Relay {
         Ok((kb / 102.4).round() / 10.0)
     }
 
-    /// How many lines of its log have one of these texts.
-    pub(crate) fn said(&self, texts: &[&str]) -> usize {
+    /// Counts the log lines that contain any of `texts`.
+    pub(crate) fn count_log_lines(&self, texts: &[&str]) -> usize {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         log.lines().filter(|line| texts.iter().any(|text| line.contains(text))).count()
     }
@@ -118,7 +118,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Both fail only when it is gone already.
+        // These calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,16 +1,17 @@
-//! Running other programs: the command is shown, its failure is an error that names it.
+//! Helpers for running external commands and building the `postbox` binary. Errors include the failed command line.
 
-use crate::Told;
+use crate::AlreadyReported;
 use anyhow::{Context, Result, bail};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The top folder of the checkout that we are in, which may not be the one that this was built from: several can share what is built.
+/// The root of the current checkout. It may differ from the checkout that built xtask, because checkouts can share a
+/// target directory.
 pub(crate) fn root() -> PathBuf {
     let here = std::env::current_dir().unwrap_or_default();
     let top = here.ancestors().find(|folder| folder.join("xtask/Cargo.toml").exists());
-    let built = || Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the repository");
+    let built = || Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask is inside the repository");
     top.unwrap_or_else(built).to_path_buf()
 }
 
@@ -21,32 +22,32 @@ pub(crate) fn command(program: &str, args: &[&str]) -> Command {
     command
 }
 
-/// The cargo that started us.
+/// A command for the same Cargo executable that started xtask.
 pub(crate) fn cargo(args: &[&str]) -> Command {
     let mut cargo = command(&std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()), args);
     if args.iter().any(|arg| ["--release", "--profile"].contains(arg)) {
-        cargo.env_remove("RUSTC_WORKSPACE_WRAPPER"); // CI's clippy
+        cargo.env_remove("RUSTC_WORKSPACE_WRAPPER"); // CI sets this to clippy
     }
     cargo
 }
 
-/// Runs it to its end; anything but success is an error.
+/// Prints and runs a command. A non-zero exit status is an error.
 pub(crate) fn run(mut command: Command) -> Result<()> {
     let shown = show(&command);
     eprintln!("$ {shown}");
     let status = command.status().with_context(|| format!("cannot start `{shown}`"))?;
     if !status.success() {
-        bail!("`{shown}` ended with {status}");
+        bail!("`{shown}` exited with {status}");
     }
     Ok(())
 }
 
-/// Runs it to its end and shows each line of its stdout to `see` as it comes; anything but success is an error.
+/// Like `run`, but passes each line of stdout to `see` as it is printed.
 pub(crate) fn each_line(mut command: Command, mut see: impl FnMut(&str)) -> Result<()> {
     let shown = show(&command);
     eprintln!("$ {shown}");
     let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start `{shown}`"))?;
-    let mut stdout = BufReader::new(child.stdout.take().context("it was piped")?);
+    let mut stdout = BufReader::new(child.stdout.take().context("stdout is not piped")?);
     let mut line = Vec::new();
     while stdout.read_until(b'\n', &mut line)? > 0 {
         see(String::from_utf8_lossy(&line).trim_end_matches('\n'));
@@ -54,19 +55,19 @@ pub(crate) fn each_line(mut command: Command, mut see: impl FnMut(&str)) -> Resu
     }
     let status = child.wait()?;
     if !status.success() {
-        bail!("`{shown}` ended with {status}");
+        bail!("`{shown}` exited with {status}");
     }
     Ok(())
 }
 
-/// Runs it to its end and returns what it wrote to stdout.
+/// Runs a command and returns its stdout.
 pub(crate) fn output(mut command: Command) -> Result<String> {
     let shown = show(&command);
     let output = command.output().with_context(|| format!("cannot start `{shown}`"))?;
     if !output.status.success() {
-        bail!("`{shown}` ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!("`{shown}` exited with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     }
-    String::from_utf8(output.stdout).with_context(|| format!("`{shown}` wrote something else than text"))
+    String::from_utf8(output.stdout).with_context(|| format!("`{shown}` printed invalid UTF-8"))
 }
 
 fn show(command: &Command) -> String {
@@ -81,7 +82,7 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
-/// The debug build with all features, which tests use: its processes can be told where to crash.
+/// Builds the debug binary that tests use, with all features including failpoints.
 pub(crate) fn build_with_failpoints() -> Result<PathBuf> {
     build_as_tests_do(&["--all-features"])
 }
@@ -91,31 +92,32 @@ pub(crate) fn build_without_kafka() -> Result<PathBuf> {
     build_as_tests_do(&["--no-default-features", "--features", "postbox-relay/webhook"])
 }
 
-/// With a small test beside it: only then cargo gives dependencies the features that they have in the tests, and finds them built.
+/// Builds the debug binary together with a small test. Cargo then resolves the same dependency features as for the
+/// tests and reuses their artifacts.
 fn build_as_tests_do(features: &[&str]) -> Result<PathBuf> {
     run(cargo(&[&["build", "--workspace", "--bin", "postbox", "--test", "embedded"], features].concat()))?;
     Ok(target().join("debug/postbox"))
 }
 
-/// Where cargo put us.
+/// The target directory that contains this executable.
 pub(crate) fn target() -> PathBuf {
-    let exe = std::env::current_exe().expect("a process has its file");
-    exe.ancestors().nth(2).expect("cargo put it into target/debug or target/release").to_path_buf()
+    let exe = std::env::current_exe().expect("cannot locate the xtask executable");
+    exe.ancestors().nth(2).expect("xtask must run from target/debug or target/release").to_path_buf()
 }
 
-/// What measures or counts for long runs optimised: a debug build starts the release build of itself with the same
-/// arguments and says true once that is done.
-pub(crate) fn in_release() -> Result<bool> {
+/// In a debug build, reruns xtask as a release build with the same arguments and returns true when it succeeds. In a
+/// release build, returns false. Long measurements need an optimized harness.
+pub(crate) fn rerun_in_release() -> Result<bool> {
     if !cfg!(debug_assertions) {
         return Ok(false);
     }
     run(cargo(&["build", "--release", "--quiet", "--package", "xtask"]))?;
     let mut again = Command::new(target().join("release/xtask"));
     again.args(std::env::args_os().skip(1)).current_dir(root());
-    let status = again.status().context("cannot start what was built")?;
+    let status = again.status().context("cannot start the release build of xtask")?;
     match status.code() {
         Some(0) => Ok(true),
-        Some(_) => bail!(Told(format!("the release build of it ended with {status}"))), // by its own line
-        None => bail!("the release build of it was killed: {status}"),
+        Some(_) => bail!(AlreadyReported(format!("the xtask release build failed: {status}"))), // it printed its own JSON line
+        None => bail!("the xtask release build was killed: {status}"),
     }
 }

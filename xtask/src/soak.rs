@@ -1,15 +1,15 @@
-//! `cargo x soak`: a steady rate of events for as long as one likes, with a broker that is out in the middle of it. Shows what becomes
-//! of the relay's memory, of the backlog and of its age, and counts what arrived.
+//! `cargo x soak`: writes events at a steady rate, with a broker outage in the middle of the run. Tracks the relay's
+//! memory and the backlog's size and age, and verifies the deliveries.
 
 mod report;
 
-use crate::audit::{Listener, Wrong};
+use crate::audit::{Listener, Mismatch};
 use crate::bench::{spent, tables};
+use crate::latencies::{Latencies, ms};
 use crate::load::{self, place};
 use crate::relay::Relay;
-use crate::way::{Ways, ms};
 use crate::world::{Setup, World};
-use crate::{Told, shell};
+use crate::{AlreadyReported, shell};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use postbox_testkit::services::Kafka;
@@ -21,44 +21,44 @@ use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 use tokio_postgres::Client;
 
-/// What is promised of the relay, whatever waits in the database.
+/// The relay's memory limit, regardless of the size of the backlog.
 const RSS_MAX_MB: f64 = 96.0;
-/// Connections: with fsync on, one commits a few hundred events a second.
+/// Writer connections. With fsync on, each commits a few hundred events per second.
 const WRITERS: u64 = 32;
-const LOOK: Duration = Duration::from_secs(1);
-/// With the broker there, something arrives within this.
-const PATIENCE: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest allowed time without a delivery after the writers and the outage have finished.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const BYTES_PER_GB: f64 = 1e9;
 
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Options {
-    /// How long events are written
+    /// Duration of the write load
     #[arg(long, default_value_t = 30.0, value_parser = positive)]
     minutes: f64,
-    /// How long the broker is out, in the middle [default: a third of the time]
+    /// Duration of the broker outage [default: a third of the run]
     #[arg(long, value_parser = positive)]
     outage_minutes: Option<f64>,
     /// Events per second
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
-    /// Bytes of a payload
+    /// Payload size in bytes
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(100..))]
     size: u64,
-    /// Payloads that wait when the relay starts
+    /// Gigabytes of payload to write before the relay starts
     #[arg(long, default_value_t = 0.0, value_parser = positive)]
     backlog_gb: f64,
 }
 
 fn positive(text: &str) -> Result<f64, String> {
     let number = text.parse().ok().filter(|n: &f64| n.is_finite() && *n >= 0.0);
-    number.ok_or_else(|| "write a number, as in 0.5".into())
+    number.ok_or_else(|| "expected a non-negative number, such as 0.5".into())
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
     let time = Duration::from_secs_f64(options.minutes * 60.0);
     let outage = options.outage_minutes.map_or(time / 3, |minutes| Duration::from_secs_f64(minutes * 60.0));
     ensure!(outage < time, "the outage must be shorter than the run: --minutes {}", options.minutes);
-    if shell::in_release()? {
+    if shell::rerun_in_release()? {
         return Ok(());
     }
     tokio::runtime::Runtime::new()?.block_on(soak(options, time, outage))
@@ -72,10 +72,10 @@ async fn soak(options: Options, time: Duration, outage: Duration) -> Result<()> 
     }
     let in_time = |seconds: f64| (options.rate as f64 * seconds) as u64;
     let events = backlog..backlog + in_time(time.as_secs_f64());
-    let ways = Ways::new(events.end);
+    let latencies = Latencies::new(events.end);
     let listener = Listener::start(&world.bootstrap(), {
-        let ways = ways.clone();
-        move |seen| ways.arrived(load::number(seen))
+        let latencies = latencies.clone();
+        move |seen| latencies.arrived(load::number(seen))
     })?;
     let kafka = world.kafka.remove(0);
     let client = world.connect().await?;
@@ -85,30 +85,30 @@ async fn soak(options: Options, time: Duration, outage: Duration) -> Result<()> 
         Run { relay: world.relay("soak")?, listener, client, written, begin: Instant::now(), samples: vec![] };
     let writers =
         load::write_steadily(&world, WRITERS, events.clone(), options.rate, options.size as usize, run.begin, {
-            let (written, ways) = (run.written.clone(), ways.clone());
+            let (written, latencies) = (run.written.clone(), latencies.clone());
             move |n| {
-                ways.committed(n);
+                latencies.committed(n);
                 written.fetch_add(1, Relaxed);
             }
         });
-    let breaking = tokio::task::spawn_blocking(move || break_down(kafka, (time - outage) / 2, outage));
+    let breaking = tokio::task::spawn_blocking(move || run_outage(kafka, (time - outage) / 2, outage));
     let work = async {
         load::all(writers).await?;
         breaking.await?
     };
-    let (_kafka, out) = run.watch(events.end, work).await?; // which the count needs
+    let (_kafka, out) = run.watch(events.end, work).await?; // keep the broker alive for the audit
     let Run { relay, listener, samples, begin, client, .. } = run;
     let rss_max_mb = relay.rss_max_mb()?;
     relay.stop()?;
 
     let audit = listener.finish()?;
-    let Wrong { lost, foreign } = audit.against((0..events.end).map(place));
+    let Mismatch { lost, phantom } = audit.against((0..events.end).map(place));
     let out = out.map(|at| at.duration_since(begin).as_secs_f64());
     eprintln!("{}", report::show(&samples, out));
     let recovery = report::recovery(&samples, out, options.rate);
     let p99_ms = |[from, to]: [f64; 2]| {
         let range = backlog + in_time(from)..backlog + in_time(to);
-        Ok::<_, anyhow::Error>((!range.is_empty()).then_some(ms(&ways.of(range)?, 99.0)))
+        Ok::<_, anyhow::Error>((!range.is_empty()).then_some(ms(&latencies.of(range)?, 99.0)))
     };
     let mut drift = Vec::new();
     for part in report::parts(out, recovery, time.as_secs_f64()) {
@@ -125,26 +125,29 @@ async fn soak(options: Options, time: Duration, outage: Duration) -> Result<()> 
             "recovery_seconds": recovery.map(|recovery| recovery.seconds), "recovery_events_per_s": recovery.map(|recovery| recovery.events_per_s),
             "before_and_after": drift, "tables": tables(&client).await? })
     );
-    if lost + audit.reordered + foreign > 0 {
-        bail!(Told(format!("{lost} lost, {} reordered, {foreign} delivered that never committed", audit.reordered)));
+    if lost + audit.reordered + phantom > 0 {
+        bail!(AlreadyReported(format!(
+            "{lost} lost, {} reordered, {phantom} delivered but never committed",
+            audit.reordered
+        )));
     }
     ensure!(
         rss_max_mb < RSS_MAX_MB,
-        Told(format!("the relay had {rss_max_mb} MB in memory; {RSS_MAX_MB} are promised"))
+        AlreadyReported(format!("the relay used {rss_max_mb} MB of memory; the limit is {RSS_MAX_MB} MB"))
     );
     Ok(())
 }
 
-/// The broker, with when it went and when it was back.
-type Broken = (Kafka, [Instant; 2]);
+/// The restarted broker, and the start and end of its outage.
+type BrokerOutage = (Kafka, [Instant; 2]);
 
-/// Kills the broker in a while, and starts it again.
-fn break_down(mut kafka: Kafka, after: Duration, outage: Duration) -> Result<Broken> {
+/// Waits for `after`, kills the broker, and restarts it after `outage`.
+fn run_outage(mut kafka: Kafka, after: Duration, outage: Duration) -> Result<BrokerOutage> {
     std::thread::sleep(after);
     let gone = Instant::now();
     if !outage.is_zero() {
         kafka.crash()?;
-        eprintln!("the broker is out for {outage:?}");
+        eprintln!("the broker is down for {outage:?}");
         std::thread::sleep(outage);
         kafka.restart()?;
         eprintln!("the broker is back");
@@ -162,20 +165,20 @@ struct Run {
 }
 
 impl Run {
-    /// Samples until `work` is done and all has arrived; returns what it gave.
-    async fn watch(&mut self, events: u64, work: impl Future<Output = Result<Broken>>) -> Result<Broken> {
+    /// Takes samples until `work` finishes and all events have arrived. Returns the result of `work`.
+    async fn watch(&mut self, events: u64, work: impl Future<Output = Result<BrokerOutage>>) -> Result<BrokerOutage> {
         tokio::pin!(work);
-        let mut beat = tokio::time::interval(LOOK);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut done, mut moved) = (None, (0, Instant::now()));
         loop {
             tokio::select! {
-                biased; // the end of the work counts, not one more look
+                biased; // notice completion before taking another sample
                 ended = &mut work, if done.is_none() => {
                     done = Some(ended?);
                     moved.1 = Instant::now();
                 }
-                _ = beat.tick() => self.look().await?,
+                _ = ticker.tick() => self.sample().await?,
             }
             let delivered = self.listener.delivered();
             if delivered > moved.0 {
@@ -186,19 +189,19 @@ impl Run {
                 Some(not_yet) => done = Some(not_yet),
                 None => continue,
             }
-            ensure!(!self.listener.ended(), "the consumer has given up");
+            ensure!(!self.listener.ended(), "the consumer stopped with an error");
             ensure!(
-                moved.1.elapsed() < PATIENCE,
+                moved.1.elapsed() < WAIT_TIMEOUT,
                 "{delivered} of {events} arrived, then nothing:\n{}",
                 self.relay.log_tail()
             );
         }
     }
 
-    async fn look(&mut self) -> Result<()> {
+    async fn sample(&mut self) -> Result<()> {
         self.relay.alive()?;
         let age = "SELECT extract(epoch FROM max(oldest_unpublished))::float8 FROM postbox.lag";
-        let row = self.client.query_one(age, &[]).await.context("the age of the backlog")?;
+        let row = self.client.query_one(age, &[]).await.context("cannot query the age of the backlog")?;
         let arrived = self.listener.delivered();
         let waiting = self.written.load(Relaxed).saturating_sub(arrived);
         let age_s = row.get::<_, Option<f64>>(0).unwrap_or_default();
@@ -212,7 +215,7 @@ impl Run {
         });
         let Sample { at_s, rss_mb, .. } = self.samples[self.samples.len() - 1];
         if self.samples.len().is_multiple_of(30) {
-            eprintln!("after {at_s:.0} s: {rss_mb} MB, {waiting} events wait, the oldest for {age_s:.1} s");
+            eprintln!("after {at_s:.0} s: {rss_mb} MB, backlog of {waiting} events, oldest {age_s:.1} s");
         }
         Ok(())
     }

@@ -1,13 +1,13 @@
 //! `cargo x test` and its two tiers. The fast tier runs every test that is not listed here; the full tier runs all tests,
 //! and then the checks that need another build or several minutes.
 
-use crate::{Told, lean, shell};
+use crate::{AlreadyReported, lean, shell};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use std::process::Command;
 use std::time::Instant;
 
-/// Parts of the names of the tests that only the full tier runs.
+/// Tests whose names contain one of these strings run only in the full tier.
 const FULL_ONLY: &[&str] = &[
     // The same test on a second server version.
     "on_14",
@@ -68,7 +68,7 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
     }
     let error = (!errors.is_empty()).then(|| errors.join("; "));
     counts.print(error.as_deref());
-    error.map_or(Ok(()), |error| Err(Told(error).into()))
+    error.map_or(Ok(()), |error| Err(AlreadyReported(error).into()))
 }
 
 fn cargo_test(full: bool, extra: &[String]) -> Command {
@@ -85,7 +85,7 @@ fn cargo_test(full: bool, extra: &[String]) -> Command {
     cargo
 }
 
-/// MariaDB's tests against MySQL itself, which Debian does not package.
+/// Runs the MariaDB tests against MySQL, installed from conda-forge because Debian does not package it.
 fn on_mysql() -> Result<Command> {
     let home = std::env::var_os("TEST_MYSQL").map_or_else(|| shell::target().join("services/mysql"), Into::into);
     if !home.join("bin/mysqld").exists() {
@@ -104,7 +104,7 @@ fn documentation() -> Result<()> {
     shell::run(cargo)
 }
 
-/// Of all test binaries so far.
+/// Test results summed over all test binaries.
 #[derive(Default)]
 struct Counts {
     passed: u64,

@@ -1,6 +1,7 @@
-//! One small world to measure in: PostgreSQL 15, Kafka, the product's binary, a migrated database and a topic.
-//! All on free ports of this machine, gone at the end. The harness reaches the product as a user does: by its
-//! binary, its tables and its topic.
+//! The temporary environment for crash, soak and benchmark runs: PostgreSQL 15 with a migrated database, Kafka with a
+//! topic, and the `postbox` binary. The servers use free local ports.
+//!
+//! The harness uses postbox only as a user would: through its binary, tables and topic.
 
 use crate::relay::Relay;
 use crate::shell;
@@ -11,15 +12,15 @@ use std::process::Command;
 use tempfile::TempDir;
 use tokio_postgres::{Client, NoTls};
 
-/// As many partitions as the figures of others that ours are compared with were taken on.
+/// Matches the partition count of the third-party benchmarks used for comparison.
 pub(crate) const PARTITIONS: i32 = 6;
 pub(crate) const TOPIC: &str = "events";
-/// Where the events of a relay without a database go; they are not among those that are counted.
+/// The topic for events from the in-memory source. It is not audited.
 pub(crate) const MEMORY_TOPIC: &str = "memory";
 
 pub(crate) struct World {
     pub(crate) postgres: Postgres,
-    /// Follows the other; every commit waits for it.
+    /// A synchronous standby of `postgres`.
     pub(crate) standby: Option<Postgres>,
     pub(crate) kafka: Vec<Kafka>,
     binary: PathBuf,
@@ -31,9 +32,9 @@ pub(crate) struct World {
 /// How the servers run.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Setup {
-    /// Kafka with its full JIT and 1 GB, PostgreSQL without a checkpoint in the middle of a run.
+    /// Gives Kafka its full JIT and a 1 GB heap, and prevents PostgreSQL checkpoints during a run.
     pub(crate) bench: bool,
-    /// Statements are counted, which costs them a little.
+    /// Loads `pg_stat_statements`, which adds a small overhead.
     pub(crate) statements: bool,
     /// Lines of `postbox.toml` for `[relay]`.
     pub(crate) relay: &'static str,
@@ -41,7 +42,7 @@ pub(crate) struct Setup {
     pub(crate) stream: &'static str,
     /// Three brokers instead of one.
     pub(crate) cluster: bool,
-    /// A second PostgreSQL, which can take over.
+    /// Starts a PostgreSQL standby for failover.
     pub(crate) standby: bool,
 }
 
@@ -49,10 +50,11 @@ impl World {
     /// Builds the binary, starts the servers, migrates a fresh database and makes the topic.
     pub(crate) fn start(setup: Setup) -> Result<World> {
         let binary = shell::build_postbox()?;
-        eprintln!("starting PostgreSQL 15 (fsync on) and Kafka ..");
+        eprintln!("starting PostgreSQL 15 (fsync on) and Kafka");
         let mut extra = vec![];
         if setup.bench {
-            // PostgreSQL's default; the tests' servers have more, and then writers do not wake an idle relay.
+            // Restore PostgreSQL's default. Test servers allow prepared transactions, and then writers do not wake an
+            // idle relay.
             extra.push(("max_prepared_transactions", "0"));
             extra.extend([("shared_buffers", "512MB"), ("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
         }
@@ -75,7 +77,7 @@ impl World {
         let url = format!("postgres://postgres@{hosts}/{database}?sslmode=disable&target_session_attrs=read-write");
         let world = World { postgres, standby, kafka, binary, folder: tempfile::tempdir()?, url, setup };
         world.configure("postbox.toml", &world.url, TOPIC)?;
-        world.does(&["migrate"])?;
+        world.run_postbox(&["migrate"])?;
         Ok(world)
     }
 
@@ -88,36 +90,37 @@ impl World {
         Ok(std::fs::write(self.folder.path().join(file), config)?)
     }
 
-    /// The product's binary, with this world's configuration.
+    /// A `postbox` command that uses this environment's configuration.
     pub(crate) fn postbox(&self, args: &[&str]) -> Command {
         postbox(&self.binary, self.folder.path(), args)
     }
 
-    /// Runs a command to its end. What it says goes to stderr: stdout has lines of JSON for programs.
-    pub(crate) fn does(&self, args: &[&str]) -> Result<()> {
+    /// Runs a `postbox` command. Its output goes to stderr, because stdout is reserved for JSON results.
+    pub(crate) fn run_postbox(&self, args: &[&str]) -> Result<()> {
         let mut command = self.postbox(args);
         command.stdout(std::io::stderr());
         shell::run(command)
     }
 
-    /// A relay process under its default name, so that none is taken for another; its log goes to `log`.
+    /// Starts a relay that logs to the file `log`. It keeps its default name, which is unique per process.
     pub(crate) fn relay(&self, log: &str) -> Result<Relay> {
         let command = self.postbox(&["relay"]);
         Relay::spawn(command, self.folder.path().join(format!("{log}.log")))
     }
 
-    /// A relay that makes up its events itself, into a topic of their own: what engine and sink take without a database.
+    /// Starts a relay that generates events in memory and sends them to `MEMORY_TOPIC`. This measures the engine and
+    /// sink without a database.
     pub(crate) fn relay_from_memory(&self, events: u64) -> Result<Relay> {
         self.configure("memory.toml", &format!("memory:{events}"), MEMORY_TOPIC)?;
         Relay::spawn(self.postbox(&["relay", "--config", "memory.toml"]), self.folder.path().join("memory.log"))
     }
 
-    /// All brokers, for clients.
+    /// The bootstrap addresses of all brokers.
     pub(crate) fn bootstrap(&self) -> String {
         self.kafka.iter().map(Kafka::bootstrap).collect::<Vec<_>>().join(",")
     }
 
-    /// The primary dies, the standby takes over, and gets a standby in its turn, on the dead one's port.
+    /// Kills the primary, promotes the standby, and starts a new standby on the old primary's port.
     pub(crate) fn fail_over(&mut self) -> Result<()> {
         let promoted = self.standby.take().context("there is no standby")?;
         let mut old = std::mem::replace(&mut self.postgres, promoted);
@@ -129,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    /// A connection to the database; a task drives it.
+    /// Connects to the database.
     pub(crate) async fn connect(&self) -> Result<Client> {
         connect(&self.url).await
     }
@@ -139,16 +142,16 @@ impl World {
     }
 }
 
-/// The product's binary, with the configuration in that folder.
+/// A `postbox` command that uses the configuration in `folder`.
 pub(crate) fn postbox(binary: &Path, folder: &Path, args: &[&str]) -> Command {
-    // A relay must not outlive the harness: whatever ends that, the kernel then ends the relay.
+    // The parent-death signal makes the kernel kill the relay however the harness exits.
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "--"]).arg(binary).args(args);
     command.current_dir(folder).env("RUST_BACKTRACE", "0").env_remove("DATABASE_URL");
     command
 }
 
-/// A standby that has each commit before its writer hears of it. The setting is part of the data, so that it holds for those to come.
+/// Starts a synchronous standby. ALTER SYSTEM stores the setting in the data directory, so later standbys inherit it.
 fn standby(primary: &Postgres, port: Option<u16>) -> Result<Postgres> {
     let standby = primary.standby(port)?;
     primary.execute("postgres", "ALTER SYSTEM SET synchronous_standby_names = '*'")?;
@@ -156,7 +159,7 @@ fn standby(primary: &Postgres, port: Option<u16>) -> Result<Postgres> {
     Ok(standby)
 }
 
-/// A connection; a task drives it.
+/// Connects to `url` and spawns the task that drives the connection.
 pub(crate) async fn connect(url: &str) -> Result<Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.context("cannot connect to PostgreSQL")?;
     tokio::spawn(connection);

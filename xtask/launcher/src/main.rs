@@ -1,5 +1,5 @@
-//! What `cargo x` starts. It builds xtask with the features that the tests use, and runs it. `cargo run -p xtask` would
-//! select other features, and so compile librdkafka, SQLite and most other dependencies a second time.
+//! The entry point of `cargo x`: builds xtask with the same features as the tests, then runs it. `cargo run -p xtask`
+//! would select different features and recompile librdkafka, SQLite and most other dependencies.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,8 @@ fn main() -> std::io::Result<ExitCode> {
     Err(command(env::current_exe()?.with_file_name("xtask")).args(env::args_os().skip(1)).exec())
 }
 
-/// Without the variables that `cargo run` sets for this package: build scripts that watch them would run again.
+/// Builds a command without the package variables that `cargo run` sets. Build scripts that watch them would otherwise
+/// rerun.
 fn command(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     for (name, _) in env::vars_os() {

@@ -1,10 +1,12 @@
-//! C1 and C2: what a consumer pays for applying each event once. The effect is one UPDATE, the least that there is: an
-//! effect of several statements pays the same beside more work of its own.
+//! Benchmarks C1 and C2: the cost of deduplicating events in a consumer.
+//!
+//! The handler's work (the "effect") is a single UPDATE, which is the worst case for relative overhead. A larger effect
+//! pays the same absolute cost.
 
 use super::drain::warm;
-use super::{Figures, Scale, line, median, round};
-use crate::Told;
-use crate::machine::Watch;
+use super::{ResultFields, Scale, line, median, round};
+use crate::AlreadyReported;
+use crate::machine::CpuMonitor;
 use crate::world::{MEMORY_TOPIC, Setup, World};
 use anyhow::{Context, Result, ensure};
 use postbox::{EventId, Inbox};
@@ -19,10 +21,10 @@ use tokio::task::JoinSet;
 
 const CLIENTS: usize = 8;
 const FILL: Duration = Duration::from_secs(1);
-/// As many as the events from memory have.
+/// Matches the number of aggregates that the in-memory source generates.
 const AGGREGATES: u64 = 10_000;
 
-/// What the effects change; `bare` is for those without an event.
+/// The tables that effects update. `bare` is for transactions that bypass the Kafka consumer.
 const TABLES: &str = "CREATE EXTENSION pg_stat_statements;
 CREATE SCHEMA app;
 CREATE TABLE app.account (id text PRIMARY KEY, events bigint NOT NULL, last bigint NOT NULL, disorder bigint NOT NULL) WITH (fillfactor = 50);
@@ -42,60 +44,60 @@ const EFFECTS: &str = "UPDATE app.account a SET events = a.events + e.events, di
     FROM (SELECT id, count(*) AS events, min(seq) AS first, max(seq) AS last FROM unnest($1::text[], $2::bigint[]) e(id, seq) GROUP BY id) e
     WHERE a.id = e.id";
 
-async fn shop() -> Result<(World, PgPool)> {
+async fn setup() -> Result<(World, PgPool)> {
     let world = World::start(Setup { bench: true, statements: true, ..Setup::default() })?;
-    world.does(&["migrate", "inbox", "requests"])?;
+    world.run_postbox(&["migrate", "inbox", "requests"])?;
     let url = world.url().replace("&target_session_attrs=read-write", "");
     let pool = PgPoolOptions::new().max_connections(2 * CLIENTS as u32).connect(&url).await?;
     for statement in TABLES.split(';') {
-        sqlx::raw_sql(AssertSqlSafe(statement)).execute(&pool).await?; // VACUUM wants to be alone
+        sqlx::raw_sql(AssertSqlSafe(statement)).execute(&pool).await?; // VACUUM cannot run in a multi-statement query
     }
     Ok((world, pool))
 }
 
-/// How a transaction is made.
+/// A way to run the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Way {
-    /// By the driver: BEGIN, so many statements, COMMIT.
-    Driver(Asks, u64),
+enum Variant {
+    /// A driver transaction: BEGIN, this many effect statements, COMMIT.
+    Driver(Dedup, u64),
     /// One statement, without BEGIN and COMMIT.
-    Alone(Asks),
-    /// By the driver's pool, without an event, and by `Inbox::begin`.
+    Alone(Dedup),
+    /// A transaction from the pool, started by `Inbox::begin` if `inbox` is set.
     Pool { inbox: bool },
-    /// As the consumer of Kafka does it, without and with the inbox.
+    /// A session as the Kafka consumer uses it, with or without the inbox.
     Session { inbox: bool },
 }
 
-/// What it asks beside its effect.
+/// The deduplication step that accompanies the effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Asks {
+enum Dedup {
     Nothing,
-    /// In the statement of the effect, as in any language: the function `accept`, or an INSERT.
+    /// `Function` (SQL `accept`) and `Insert` are part of the effect's statement, which works from any language.
     Function,
     Insert,
-    /// In a message of its own: `Inbox::accept`, or `SELECT 1`, which is the least that any inbox could cost so.
+    /// `Accept` calls `Inbox::accept` in a separate round trip. `SelectOne` is the lower bound for such a round trip.
     Accept,
     SelectOne,
     Receipt,
 }
 
-const BARE: Way = Way::Driver(Asks::Nothing, 1);
-const RECEIPT: Way = Way::Driver(Asks::Receipt, 1);
+const BARE: Variant = Variant::Driver(Dedup::Nothing, 1);
+const RECEIPT: Variant = Variant::Driver(Dedup::Receipt, 1);
 
-/// The figures of C1: a way, and the same effect without the inbox.
-const RATIOS: [(&str, Way, Way); 9] = [
-    ("consumer_ratio", Way::Session { inbox: true }, Way::Session { inbox: false }),
-    ("function_ratio", Way::Driver(Asks::Function, 1), BARE),
-    ("insert_ratio", Way::Driver(Asks::Insert, 1), BARE),
-    ("begin_ratio", Way::Pool { inbox: true }, Way::Pool { inbox: false }),
-    ("accept_ratio", Way::Driver(Asks::Accept, 1), BARE),
-    ("select_1_ratio", Way::Driver(Asks::SelectOne, 1), BARE),
-    ("accept_3_statements_ratio", Way::Driver(Asks::Accept, 3), Way::Driver(Asks::Nothing, 3)),
-    ("autocommit_ratio", Way::Alone(Asks::Function), Way::Alone(Asks::Nothing)),
+/// The ratios that C1 reports: name, measured variant, and baseline without the inbox.
+const RATIOS: [(&str, Variant, Variant); 9] = [
+    ("consumer_ratio", Variant::Session { inbox: true }, Variant::Session { inbox: false }),
+    ("function_ratio", Variant::Driver(Dedup::Function, 1), BARE),
+    ("insert_ratio", Variant::Driver(Dedup::Insert, 1), BARE),
+    ("begin_ratio", Variant::Pool { inbox: true }, Variant::Pool { inbox: false }),
+    ("accept_ratio", Variant::Driver(Dedup::Accept, 1), BARE),
+    ("select_1_ratio", Variant::Driver(Dedup::SelectOne, 1), BARE),
+    ("accept_3_statements_ratio", Variant::Driver(Dedup::Accept, 3), Variant::Driver(Dedup::Nothing, 3)),
+    ("autocommit_ratio", Variant::Alone(Dedup::Function), Variant::Alone(Dedup::Nothing)),
     ("receipt_ratio", RECEIPT, BARE),
 ];
 
-/// The effects of one client, on rows that no other has.
+/// Generates one client's effects, on rows that no other client updates.
 struct Effects {
     next: u64,
     sql: String,
@@ -117,22 +119,23 @@ impl Effects {
         }
     }
 
-    async fn apply(&mut self, connection: &mut PgConnection, asks: Asks, event_id: EventId) -> Result<()> {
+    async fn apply(&mut self, connection: &mut PgConnection, dedup: Dedup, event_id: EventId) -> Result<()> {
         self.next += CLIENTS as u64;
         let of = |sql: &str| {
             sqlx::query(AssertSqlSafe(sql)).bind(format!("a{}", self.next % AGGREGATES)).bind(self.next as i64)
         };
-        let effect = match asks {
-            Asks::Function => of(&self.sql_with_function).bind(event_id.to_string()),
-            Asks::Insert => of(&self.sql_with_insert).bind(event_id.to_string()),
+        let effect = match dedup {
+            Dedup::Function => of(&self.sql_with_function).bind(event_id.to_string()),
+            Dedup::Insert => of(&self.sql_with_insert).bind(event_id.to_string()),
             _ => of(&self.sql),
         };
-        ensure!(effect.execute(connection).await?.rows_affected() == 1, "a new event has its effect");
+        ensure!(effect.execute(connection).await?.rows_affected() == 1, "the effect was not applied");
         Ok(())
     }
 }
 
-/// Who makes them. It keeps its connections: a new one plans and reads the catalog first.
+/// A benchmark client. It reuses its connections, because a new connection must first load the catalog and plan
+/// statements.
 struct Client {
     pool: PgPool,
     connection: PoolConnection<Postgres>,
@@ -152,41 +155,44 @@ impl Client {
         Ok(clients)
     }
 
-    async fn transact(&mut self, way: Way) -> Result<()> {
+    async fn transact(&mut self, variant: Variant) -> Result<()> {
         let event_id = postbox::Event::new("order", "42", "order.paid").id();
-        match way {
-            Way::Alone(asks) => self.effects.apply(&mut self.connection, asks, event_id).await,
-            Way::Session { inbox } => {
+        match variant {
+            Variant::Alone(dedup) => self.effects.apply(&mut self.connection, dedup, event_id).await,
+            Variant::Session { inbox } => {
                 match inbox {
                     true => {
-                        ensure!(self.session.accept(event_id).await.map_err(anyhow::Error::from_boxed)?, "it is new")
+                        ensure!(
+                            self.session.accept(event_id).await.map_err(anyhow::Error::from_boxed)?,
+                            "unexpected duplicate"
+                        )
                     }
                     false => self.session.begin().await?,
                 }
-                self.effects.apply(self.session.tx(), Asks::Nothing, event_id).await?;
+                self.effects.apply(self.session.tx(), Dedup::Nothing, event_id).await?;
                 Ok(self.session.commit().await?)
             }
-            Way::Pool { inbox } => {
+            Variant::Pool { inbox } => {
                 let mut tx = match inbox {
-                    true => self.inbox.begin(&self.pool, event_id).await?.context("it is new")?,
+                    true => self.inbox.begin(&self.pool, event_id).await?.context("unexpected duplicate")?,
                     false => self.pool.begin().await?,
                 };
-                self.effects.apply(&mut tx, Asks::Nothing, event_id).await?;
+                self.effects.apply(&mut tx, Dedup::Nothing, event_id).await?;
                 Ok(tx.commit().await?)
             }
-            Way::Driver(asks, statements) => {
+            Variant::Driver(dedup, statements) => {
                 let mut tx = self.connection.begin().await?;
                 let receipt = || postbox::Receipt::new("bench", event_id.to_string(), "");
-                match asks {
-                    Asks::Accept => ensure!(self.inbox.accept(&mut tx, event_id).await?, "it is new"),
-                    Asks::SelectOne => drop(sqlx::query("SELECT 1").fetch_one(&mut *tx).await?),
-                    Asks::Receipt => ensure!(receipt().begin(&mut tx).await?.is_none(), "it is new"),
-                    Asks::Nothing | Asks::Function | Asks::Insert => {}
+                match dedup {
+                    Dedup::Accept => ensure!(self.inbox.accept(&mut tx, event_id).await?, "unexpected duplicate"),
+                    Dedup::SelectOne => drop(sqlx::query("SELECT 1").fetch_one(&mut *tx).await?),
+                    Dedup::Receipt => ensure!(receipt().begin(&mut tx).await?.is_none(), "unexpected duplicate"),
+                    Dedup::Nothing | Dedup::Function | Dedup::Insert => {}
                 }
                 for _ in 0..statements {
-                    self.effects.apply(&mut tx, asks, event_id).await?;
+                    self.effects.apply(&mut tx, dedup, event_id).await?;
                 }
-                if asks == Asks::Receipt {
+                if dedup == Dedup::Receipt {
                     receipt().finish(&mut tx, "{}").await?;
                 }
                 Ok(tx.commit().await?)
@@ -195,14 +201,14 @@ impl Client {
     }
 }
 
-/// Transactions per second, in a closed loop; with an inbox, each of a new event.
-async fn transactions(clients: &mut Vec<Client>, way: Way, time: Duration) -> Result<f64> {
+/// Measures transactions per second in a closed loop. Every transaction uses a new event id.
+async fn transactions(clients: &mut Vec<Client>, variant: Variant, time: Duration) -> Result<f64> {
     let (mut tasks, start) = (JoinSet::new(), Instant::now());
     for mut client in clients.drain(..) {
         tasks.spawn(async move {
             let mut done = 0;
             while done == 0 || start.elapsed() < time {
-                client.transact(way).await?;
+                client.transact(variant).await?;
                 done += 1;
             }
             anyhow::Ok((client, done))
@@ -217,17 +223,17 @@ async fn transactions(clients: &mut Vec<Client>, way: Way, time: Duration) -> Re
     Ok(f64::from(total) / start.elapsed().as_secs_f64())
 }
 
-/// What the server is sent for each transaction, BEGIN and COMMIT as well.
-async fn statements(pool: &PgPool, client: &mut Client, way: Way) -> Result<f64> {
+/// Counts the statements sent per transaction, including BEGIN and COMMIT.
+async fn statements(pool: &PgPool, client: &mut Client, variant: Variant) -> Result<f64> {
     const TIMES: u64 = 100;
-    // What a trigger asks at COMMIT begins as an expression, and nobody sends it.
-    let asked = "SELECT sum(calls)::bigint FROM pg_stat_statements WHERE query NOT LIKE 'EXISTS%'";
-    let before: i64 = sqlx::query_scalar(asked).fetch_one(pool).await?;
+    // Exclude the EXISTS expression that a trigger evaluates at COMMIT, because the client does not send it.
+    let sql = "SELECT sum(calls)::bigint FROM pg_stat_statements WHERE query NOT LIKE 'EXISTS%'";
+    let before: i64 = sqlx::query_scalar(sql).fetch_one(pool).await?;
     for _ in 0..TIMES {
-        client.transact(way).await?;
+        client.transact(variant).await?;
     }
-    let after: i64 = sqlx::query_scalar(asked).fetch_one(pool).await?;
-    Ok((after - before - 1) as f64 / TIMES as f64) // less the first look
+    let after: i64 = sqlx::query_scalar(sql).fetch_one(pool).await?;
+    Ok((after - before - 1) as f64 / TIMES as f64) // excludes the first statistics query
 }
 
 /// The ratio of two rates over all rounds, and its margin of error at 95 %: two standard errors of the ratio estimator.
@@ -239,27 +245,27 @@ fn ratio(with: &[f64], without: &[f64]) -> (f64, f64) {
 }
 
 pub(super) async fn c1(scale: Scale) -> Result<()> {
-    // Short and often: the machine's speed changes by the second.
+    // Use many short rounds, because the machine's speed varies from second to second.
     let (rounds, time) = (scale.rounds(200), scale.time(Duration::from_millis(100)));
-    let ((_world, pool), watch) = (shop().await?, Watch::start()?);
+    let ((_world, pool), watch) = (setup().await?, CpuMonitor::start()?);
     let mut clients = Client::all(&pool).await?;
-    let mut rates: HashMap<Way, Vec<f64>> =
+    let mut rates: HashMap<Variant, Vec<f64>> =
         RATIOS.iter().flat_map(|&(_, with, without)| [(with, vec![]), (without, vec![])]).collect();
-    for &way in rates.keys() {
-        transactions(&mut clients, way, scale.pause(FILL)).await?; // warms up
+    for &variant in rates.keys() {
+        transactions(&mut clients, variant, scale.pause(FILL)).await?; // warms up
     }
     for round in 1..=rounds {
-        // In another order each time: what the machine does at regular times would else always meet the same way.
+        // Shuffle each round, so that periodic background work does not always hit the same variant.
         let (mut turns, order) = (Vec::from_iter(&mut rates), RandomState::new());
-        turns.sort_by_key(|(way, _)| order.hash_one(way));
-        for (&way, rates) in turns {
-            rates.push(transactions(&mut clients, way, time).await?);
+        turns.sort_by_key(|(variant, _)| order.hash_one(variant));
+        for (&variant, rates) in turns {
+            rates.push(transactions(&mut clients, variant, time).await?);
         }
         if round % 10 == 0 {
             eprintln!("round {round} of {rounds}: {:.0} transactions/s without events", rates[&BARE][round - 1]);
         }
     }
-    let per_s = |way| median(rates[&way].clone()).round().into();
+    let per_s = |variant| median(rates[&variant].clone()).round().into();
     let mut figures = vec![("bare_per_s", per_s(BARE))];
     let ratios = RATIOS.map(|(name, with, without)| (name, ratio(&rates[&with], &rates[&without])));
     let thousandths = |value: f64| ((value * 1e3).round() / 1e3).into();
@@ -268,14 +274,14 @@ pub(super) async fn c1(scale: Scale) -> Result<()> {
     figures.extend([
         ("margin_max", thousandths(ratios.iter().map(|(_, (_, margin))| *margin).fold(0.0, f64::max))),
         ("receipt_statements", round(added).into()),
-        ("consumer_without_per_s", per_s(Way::Session { inbox: false })),
-        ("autocommit_per_s", per_s(Way::Alone(Asks::Function))),
+        ("consumer_without_per_s", per_s(Variant::Session { inbox: false })),
+        ("autocommit_per_s", per_s(Variant::Alone(Dedup::Function))),
         ("foreign_cores", watch.foreign_cores()?.into()),
     ]);
-    tell("c1", figures, 0, 0, 0)
+    report_effects("c1", figures, 0, 0, 0)
 }
 
-/// The effect by the consumer.
+/// The consumer's handler, which applies the effect.
 struct Account;
 
 impl Handler for Account {
@@ -296,7 +302,7 @@ impl Handler for Account {
     }
 }
 
-/// Events per second that a consumer applies, once it has begun, for so long or until it has applied so many.
+/// Measures the events applied per second after startup, for `time` or until `events` are applied.
 async fn consume(world: &World, pool: &PgPool, batch_max: usize, time: Duration, events: u64) -> Result<f64> {
     let consumer = Consumer::new(&world.bootstrap(), "bench", &[MEMORY_TOPIC]).workers(CLIENTS).batch_max(batch_max);
     let mut rate = 0.0;
@@ -304,7 +310,7 @@ async fn consume(world: &World, pool: &PgPool, batch_max: usize, time: Duration,
         while consumer.figures().applied == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        tokio::time::sleep(FILL.min(time)).await; // it reads ahead first, which it does once
+        tokio::time::sleep(FILL.min(time)).await; // skip the initial prefetch
         let (start, before) = (Instant::now(), consumer.figures().applied);
         while start.elapsed() < time && consumer.figures().applied < events {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -317,10 +323,10 @@ async fn consume(world: &World, pool: &PgPool, batch_max: usize, time: Duration,
 
 pub(super) async fn c2(scale: Scale) -> Result<()> {
     let (rounds, time) = (scale.rounds(5), scale.time(Duration::from_secs(5)));
-    let (world, pool) = shop().await?;
+    let (world, pool) = setup().await?;
     let events = scale.events(1_000_000);
     warm(&world, events)?;
-    let (watch, mut clients, mut rates) = (Watch::start()?, Client::all(&pool).await?, [vec![], vec![]]);
+    let (watch, mut clients, mut rates) = (CpuMonitor::start()?, Client::all(&pool).await?, [vec![], vec![]]);
     let applied =
         async || sqlx::query_scalar::<_, i64>("SELECT sum(events)::bigint FROM app.account").fetch_one(&pool).await;
     for round in 0..=rounds {
@@ -346,17 +352,17 @@ pub(super) async fn c2(scale: Scale) -> Result<()> {
         ("foreign_cores", watch.foreign_cores()?.into()),
     ];
     let total = total.unsigned_abs();
-    tell("c2", figures, events.saturating_sub(total), disorder.unsigned_abs(), total.saturating_sub(events))
+    report_effects("c2", figures, events.saturating_sub(total), disorder.unsigned_abs(), total.saturating_sub(events))
 }
 
-/// As the other scenarios, counted in effects.
-fn tell(scenario: &str, mut figures: Figures, lost: u64, reordered: u64, duplicated: u64) -> Result<()> {
+/// Prints the result line. Losses, reorderings and duplicates are counted from the applied effects.
+fn report_effects(scenario: &str, mut figures: ResultFields, lost: u64, reordered: u64, duplicated: u64) -> Result<()> {
     figures.insert(0, ("scenario", scenario.into()));
     figures.extend([("lost", lost.into()), ("reordered", reordered.into()), ("duplicated", duplicated.into())]);
     figures.push(("cores", std::thread::available_parallelism()?.get().into()));
     println!("{}", line(&figures));
-    let wrong = format!("{scenario} was wrong: {lost} lost, {reordered} reordered, {duplicated} duplicated");
-    ensure!(lost + reordered + duplicated == 0, Told(wrong));
+    let wrong = format!("{scenario} failed verification: {lost} lost, {reordered} reordered, {duplicated} duplicated");
+    ensure!(lost + reordered + duplicated == 0, AlreadyReported(wrong));
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! S7: what the relay's work costs the database, per million events: nobody writes while it drains, and autovacuum
-//! is off, so what is counted is the relay's alone.
+//! Benchmark S7: the database load that the relay causes per million events. No writer or autovacuum runs during the
+//! drain, so all measured work is the relay's.
 
 use super::{Scale, drain, report, round};
 use crate::audit::Listener;
@@ -14,7 +14,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let (Scale { size, .. }, events) = (scale, scale.events(1_000_000));
     let world = World::start(Setup { bench: true, statements: true, ..Setup::default() })?;
     let client = world.connect().await?;
-    // One by one: statements that go together are one transaction, and ALTER SYSTEM takes none.
+    // Send these separately: a multi-statement query is one transaction, and ALTER SYSTEM cannot run in a transaction.
     for sql in ["CREATE EXTENSION pg_stat_statements", "ALTER SYSTEM SET autovacuum = off", "SELECT pg_reload_conf()"] {
         client.batch_execute(sql).await?;
     }
@@ -25,7 +25,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let filled = lsn(&client).await?;
     let drained = drain::drain(&world, 1, events)?;
     while client.query_one(OTHERS, &[]).await?.get::<_, i64>(0) > 0 {
-        tokio::time::sleep(Duration::from_millis(20)).await; // a connection tells its counts when it has ended
+        tokio::time::sleep(Duration::from_millis(20)).await; // a backend flushes its statistics when it exits
     }
     let wal = lsn(&client).await? - filled;
     let statements = client.query_one(STATEMENTS, &[]).await?;
@@ -58,7 +58,7 @@ pub(crate) async fn tables(client: &Client) -> Result<Map<String, Value>> {
     Ok(client.query(TABLES, &[]).await?.iter().map(row).collect())
 }
 
-/// Without what the harness itself asks.
+/// Statement totals, excluding the harness's own queries.
 const STATEMENTS: &str = "SELECT sum(calls)::bigint, sum(wal_bytes)::bigint FROM pg_stat_statements
     WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND query !~ 'pg_stat|pg_current_wal_insert_lsn'";
 
@@ -69,7 +69,7 @@ const TABLES: &str =
     sum(pg_table_size(relid))::bigint, sum(pg_indexes_size(relid))::bigint
     FROM pg_stat_user_tables WHERE schemaname = 'postbox' GROUP BY 1 ORDER BY 1";
 
-/// WAL bytes of the server, and statements of this database, until now.
+/// Returns the server's cumulative WAL bytes and this database's statement count.
 pub(crate) async fn spent(client: &Client) -> Result<[i64; 2]> {
     Ok([lsn(client).await?, client.query_one(STATEMENTS, &[]).await?.get(0)])
 }

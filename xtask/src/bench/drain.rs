@@ -1,20 +1,22 @@
-//! S4 and S5: a backlog goes into Kafka. The rate is that of the middle, from 10 % to 90 % of the backlog, by the end
-//! offsets of the topic; what arrived is read and counted afterwards, so that the count costs the relay nothing.
+//! Benchmarks S3, S4 and S5: draining a backlog into Kafka.
+//!
+//! The rate is measured between 10% and 90% of the backlog, from the topic's end offsets. Deliveries are audited
+//! afterwards, so that the consumer does not compete with the relay.
 
 use super::{Scale, report, round};
 use crate::audit::{self, Listener};
 use crate::load::{self, Spread};
-use crate::machine::Watch;
+use crate::machine::CpuMonitor;
 use crate::relay::Relay;
 use crate::world::{MEMORY_TOPIC, Setup, TOPIC, World};
 use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
-/// Between two looks at the end offsets: a dozen small requests, of which the broker should feel little.
+/// The interval between end-offset queries. Each is a dozen small requests, which should barely load the broker.
 const SAMPLE: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one drain showed.
+/// The measurements of one drain.
 pub(super) struct Drained {
     pub(super) events_per_s: f64,
     pub(super) overall_per_s: f64,
@@ -33,11 +35,11 @@ pub(super) async fn s4(scale: Scale) -> Result<()> {
     let mut before = retained + 1;
     load::fill(&world, Spread::Even, before, before + events, size).await?;
     warm(&world, events)?;
-    // What the same machine does undivided, for comparison.
+    // Measure a baseline with one shard and one relay.
     let undivided = if divided { Some(drain(&world, before, events)?.events_per_s) } else { None };
     if divided {
         before += events;
-        world.does(&["reshard", "main", &shards.to_string()])?;
+        world.run_postbox(&["reshard", "main", &shards.to_string()])?;
         load::fill(&world, Spread::Even, before, before + events, size).await?;
     }
     let drained = drain_into(&world, TOPIC, before, events, || {
@@ -65,7 +67,8 @@ pub(super) async fn s4(scale: Scale) -> Result<()> {
     report(&world, "s4", figures, &audit, (0..before + events).map(load::place)).await
 }
 
-/// Three backlogs, one after the other: over 9,600 aggregates, half of it of a single one, over a million.
+/// Drains three backlogs in turn: spread evenly over 9,600 aggregates, half on one hot aggregate, and spread over a
+/// million aggregates.
 pub(super) async fn s3(scale: Scale) -> Result<()> {
     let (Scale { size, .. }, events) = (scale, scale.events(1_000_000));
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
@@ -121,20 +124,20 @@ pub(super) async fn s5(scale: Scale) -> Result<()> {
     report(&world, "s5", figures, &audit, (0..1 + 2 * events).map(load::place)).await
 }
 
-/// The state before a backlog: a relay that was at work, and then was stopped; and what it has published by then.
+/// Initializes the stream: a relay publishes `1 + retained` events and stops.
 pub(super) async fn prepare(world: &World, size: usize, retained: u64) -> Result<()> {
     let relay = world.relay("before")?;
     load::fill(world, Spread::Even, 0, 1 + retained, size).await?;
     wait(world, 1 + retained, relay)?.stop()
 }
 
-/// As many events from memory into another topic: a broker that has just started spends a sixth of the machine on
-/// compiling itself.
+/// Warms up the broker with in-memory events on another topic. A new broker spends a sixth of the machine's CPU on JIT
+/// compilation.
 pub(super) fn warm(world: &World, events: u64) -> Result<()> {
     drain_into(world, MEMORY_TOPIC, 0, events, || Ok(vec![world.relay_from_memory(events)?])).map(drop)
 }
 
-/// Starts a relay on `events` waiting events, where `before` are in the topic already.
+/// Measures a relay draining a backlog of `events`. The topic already contains `before` messages.
 pub(super) fn drain(world: &World, before: u64, events: u64) -> Result<Drained> {
     drain_into(world, TOPIC, before, events, || Ok(vec![world.relay("bench")?]))
 }
@@ -147,7 +150,7 @@ fn drain_into(
     relays: impl FnOnce() -> Result<Vec<Relay>>,
 ) -> Result<Drained> {
     let client = audit::client(&world.bootstrap())?;
-    let (start, watch) = (Instant::now(), Watch::start()?);
+    let (start, watch) = (Instant::now(), CpuMonitor::start()?);
     let mut relays = relays()?;
     let (mut samples, mut first) = (vec![(0.0, 0)], None);
     let mut moved = Instant::now();
@@ -161,8 +164,8 @@ fn drain_into(
             moved = Instant::now();
         }
         samples.push((now, arrived));
-        if moved.elapsed() > PATIENCE {
-            bail!("{arrived} of {events} arrived, then nothing for {PATIENCE:?}:\n{}", relays[0].log_tail());
+        if moved.elapsed() > WAIT_TIMEOUT {
+            bail!("{arrived} of {events} arrived, then nothing for {WAIT_TIMEOUT:?}:\n{}", relays[0].log_tail());
         }
         relays.iter_mut().try_for_each(Relay::alive)?;
     }
@@ -186,7 +189,7 @@ fn drain_into(
     })
 }
 
-/// When the count went through `goal`, between two samples on a straight line.
+/// Returns the time at which the count reached `goal`, interpolating linearly between samples.
 fn reached(samples: &[(f64, u64)], goal: u64) -> f64 {
     let at = samples.iter().position(|(_, n)| *n >= goal).unwrap_or(samples.len() - 1).max(1);
     let ((t0, n0), (t1, n1)) = (samples[at - 1], samples[at]);
@@ -204,8 +207,8 @@ pub(super) fn wait(world: &World, events: u64, mut relay: Relay) -> Result<Relay
             (last, moved) = (now, Instant::now());
         }
         relay.alive()?;
-        if moved.elapsed() > PATIENCE {
-            bail!("{last} of {events} arrived, then nothing for {PATIENCE:?}:\n{}", relay.log_tail());
+        if moved.elapsed() > WAIT_TIMEOUT {
+            bail!("{last} of {events} arrived, then nothing for {WAIT_TIMEOUT:?}:\n{}", relay.log_tail());
         }
     }
     Ok(relay)

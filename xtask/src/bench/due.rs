@@ -1,26 +1,27 @@
-//! S12: a million events with times of their own, all within a minute: how late they go, in order and beside nothing else.
+//! Benchmark S12: a million delayed events become due within one minute, with no other load. Measures how late they are
+//! delivered and verifies their order.
 
 use super::{Scale, report, round};
 use crate::audit::Listener;
+use crate::latencies::{Latencies, ms};
 use crate::load::{self, KEYS, place};
-use crate::machine::Watch;
-use crate::way::{Ways, ms};
+use crate::machine::CpuMonitor;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail, ensure};
 use std::time::{Duration, Instant};
 
-/// Events that a slow machine surely writes and puts aside in a second, before the first of them is due.
+/// A conservative rate for writing events and moving them to `held`. It determines when the first event is due.
 const WRITTEN_PER_S: f64 = 6_000.0;
-/// The database's clock and ours are the same one, read at two moments.
+/// The tolerance for early deliveries. The database and the harness share a clock but read it at different moments.
 const CLOCKS_APART: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let (events, within) = (scale.events(1_000_000), scale.time(Duration::from_secs(60)));
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
-    let ways = Ways::new(events);
+    let latencies = Latencies::new(events);
     let listener = Listener::start(&world.bootstrap(), {
-        let ways = ways.clone();
-        move |seen| ways.arrived(load::number(seen))
+        let latencies = latencies.clone();
+        move |seen| latencies.arrived(load::number(seen))
     })?;
     let relay = world.relay("bench")?;
     let (client, ahead) = (world.connect().await?, Duration::from_secs_f64(10.0 + events as f64 / WRITTEN_PER_S));
@@ -35,15 +36,15 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     client.execute(&sql, &[&fill, &ahead.as_secs_f64(), &step]).await?;
     let delayed = "SELECT sum(delayed)::bigint FROM postbox.lag";
     while client.query_one(delayed, &[]).await?.get::<_, Option<i64>>(0) != Some(events.cast_signed()) {
-        ensure!(written.elapsed() < ahead, "the first events were due before the last was put aside: take fewer");
+        ensure!(written.elapsed() < ahead, "events became due during setup; hint: lower --events");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    client.batch_execute("VACUUM ANALYZE postbox.held").await?; // as autovacuum does in an hour of waiting
+    client.batch_execute("VACUUM ANALYZE postbox.held").await?; // autovacuum would do this during a long delay
     let sql = "SELECT extract(epoch FROM min(available_at) - clock_timestamp())::float8 FROM postbox.outbox";
     let first: f64 = client.query_one(sql, &[]).await?.get(0);
-    ensure!(first > 0.0, "the first events were due before the last was put aside: take fewer");
-    let (first, watch) = (Instant::now() + Duration::from_secs_f64(first), Watch::start()?);
-    (0..events).for_each(|n| ways.begins(n, first + Duration::from_secs_f64(n as f64 * step)));
+    ensure!(first > 0.0, "events became due during setup; hint: lower --events");
+    let (first, watch) = (Instant::now() + Duration::from_secs_f64(first), CpuMonitor::start()?);
+    (0..events).for_each(|n| latencies.begins(n, first + Duration::from_secs_f64(n as f64 * step)));
     let arrived = listener.wait_for(events, first.saturating_duration_since(Instant::now()) + Duration::from_secs(30));
     let took = first.elapsed().as_secs_f64();
     if !arrived {
@@ -51,9 +52,9 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     }
     let (foreign_cores, cpu, rss_mb) = (watch.foreign_cores()?, relay.cpu_us()?, relay.rss_max_mb()?);
     relay.stop()?;
-    let (audit, late) = (listener.finish()?, ways.of(0..events)?);
-    let early = ways.early(CLOCKS_APART);
-    ensure!(early == 0, "{early} events went before their time");
+    let (audit, late) = (listener.finish()?, latencies.of(0..events)?);
+    let early = latencies.early(CLOCKS_APART);
+    ensure!(early == 0, "{early} events were delivered before they were due");
     let figures = vec![
         ("events", events.into()),
         ("due_within_s", within.as_secs_f64().into()),

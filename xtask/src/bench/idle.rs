@@ -1,11 +1,11 @@
-//! S11: a relay with nothing to do. What it costs for a minute, and how late the first event after a minute's
-//! silence arrives; several such minutes, since one event is no percentile.
+//! Benchmark S11: the cost of an idle relay, and the latency of the first event after an idle minute. Each idle period
+//! yields one latency sample, so the benchmark runs several.
 
 use super::{Scale, median, report, round};
 use crate::audit::Listener;
+use crate::latencies::ms;
 use crate::load::{self, INSERT, payload, place};
-use crate::machine::{self, TICK_US, Watch};
-use crate::way::ms;
+use crate::machine::{self, CpuMonitor, TICK_US};
 use crate::world::{Setup, World};
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 const SILENCE: Duration = Duration::from_secs(60);
-/// From the last event until the relay has gone to sleep.
+/// The time that the relay needs to become idle after an event.
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
@@ -25,12 +25,13 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let insert = client.prepare(INSERT).await?;
     let (arrivals, arrived) = mpsc::channel();
     let listener = Listener::start(&world.bootstrap(), move |seen| {
-        let _ = arrivals.send((load::number(seen), Instant::now())); // nobody waits any more only at the very end
+        let _ = arrivals.send((load::number(seen), Instant::now())); // the receiver is dropped only when the run ends
     })?;
-    let (relay, watch) = (world.relay("bench")?, Watch::start()?);
+    let (relay, watch) = (world.relay("bench")?, CpuMonitor::start()?);
     let (mut relay_cpu, mut database_cpu, mut statements, mut latency) =
         (vec![], vec![], vec![], Histogram::<u64>::new(3)?);
-    let cpu_us = || Ok::<_, anyhow::Error>((relay.cpu_us()?, machine::family(world.postgres.pid())? * TICK_US));
+    let cpu_us =
+        || Ok::<_, anyhow::Error>((relay.cpu_us()?, machine::process_tree_ticks(world.postgres.pid())? * TICK_US));
     for n in 0..=rounds as u64 {
         let event = place(n);
         client.execute(&insert, &[&event.key.to_string(), &(event.seq as i64), &payload(event.seq, 500)]).await?;
@@ -39,8 +40,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
             bail!("event {n} did not arrive:\n{}", relay.log_tail())
         };
         if n > 0 {
-            let late = at.saturating_duration_since(committed); // 0: faster than the answer to the writer
-            eprintln!("after a silence: {:.1} ms", late.as_secs_f64() * 1_000.0);
+            let late = at.saturating_duration_since(committed); // zero if the event arrived before COMMIT returned
+            eprintln!("latency after an idle period: {:.1} ms", late.as_secs_f64() * 1_000.0);
             latency.record(late.as_micros() as u64)?;
         }
         if n == rounds as u64 {
@@ -53,9 +54,10 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         let (relay_now, database_now) = cpu_us()?;
         relay_cpu.push((relay_now - relay_us) as f64 / seconds / 10_000.0);
         database_cpu.push((database_now - database_us) as f64 / seconds / 10_000.0);
-        statements.push((self::calls(&client).await?.saturating_sub(calls + 1)) as f64 / seconds); // less our own
+        // Subtract the harness's own query.
+        statements.push((self::calls(&client).await?.saturating_sub(calls + 1)) as f64 / seconds);
         eprintln!(
-            "silence {}/{rounds}: relay {:.2} % of a core, database {:.2} %, {:.1} statements/s",
+            "idle period {}/{rounds}: relay {:.2} % of a core, database {:.2} %, {:.1} statements/s",
             n + 1,
             relay_cpu[n as usize],
             database_cpu[n as usize],

@@ -1,16 +1,16 @@
-//! S2: events at a steady rate, whatever the database answers (an open loop), and for each the time from the
-//! return of its COMMIT in the writer to its receipt by a consumer in this process.
+//! Benchmark S2: end-to-end latency at a fixed write rate (an open loop). Latency runs from COMMIT returning in the
+//! writer until a consumer in this process receives the event.
 
-use super::{Beside, Scale, report, trouble};
+use super::{Beside, Scale, interference, report};
 use crate::audit::Listener;
+use crate::latencies::{Latencies, ms};
 use crate::load::{self, place};
-use crate::machine::Watch;
-use crate::way::{Ways, ms};
+use crate::machine::CpuMonitor;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
-/// Connections.
+/// The number of writer connections.
 const WRITERS: u64 = 8;
 /// Not measured: connections, plans and the JVM warm up.
 const WARM_UP: Duration = Duration::from_secs(15);
@@ -22,25 +22,25 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let in_time = |time: Duration| (rate as f64 * time.as_secs_f64()) as u64;
     let warm_up = in_time(scale.pause(WARM_UP));
     let events = warm_up + in_time(scale.time(Duration::from_secs(60)));
-    let ways = Ways::new(events);
+    let latencies = Latencies::new(events);
     let listener = Listener::start(&world.bootstrap(), {
-        let ways = ways.clone();
+        let latencies = latencies.clone();
         move |seen| {
             if seen.key < load::KEYS {
-                ways.arrived(load::number(seen));
+                latencies.arrived(load::number(seen));
             }
         }
     })?;
     let relay = world.relay("bench")?;
-    trouble::begin(&world, scale).await?;
+    interference::begin(&world, scale).await?;
     let begin = Instant::now() + Duration::from_secs(1);
-    let watch = Watch::start()?;
+    let watch = CpuMonitor::start()?;
     let writers = load::write_steadily(&world, WRITERS, 0..events, rate, size, begin, {
-        let ways = ways.clone();
-        move |n| ways.committed(n)
+        let latencies = latencies.clone();
+        move |n| latencies.committed(n)
     });
     let end = begin + Duration::from_secs_f64(events as f64 / rate as f64);
-    let ((), hot) = tokio::try_join!(load::all(writers), trouble::go_on(&world, scale, (begin, end)))?;
+    let ((), hot) = tokio::try_join!(load::all(writers), interference::run_background(&world, scale, (begin, end)))?;
     let foreign_cores = watch.foreign_cores()?;
     let wrote = begin.elapsed().as_secs_f64();
     if !listener.wait_for(events + hot, Duration::from_secs(30)) {
@@ -50,7 +50,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     relay.stop()?;
     let audit = listener.finish()?;
 
-    let latency = ways.of(warm_up..events)?;
+    let latency = latencies.of(warm_up..events)?;
     let figures = vec![
         ("rate", rate.into()),
         ("size", size.into()),
@@ -66,5 +66,5 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("relay_cpu_us_per_event", super::round(cpu as f64 / events as f64).into()),
         ("foreign_cores", foreign_cores.into()),
     ];
-    report(&world, "s2", figures, &audit, (0..events).map(place).chain((0..hot).map(trouble::hot))).await
+    report(&world, "s2", figures, &audit, (0..events).map(place).chain((0..hot).map(interference::hot))).await
 }

@@ -1,118 +1,119 @@
-//! `cargo x bench`: the scenarios of docs/benchmarks.md. Each prints one line of JSON, with what was lost,
-//! reordered and duplicated beside what was fast; a fast wrong run is a failure.
+//! `cargo x bench`: runs the scenarios in docs/benchmarks.md. Each prints one line of JSON with its measurements and
+//! its counts of lost, reordered and duplicated events. A scenario fails if any of those counts is not zero.
 
 mod consumer;
 mod cost;
 mod drain;
 mod due;
 mod idle;
+mod interference;
 mod latency;
 mod sustained;
-mod trouble;
 mod writers;
 
 pub(crate) use cost::{spent, tables};
 
-use crate::audit::{Audit, Seen, Wrong};
+use crate::audit::{Audit, Mismatch, Seen};
 use crate::world::World;
-use crate::{Told, shell};
+use crate::{AlreadyReported, shell};
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// In the order in which they run, whatever was typed: a line about latency is the last.
+/// Scenarios run in this order regardless of the command line, so the latency result is always last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Scenario {
-    /// Sustained: writers without pause, one event per transaction, with the relay and without
+    /// Sustained throughput: closed-loop writers, one event per transaction, with and without the relay
     S1,
-    /// One hot aggregate: a backlog of which half is its, and one over a million aggregates, against an even one
+    /// Key skew: drain rate with one hot aggregate and with a million aggregates, compared with an even spread
     S3,
-    /// Recovery: a backlog into Kafka
+    /// Recovery: drain a backlog into Kafka
     S4,
-    /// S4, then the same with a transaction open from before the backlog
+    /// Long transaction: S4 with and without an open transaction that predates the backlog
     S5,
-    /// What writers pay: a business transaction without event, with one in a plain table, with one in the outbox
+    /// Writer overhead: a transaction with no event, with an insert into a plain table, and with an outbox event
     S6,
-    /// Cost in the database of the relay's work: WAL, dead rows, statements, sizes
+    /// Database load from the relay: WAL, dead rows, statements and table sizes
     S7,
-    /// Trouble: S1 while the broker refuses one event in a thousand, and while an aggregate waits with 200,000 events
+    /// Failure isolation: S1 with one event in 1,000 rejected, and with 200,000 events blocked on one aggregate
     S9,
-    /// Idle: CPU and statements of a relay with nothing to do, and the first event after a silence
+    /// Idle relay: CPU, statements, and latency of the first event after an idle period
     S11,
-    /// Delayed: a million events that come due within a minute, and how late they go
+    /// Delayed events: lateness of a million events that become due within a minute
     S12,
-    /// What the inbox costs a consumer's transaction
+    /// Inbox overhead per consumer transaction
     C1,
-    /// The Kafka consumer: effects per second, one event per transaction and in batches
+    /// Kafka consumer throughput, with one event per transaction and in batches
     C2,
     /// Latency: from the return of COMMIT to the consumer, at a steady rate
     S2,
 }
 
-/// How much of it. What is not given is the scenario's own.
+/// Workload size options. Each scenario has its own defaults.
 #[derive(Args, Clone, Copy)]
 pub(crate) struct Scale {
-    /// A thirtieth of everything: shows that a scenario runs and that all arrives; its figures say nothing
+    /// Smoke test at 1/30 scale: verifies delivery, but the measurements are not meaningful
     #[arg(long)]
     small: bool,
-    /// Bytes of a payload
+    /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s4, s5, s7, s12, c2: events that wait [default: 2000000; s7, s12, c2: 1000000]
+    /// s3, s4, s5, s7, s12, c2: number of events [default: 2000000 for s5 and for s4 with one shard and relay,
+    /// otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
-    /// s4: published events that lie in the outbox before the backlog is written
+    /// s4: number of already published events in the outbox before the backlog is written
     #[arg(long, default_value_t = 0)]
     retained: u64,
-    /// s4: shards of the stream
+    /// s4: number of shards
     #[arg(long, default_value_t = 1)]
     shards: u16,
-    /// s4: relays that share them
+    /// s4: number of relays
     #[arg(long, default_value_t = 1)]
     relays: usize,
-    /// s1: writers
+    /// s1, s9: number of writers
     #[arg(long, default_value_t = 16)]
     clients: usize,
     /// s2: events per second
     #[arg(long, default_value_t = 1_000)]
     rate: u64,
-    /// s2: what goes on beside the events that are measured
+    /// s2: background workload to add to the measured events
     #[arg(long, value_enum)]
     beside: Option<Beside>,
-    /// s1, s2, s6, s9, s12, c2: how long a measurement lasts [default: 30, 60, 5, 15, 60, 5]; c1: a tenth of a second
+    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5]
     #[arg(long)]
     seconds: Option<u64>,
-    /// s6, c2: rounds [default: 5]; c1: 200; s9: 3; s11: silences [default: 7]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5]
     #[arg(long)]
     rounds: Option<usize>,
 }
 
-/// Trouble for the neighbours of those events.
+/// A background workload for S2.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub(crate) enum Beside {
-    /// As many events again, all of one aggregate
+    /// A second load at the same rate, all on one aggregate
     Hot,
-    /// One event for each thousand, which the broker refuses
+    /// One extra event per 1,000 that the broker rejects
     Refused,
-    /// 200,000 events of one aggregate that wait behind a refused one
+    /// 200,000 events of one aggregate blocked behind a rejected event
     Blocked,
-    /// A million events that are to go tomorrow
+    /// A million events that are due tomorrow
     Delayed,
 }
 
-/// By what `--small` divides.
+/// The divisor that `--small` applies.
 const SMALL: u32 = 30;
 
 impl Scale {
     fn events(&self, full: u64) -> u64 {
         self.events.unwrap_or(if self.small { full / u64::from(SMALL) } else { full })
     }
-    /// Of a measurement.
+    /// The duration of a measurement.
     fn time(&self, full: Duration) -> Duration {
         self.seconds.map_or_else(|| self.pause(full), Duration::from_secs)
     }
-    /// Of a silence, or of what warms up.
+    /// The duration of an idle or warm-up period.
     fn pause(&self, full: Duration) -> Duration {
         if self.small { full / SMALL } else { full }
     }
@@ -121,18 +122,18 @@ impl Scale {
     }
 }
 
-/// Runs each once, in the enum's order; one that fails does not keep the others from running.
+/// Runs each scenario once, in the enum's order. A failure does not stop later scenarios.
 pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
-    if !scale.small && shell::in_release()? {
+    if !scale.small && shell::rerun_in_release()? {
         return Ok(());
     }
     scenarios.sort();
     scenarios.dedup();
     let mut failed = vec![];
     for scenario in scenarios {
-        // A runtime of its own, so that nothing of one scenario runs on in the next.
+        // A fresh runtime ensures that no task survives into the next scenario.
         if let Err(error) = tokio::runtime::Runtime::new()?.block_on(run_one(scenario, scale)) {
-            if !error.is::<Told>() {
+            if !error.is::<AlreadyReported>() {
                 println!(
                     "{}",
                     json!({ "scenario": format!("{scenario:?}").to_lowercase(), "error": format!("{error:#}") })
@@ -142,7 +143,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
             failed.push(scenario);
         }
     }
-    ensure!(failed.is_empty(), Told(format!("failed: {failed:?}")));
+    ensure!(failed.is_empty(), AlreadyReported(format!("failed: {failed:?}")));
     Ok(())
 }
 
@@ -155,7 +156,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S5 => drain::s5(scale).await,
         Scenario::S6 => writers::run(scale).await,
         Scenario::S7 => cost::run(scale).await,
-        Scenario::S9 => trouble::run(scale).await,
+        Scenario::S9 => interference::run(scale).await,
         Scenario::S11 => idle::run(scale).await,
         Scenario::S12 => due::run(scale).await,
         Scenario::C1 => consumer::c1(scale).await,
@@ -163,24 +164,24 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
     }
 }
 
-/// Names and values of a line of JSON, in their order.
-type Figures = Vec<(&'static str, Value)>;
+/// The fields of a JSON result line, in output order.
+type ResultFields = Vec<(&'static str, Value)>;
 
-/// Prints the line: what was measured, under which conditions, and whether the run was right.
+/// Prints a scenario's measurements, environment and audit result as one line of JSON.
 ///
 /// # Errors
-/// Something was lost or reordered, or came twice though nothing crashed.
+/// Fails if an event was lost, reordered or never committed. Duplicates also fail, because no process crashed.
 async fn report(
     world: &World,
     scenario: &str,
-    mut figures: Figures,
+    mut figures: ResultFields,
     audit: &Audit,
     truth: impl Iterator<Item = Seen>,
 ) -> Result<()> {
-    let Wrong { lost, foreign } = audit.against(truth);
+    let Mismatch { lost, phantom } = audit.against(truth);
     let postgres: String = world.connect().await?.query_one("SHOW server_version", &[]).await?.get(0);
     let commit = shell::output(shell::command("git", &["describe", "--always", "--dirty"]));
-    let commit = commit.unwrap_or_else(|_| "unknown".into()); // of a tree without its history
+    let commit = commit.unwrap_or_else(|_| "unknown".into()); // not a Git checkout
     figures.insert(0, ("scenario", scenario.into()));
     figures.extend([
         ("lost", lost.into()),
@@ -193,17 +194,17 @@ async fn report(
         ("commit", commit.trim().into()),
     ]);
     println!("{}", line(&figures));
-    if lost + audit.reordered + audit.duplicated + foreign > 0 {
+    if lost + audit.reordered + audit.duplicated + phantom > 0 {
         let Audit { reordered, duplicated, .. } = audit;
-        bail!(Told(format!(
-            "{scenario} was wrong: {lost} lost, {reordered} reordered, {duplicated} duplicated, {foreign} never committed"
+        bail!(AlreadyReported(format!(
+            "{scenario} failed: {lost} lost, {reordered} reordered, {duplicated} duplicated, {phantom} never committed"
         )));
     }
     Ok(())
 }
 
-/// One JSON object; what matters most stands first, so its order is kept.
-fn line(figures: &Figures) -> String {
+/// Formats a JSON object that preserves field order, so the main results come first.
+fn line(figures: &ResultFields) -> String {
     let pairs: Vec<String> = figures.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", pairs.join(","))
 }

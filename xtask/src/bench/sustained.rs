@@ -1,18 +1,20 @@
-//! S1: writers without pause, one event per transaction; alone, then with the relay, then alone. Sustained means
-//! that the events not yet delivered do not grow in number. What arrived is seen by the topic's end offsets, and read
-//! and counted afterwards: a consumer is no part of what the relay costs the writers.
+//! Benchmark S1: sustained throughput, meaning a rate at which the backlog does not grow. Closed-loop writers commit
+//! one event per transaction: first without the relay, then with it, then without it again.
+//!
+//! Progress is read from the topic's end offsets. Deliveries are audited afterwards, so that the consumer's load is not
+//! attributed to the relay.
 
 use super::drain::wait;
 use super::{Scale, report, round};
 use crate::audit::{self, Listener};
 use crate::load::{self, KEYS, Written};
-use crate::machine::Watch;
+use crate::machine::CpuMonitor;
 use crate::world::{Setup, TOPIC, World};
 use anyhow::{Result, ensure};
 use std::time::{Duration, Instant};
 
-/// Not measured: plans, files of their later size, and a broker that compiles itself, which takes a quarter of a core for most
-/// of a minute.
+/// Unmeasured time for caching plans, growing files, and the broker's JIT compilation, which takes a quarter of a core
+/// for most of a minute.
 const WARM_UP: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
@@ -29,16 +31,16 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let alone_before = load::write_for(&world, &written, size, time).await?;
     let relay = wait(&world, written.events(), world.relay("bench")?)?;
     let (before, cpu, start) = (written.events(), relay.cpu_us()?, Instant::now());
-    let watch = Watch::start()?;
+    let watch = CpuMonitor::start()?;
     let mut lags = vec![];
     let writing = load::write_for(&world, &written, size, time);
     tokio::pin!(writing);
-    let mut beat = tokio::time::interval(Duration::from_millis(500));
+    let mut ticker = tokio::time::interval(Duration::from_millis(500));
     let with_relay = loop {
         tokio::select! {
             biased;
-            rate = &mut writing => break rate?, // first: the end of the run counts, not one more look
-            _ = beat.tick() => lags.push(written.events().saturating_sub(audit::messages(&client, TOPIC)?)),
+            rate = &mut writing => break rate?, // notice completion before taking another sample
+            _ = ticker.tick() => lags.push(written.events().saturating_sub(audit::messages(&client, TOPIC)?)),
         }
     };
     let foreign_cores = watch.foreign_cores()?;

@@ -1,11 +1,11 @@
-//! S6: what a service pays for its event, with the relay running. Three kinds of the same business transaction,
-//! in turn: without an event, with one in a plain table, with one in the outbox.
+//! Benchmark S6: the overhead of publishing for the application, with the relay running. Compares the same business
+//! transaction with no event, with an insert into a plain table, and with an outbox event.
 
 use super::drain::wait;
 use super::{Scale, median, report, round};
 use crate::audit::Listener;
 use crate::load::{self, INSERT, KEYS, Written, payload, place};
-use crate::machine::Watch;
+use crate::machine::CpuMonitor;
 use crate::world::{Setup, World, connect};
 use anyhow::Result;
 use serde_json::json;
@@ -36,8 +36,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
     world.connect().await?.batch_execute(APP).await?;
     let relay = world.relay("bench")?;
-    // The writers of one number have aggregates of their own, and numbers of their own; 32 is the most.
-    let (mut figures, written, watch) = (vec![], Written::new(32), Watch::start()?);
+    // Each writer has its own aggregates and event numbers. The largest run uses 32 writers.
+    let (mut figures, written, watch) = (vec![], Written::new(32), CpuMonitor::start()?);
     transactions(&world, Kind::Outbox, &written, 16, size, scale.pause(WARM_UP)).await?;
     for (clients, name) in [(1, "clients_1"), (8, "clients_8"), (32, "clients_32")] {
         let mut rates = [const { Vec::new() }; 3];
@@ -47,7 +47,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
                 eprintln!("{clients} clients, round {round}: {rate:.0} transactions/s");
                 if round > 0 {
                     rates.push(rate)
-                } // the first warms up
+                } // round 0 is a warm-up
             }
         }
         let [business, plain, outbox] = rates.map(median);
@@ -104,6 +104,6 @@ async fn transactions(
         });
     }
     load::all(tasks).await?;
-    const { assert!(KEYS == 9_600) }; // the accounts of APP
+    const { assert!(KEYS == 9_600) }; // APP creates this many accounts
     Ok(done.events() as f64 / time.as_secs_f64())
 }

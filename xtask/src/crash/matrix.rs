@@ -1,12 +1,14 @@
-//! `cargo x crash --matrix`: a relay crashes at a failpoint while a writer is at work and some events are held. Started again,
-//! it must deliver all that committed, in order, with a bounded number of duplicates. A cell in which nothing crashed fails.
-//! The matrix is additive: every failpoint on each source, and only the sending failpoints on each further sink.
+//! `cargo x crash --matrix`: crashes a relay at a failpoint while a writer is active and some events are held. After a
+//! restart, the relay must deliver every committed event in order, with a bounded number of duplicates.
+//!
+//! A cell is one combination of failpoint, source and sink. It fails if no crash happened. By default, the matrix
+//! covers every failpoint on each source, but only the sending failpoints on each additional sink.
 
 mod cell;
 mod destination;
 mod outbox;
 
-use crate::{Told, shell};
+use crate::{AlreadyReported, shell};
 use anyhow::{Result, bail, ensure};
 use cell::{Cell, Outcome};
 use postbox_engine::failpoint::Failpoint;
@@ -20,10 +22,10 @@ const SOURCES: [&str; 2] = ["postgres", "sqlite"];
 const SINKS: [&str; 3] = ["kafka", "webhook", "stdout"];
 /// The failpoints whose effect depends on the sink.
 const SENDING: [Failpoint; 2] = [Failpoint::Sending, Failpoint::Sent];
-/// At once, per core: most of a cell is waiting for a dead relay's lease to end.
+/// Concurrent cells per core. A cell mostly waits for a crashed relay's lease to expire.
 const CELLS: usize = 3;
 
-/// What all cells share.
+/// The servers and binary that all cells share.
 struct Servers {
     binary: PathBuf,
     postgres: Postgres,
@@ -31,18 +33,19 @@ struct Servers {
     runtime: Handle,
 }
 
-/// `filter`: a part of the cells' names, as in `sent`, `sqlite/kafka` or `sent/sqlite/kafka`. It selects from all combinations.
+/// Runs the default cells if `filter` is empty. Otherwise runs every combination whose name contains `filter`, such as
+/// `sent` or `sqlite/kafka`.
 pub(super) fn run(filter: &str, runtime: Handle) -> Result<()> {
     let cells = cells(filter);
     ensure!(
         !cells.is_empty(),
-        "no cell has {filter:?} in its name; they are FAILPOINT/SOURCE/SINK, as sent/sqlite/kafka"
+        "no cell matches {filter:?}; hint: names are FAILPOINT/SOURCE/SINK, such as sent/sqlite/kafka"
     );
     let binary = shell::build_with_failpoints()?;
     let servers = Servers { binary, postgres: Postgres::start(PgVersion::V15)?, kafka: Kafka::start()?, runtime };
     let (begin, count) = (Instant::now(), cells.len());
     let (cells, outcomes) = (Mutex::new(cells), Mutex::new(Vec::new()));
-    // From the end, where the longest are.
+    // The slowest cells are at the end of the list, so start there.
     let next = || cells.lock().unwrap_or_else(PoisonError::into_inner).pop();
     let work = || {
         while let Some(cell) = next() {
@@ -64,7 +67,7 @@ fn cells(filter: &str) -> Vec<Cell> {
     for &point in Failpoint::ALL {
         for source in SOURCES {
             if (point, source) == (Failpoint::Resharding, "sqlite") {
-                continue; // a stream there has one shard
+                continue; // SQLite streams have only one shard
             }
             cells.extend(SINKS.map(|sink| Cell { point, source, sink }));
         }
@@ -85,7 +88,7 @@ fn row(outcome: &Result<Outcome>) -> String {
     }
 }
 
-/// Adds the cells up.
+/// Prints the totals, and fails if any cell failed or lost or reordered an event.
 fn judge(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> Result<()> {
     let (mut sum, mut wrong) = (Outcome::default(), Vec::new());
     for (name, outcome) in outcomes {
@@ -103,7 +106,7 @@ fn judge(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> 
         wrong.len()
     );
     if !wrong.is_empty() {
-        bail!(Told(format!("of {cells} cells these are wrong: {}", wrong.join(", "))));
+        bail!(AlreadyReported(format!("failed cells (out of {cells}): {}", wrong.join(", "))));
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! SIGKILL for one of two relays, again and again.
+//! The default mode of `cargo x crash`: repeatedly kills one of two relays, then checks that the kills account for all
+//! duplicates.
 
-use super::{PATIENCE, Run, Writers, arrived, judge};
-use crate::Told;
+use super::{Run, WAIT_TIMEOUT, Writers, arrived, judge};
+use crate::AlreadyReported;
 use crate::audit::{self, Listener};
 use crate::relay::Relay;
 use crate::world::{Setup, TOPIC, World};
@@ -11,9 +12,9 @@ use rdkafka::consumer::BaseConsumer;
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
-/// In a relay's hands at most.
+/// The most events that a relay may have in flight.
 const EVENTS_MAX: usize = 250;
-/// Before its end nobody takes over from a relay that was killed.
+/// A killed relay is replaced only after this lease expires.
 const LEASE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
@@ -30,7 +31,7 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
     arrived(&world, &listener).await?;
     let mut others = 0;
     for relay in relays {
-        others += relay.said(&[
+        others += relay.count_log_lines(&[
             "the lease is lost",
             "the source is out",
             "the lease was not handed over",
@@ -39,35 +40,36 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
         relay.stop()?;
     }
     let duplicated = judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max }).await?.duplicated;
-    // A lease that was lost without a kill, on a machine that stood still, costs as much as one kill may. One that is handed over
-    // costs nothing. And a busy broker may take in one dead relay's last batches after it was asked what it has.
+    // A lease lost without a kill, for example on a stalled machine, can cause as many duplicates as a kill. A clean
+    // handover causes none. The extra 1 covers a busy broker that appends a killed relay's last batches after its
+    // offsets were queried.
     let possible = unrecorded + (others + 1) * repeated_max(EVENTS_MAX / usize::from(shards)) as u64;
     eprintln!(
-        "{of_owner} of {kills} kills were of a relay that owned a lease; {unrecorded} events had been delivered then and not \
-         recorded. {others} tenures were lost otherwise. That explains {possible} duplicates at most"
+        "{of_owner} of {kills} kills hit a lease owner, leaving {unrecorded} events delivered but not \
+         checkpointed. {others} leases were lost for other reasons. At most {possible} duplicates are expected"
     );
     if duplicated > possible {
-        bail!(Told(format!(
-            "{duplicated} duplicates, but what was delivered and not recorded explains {possible} at most; seed {seed}"
+        bail!(AlreadyReported(format!(
+            "{duplicated} duplicates, but uncheckpointed deliveries explain at most {possible}; seed {seed}"
         )));
     }
     Ok(())
 }
 
-/// What the kills did.
+/// Statistics about the kills.
 #[derive(Default)]
 struct Killed {
-    /// Of a relay that owned a lease: only such a one had something in flight.
+    /// Kills of a lease owner. Only an owner has events in flight.
     of_owner: u64,
-    /// Events that had been delivered then and were not recorded, which the next relay sends again.
+    /// Events that were delivered but not checkpointed at a kill. The next relay resends them.
     unrecorded: u64,
-    /// From such a kill until something new arrived, where no other kill came between.
+    /// The time from each isolated kill of an owner until the next new delivery.
     silent_ms: Vec<u64>,
-    /// The longest where the relay was still at what the one killed before it had in hand: the next goes on with care.
+    /// The longest stall after consecutive crashes on the same events, which put the next relay into poison isolation.
     again_ms_max: Option<u64>,
 }
 
-/// Kills one of the two relays at a drawn moment and starts it again at once, `kills` times.
+/// Kills one of the two relays at a random time and restarts it immediately, `kills` times.
 async fn kill_often(
     world: &World,
     relays: &mut [Relay; 2],
@@ -77,30 +79,31 @@ async fn kill_often(
 ) -> Result<Killed> {
     let (mut random, begin, client) = (Rng::new(seed), Instant::now(), world.connect().await?);
     let (mut killed, mut records) =
-        (Killed::default(), Records { broker: audit::client(&world.bootstrap())?, events: 0, seq: 0 });
-    if !listener.wait_for(1, PATIENCE) {
-        bail!("no event arrives:\n{}", relays[0].log_tail());
+        (Killed::default(), Checkpoints { broker: audit::client(&world.bootstrap())?, events: 0, seq: 0 });
+    if !listener.wait_for(1, WAIT_TIMEOUT) {
+        bail!("no event arrived:\n{}", relays[0].log_tail());
     }
     for kill in 1..=kills {
-        // Up to a lease and a half: during the handover, too. Half of them soon, while the last victim starts again.
+        // Wait up to 1.5 leases, so that kills also hit takeovers. Half of the waits are short, to hit the previous
+        // victim's startup.
         let pause_max = if random.below(2) == 0 { 500 } else { 3_000 };
         tokio::time::sleep(Duration::from_millis(random.below(pause_max))).await;
         let mut what = "any";
         let mut victim = random.below(2) as usize;
         if random.below(4) > 0 {
-            // The owner, while it is sending: some delivery was just seen.
-            listener.wait_for(listener.delivered() + 1, PATIENCE);
+            // Aim at the lease owner while it is sending, just after a delivery.
+            listener.wait_for(listener.delivered() + 1, WAIT_TIMEOUT);
             tokio::time::sleep(Duration::from_micros(random.below(3_000))).await;
             let owners = lease_owners(&client).await?;
             let owns = |relay: &Relay| owners.iter().any(|(owner, _)| owns(owner, relay.pid()));
             if let Some(owner) = relays.iter().position(owns) {
-                (what, victim) = ("the owner at work", owner);
+                (what, victim) = ("active lease owner", owner);
             }
         }
-        let silence = listener.silence();
+        let stall = listener.watch_stall();
         relays[victim].kill()?;
-        // Asked when it is dead, so that no lease comes or goes in between. Its row stays until the lease has run out and
-        // the other takes it, and a relay whose lease has run out sends nothing any more.
+        // Query ownership after the kill, so that the victim cannot acquire or release a lease in between. Its row
+        // remains until the lease expires and is taken over, and a relay with an expired lease has stopped sending.
         let pid = relays[victim].pid();
         let mut owned = lease_owners(&client).await?;
         owned.retain(|(owner, _)| owns(owner, pid));
@@ -109,10 +112,12 @@ async fn kill_often(
             killed.of_owner += 1;
             killed.unrecorded += match shards {
                 1 => records.missing(&client, listener).await?,
-                _ => leases * repeated_max(EVENTS_MAX / usize::from(shards)) as u64, // the other relay goes on, so nobody can tell whose they are
+                // The other relay keeps delivering, so use the upper bound instead of measuring.
+                _ => leases * repeated_max(EVENTS_MAX / usize::from(shards)) as u64,
             };
             if shards == 1 && random.below(2) == 0 {
-                let silent = silence.longest(PATIENCE); // the other half is killed again before anybody took over
+                // When this wait is skipped, the next kill can precede the takeover.
+                let silent = stall.longest(WAIT_TIMEOUT);
                 match owned[0].1 {
                     0 => killed.silent_ms.push(silent),
                     _ => killed.again_ms_max = killed.again_ms_max.max(Some(silent)),
@@ -122,7 +127,7 @@ async fn kill_often(
         relays[victim] = world.relay(&format!("relay-{victim}"))?;
         relays[1 - victim].alive()?;
         if listener.ended() {
-            return Ok(killed); // the listener says why when it is finished
+            return Ok(killed); // `Listener::finish` reports the error
         }
         let after = begin.elapsed().as_secs_f64();
         eprintln!(
@@ -133,15 +138,15 @@ async fn kill_often(
     Ok(killed)
 }
 
-/// What the cursor has passed so far. Its rows are added up as they come, since old ones are thinned out.
-struct Records {
+/// A running count of checkpointed events. Cursor rows are summed incrementally because old rows are pruned.
+struct Checkpoints {
     broker: BaseConsumer,
     events: i64,
     seq: i64,
 }
 
-impl Records {
-    /// How many events the consumer has received that the cursor has not passed, once nothing more comes of a dead relay.
+impl Checkpoints {
+    /// Waits for a killed relay's deliveries to stop, then counts the events that were delivered but not checkpointed.
     async fn missing(&mut self, client: &Client, listener: &Listener) -> Result<u64> {
         let (dead, mut there) = (Instant::now(), 0);
         while dead.elapsed() < LEASE / 2 {
@@ -153,19 +158,20 @@ impl Records {
                 return Ok(listener.delivered().saturating_sub(self.events as u64));
             }
             there = now;
-            tokio::time::sleep(Duration::from_millis(100)).await; // what the broker has taken in is written by then
+            tokio::time::sleep(Duration::from_millis(100)).await; // lets the broker append the requests it has received
         }
-        Ok(repeated_max(EVENTS_MAX) as u64) // the machine is too busy to tell
+        Ok(repeated_max(EVENTS_MAX) as u64) // the machine is too busy to measure, so use the upper bound
     }
 }
 
-/// Of each lease that was not given back, as its row names it, with how many relays in a row were killed before.
+/// Returns the owner and the consecutive crash count of each lease that has not been released.
 async fn lease_owners(client: &Client) -> Result<Vec<(String, i32)>> {
     let sql = "SELECT owner, crashes FROM postbox.lease WHERE owner IS NOT NULL ORDER BY shard";
     Ok(client.query(sql, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
-/// The owner is a relay's name, which ends with its process id by default, and an id of its tenure.
+/// Whether `owner` refers to process `pid`. An owner is a relay name, which by default ends in the process id, followed
+/// by a lease term id.
 pub(super) fn owns(owner: &str, pid: u32) -> bool {
     let name = owner.split(' ').next().unwrap_or_default();
     name.ends_with(&format!("-{pid}"))

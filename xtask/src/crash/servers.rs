@@ -1,7 +1,10 @@
-//! SIGKILL for a server under load, again and again: one of three brokers, which comes back; the database, which comes back; or the
-//! primary of two, whose standby takes over and gets a standby in its turn. Two relays share four shards all the while.
+//! The server modes of `cargo x crash`. While two relays share four shards under load, the run repeatedly kills:
+//!
+//! - `--broker`: one of three Kafka brokers, which then restarts.
+//! - `--database`: PostgreSQL, which then restarts.
+//! - `--failover`: the PostgreSQL primary. Its standby is promoted and gets a new standby.
 
-use super::{PATIENCE, Run, Writers, arrived, judge};
+use super::{Run, WAIT_TIMEOUT, Writers, arrived, judge};
 use crate::audit::Listener;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail};
@@ -25,11 +28,11 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server) -> Result<()> {
     let (mut random, begin, mut silent_ms) = (Rng::new(seed), Instant::now(), vec![]);
     for kill in 1..=kills {
         let before = listener.delivered();
-        if !listener.wait_for(before + 1_000, PATIENCE) {
-            bail!("nothing flows before kill {kill}:\n{}", relays[0].log_tail());
+        if !listener.wait_for(before + 1_000, WAIT_TIMEOUT) {
+            bail!("delivery stalled before kill {kill}:\n{}", relays[0].log_tail());
         }
         tokio::time::sleep(Duration::from_millis(random.below(1_500))).await;
-        let silence = listener.silence();
+        let stall = listener.watch_stall();
         let what = match server {
             Server::Broker => restart(&mut world, &mut random).await?,
             Server::Database => {
@@ -39,7 +42,7 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server) -> Result<()> {
             }
             Server::Primary => fail_over(&mut world)?,
         };
-        silent_ms.push(silence.longest(PATIENCE));
+        silent_ms.push(stall.longest(WAIT_TIMEOUT));
         for relay in &mut relays {
             relay.alive()?;
         }
@@ -61,7 +64,7 @@ fn fail_over(world: &mut World) -> Result<String> {
     Ok(format!("PostgreSQL on port {port}, the primary"))
 }
 
-/// Long enough for its partitions to get other leaders, most times.
+/// Kills a random broker and restarts it, usually after its partitions have elected new leaders.
 async fn restart(world: &mut World, random: &mut Rng) -> Result<String> {
     let n = random.below(world.kafka.len() as u64) as usize;
     world.kafka[n].crash()?;

@@ -1,5 +1,5 @@
-//! The copy of the tree that is changed, with a target folder of its own. It stays from one run to the next, so that only
-//! what has changed since is compiled.
+//! The scratch copy of the repository that mutations are applied to. It has its own target directory and is kept
+//! between runs for incremental builds.
 
 use super::Mutation;
 use crate::{shell, tidy};
@@ -20,9 +20,9 @@ impl Copy {
         remove_others(&copy.root, Path::new(""), &files)?;
         for file in &files {
             let (from, to) = (shell::root().join(file), copy.root.join(file));
-            // What is the same keeps its time, and is not compiled again.
+            // Unchanged files keep their modification time, so Cargo does not recompile them.
             if from.is_file() && fs::read(&from)? != fs::read(&to).unwrap_or_default() {
-                fs::create_dir_all(to.parent().expect("it lies in the copy"))?;
+                fs::create_dir_all(to.parent().expect("the file is inside the copy"))?;
                 fs::copy(&from, &to).with_context(|| format!("cannot copy {}", file.display()))?;
             }
         }
@@ -35,22 +35,27 @@ impl Copy {
         Ok(copy)
     }
 
-    /// Does something while the mutation is in place.
+    /// Applies the mutation, runs `act`, and restores the file.
     pub(super) fn changed<T>(&self, m: &Mutation, act: impl FnOnce() -> Result<T>) -> Result<T> {
         let path = self.root.join(m.file);
-        let text = fs::read_to_string(&path).with_context(|| format!("no file {}", m.file))?;
-        ensure!(text.matches(m.text).count() == 1, "{}: not there once, see `cargo x tidy`: {}", m.file, m.text);
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", m.file))?;
+        ensure!(
+            text.matches(m.text).count() == 1,
+            "{} must contain `{}` exactly once; hint: run `cargo x tidy`",
+            m.file,
+            m.text
+        );
         fs::write(&path, text.replace(m.text, m.instead))?;
         let done = act();
         fs::write(&path, text)?;
         done
     }
 
-    /// Runs the tests of these mutations; what `cargo test` said, errors of the compiler first.
+    /// Runs the tests of these mutations. Returns Cargo's stderr (compiler errors) followed by its stdout.
     pub(super) fn test(&self, mutations: &[&Mutation]) -> Result<String> {
         let mut cargo = shell::cargo(&["test", "--workspace", "--all-features", "--no-fail-fast"]);
         cargo.current_dir(&self.root).env("CARGO_TARGET_DIR", self.root.join("target"));
-        cargo.env("CARGO_PROFILE_DEV_DEBUG", "0"); // nobody debugs it: less to write and to link
+        cargo.env("CARGO_PROFILE_DEV_DEBUG", "0"); // builds and links faster without debug information
         let binaries: HashSet<&str> = mutations.iter().map(|m| m.binary).collect();
         cargo.args(binaries.iter().flat_map(|binary| ["--test", binary]));
         cargo.arg("--").args(mutations.iter().map(|m| m.test));
@@ -59,7 +64,7 @@ impl Copy {
     }
 }
 
-/// Removes what the tree has no more.
+/// Removes files from the copy that are no longer in the repository.
 fn remove_others(root: &Path, folder: &Path, files: &HashSet<PathBuf>) -> Result<()> {
     let Ok(entries) = fs::read_dir(root.join(folder)) else { return Ok(()) };
     for entry in entries {
@@ -76,8 +81,8 @@ fn remove_others(root: &Path, folder: &Path, files: &HashSet<PathBuf>) -> Result
     Ok(())
 }
 
-/// Other people's crates need no second build: what the tree has compiled is linked, which takes seconds and no room. Ours are left
-/// out, since a compiler would write into the tree's own files.
+/// Hard-links compiled third-party crates from the main target directory, which saves build time and disk space.
+/// Workspace crates are skipped, because recompiling them would overwrite the originals through the links.
 fn link_dependencies(from: &Path, to: &Path, top: bool) -> Result<()> {
     let ours = |name: &str| {
         let name = name.trim_start_matches("lib").replace('_', "-");

@@ -1,29 +1,29 @@
-//! What a long run looked like: a table of its three parts, and a small picture.
+//! Summarizes a soak run: peak values before, during and after the outage, sparklines, and the recovery time.
 
 use std::fmt::Write;
 
-/// One look at a run.
+/// The measurements at one point in a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
-    /// Since the begin.
+    /// Seconds since the start of the run.
     pub(super) at_s: f64,
     pub(super) rss_mb: f64,
-    /// Events written and not arrived.
+    /// Events written but not yet delivered.
     pub(super) waiting: u64,
-    /// Of the oldest unpublished event.
+    /// The age of the oldest unpublished event.
     pub(super) age_s: f64,
     pub(super) arrived: u64,
-    /// What the database has spent until then on writers and relay: bytes of WAL, and statements.
+    /// Cumulative WAL bytes and statements of the writers and the relay.
     pub(super) spent: [i64; 2],
 }
 
-/// Before the outage, and since all had caught up with it until the end, each without the first sixth of its time.
+/// The steady-state periods before the outage and after recovery. The first sixth of each is dropped as warm-up.
 pub(super) fn parts(out: [f64; 2], recovery: Option<Recovery>, end: f64) -> impl Iterator<Item = [f64; 2]> {
     let parts = [Some([0.0, out[0]]), recovery.map(|recovery| [out[1] + recovery.seconds, end])];
     parts.into_iter().flatten().map(|[from, to]| [from + (to - from) / 6.0, to]).filter(|[from, to]| from < to)
 }
 
-/// What the database spends on each event between two times.
+/// WAL bytes and statements per delivered event between two times.
 pub(super) fn per_event(samples: &[Sample], from: f64, to: f64) -> Option<[f64; 2]> {
     let mut part = samples.iter().filter(|s| (from..to).contains(&s.at_s));
     let (first, last) = (part.next()?, part.next_back()?);
@@ -31,7 +31,7 @@ pub(super) fn per_event(samples: &[Sample], from: f64, to: f64) -> Option<[f64; 
     Some([0, 1].map(|n| ((last.spent[n] - first.spent[n]) as f64 / events * 1_000.0).round() / 1_000.0))
 }
 
-/// Columns of the picture.
+/// The width of a sparkline in characters.
 const WIDTH: usize = 72;
 
 type Figure = (&'static str, fn(&Sample) -> f64);
@@ -39,9 +39,9 @@ type Figure = (&'static str, fn(&Sample) -> f64);
 const FIGURES: [Figure; 3] =
     [("memory, MB", |s| s.rss_mb), ("events waiting", |s| s.waiting as f64), ("oldest, s", |s| s.age_s)];
 
-/// Table and picture; `out`: when the broker went and was back.
+/// Renders the table and sparklines. `out` is the start and end of the outage.
 pub(super) fn show(samples: &[Sample], out: [f64; 2]) -> String {
-    let mut text = format!("{:<16}{:>14}{:>14}{:>14}\n", "greatest", "before", "broker out", "after");
+    let mut text = format!("{:<16}{:>14}{:>14}{:>14}\n", "peak", "before", "outage", "after");
     for (name, figure) in FIGURES {
         let _ = write!(text, "{name:<16}");
         for (from, to) in [(0.0, out[0]), (out[0], out[1]), (out[1], f64::INFINITY)] {
@@ -63,7 +63,7 @@ pub(super) fn show(samples: &[Sample], out: [f64; 2]) -> String {
     text
 }
 
-/// The greatest of each stretch, as a bar that is full at the greatest of all.
+/// Renders a sparkline. Each bar is the maximum of its interval, scaled to the overall maximum.
 fn line(values: &[f64]) -> String {
     const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let greatest = |values: &[f64]| values.iter().copied().fold(0.0, f64::max);
@@ -75,12 +75,12 @@ fn line(values: &[f64]) -> String {
     (0..WIDTH).map(|column| BARS[(greatest(stretch(column)) / all * 8.0).ceil() as usize]).collect()
 }
 
-/// From the broker's return until no more events wait than are written in a second. It takes events before it counts as ready, so
-/// the rate is that since most events waited.
+/// Recovery lasts from the broker's restart until the backlog is at most one second of writes. The broker accepts
+/// events before it reports ready, so the rate is measured from the backlog's peak.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Recovery {
     pub(super) seconds: f64,
-    /// Published since most of them waited.
+    /// The delivery rate since the backlog's peak.
     pub(super) events_per_s: f64,
 }
 
@@ -97,7 +97,7 @@ pub(super) fn recovery(samples: &[Sample], [gone, back]: [f64; 2], rate: u64) ->
 mod tests {
     use super::*;
 
-    /// Ten minutes with the broker out from the fourth to the sixth.
+    /// A ten-minute run with an outage from minute four to minute six.
     fn samples() -> Vec<Sample> {
         let waiting = |s: u64| match s {
             240..370 => 100 * (s - 239),
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_time_to_catch_up_counts_from_the_brokers_return() {
-        // 13,000 waited nine seconds after it, and 1,000 do after 30 more.
+        // The backlog peaks at 13,000 nine seconds after the restart, and falls to 1,000 in another 30 seconds.
         let recovered = Recovery { seconds: 39.0, events_per_s: 1_400.0 };
         assert_eq!(recovery(&samples(), [240.0, 360.0], 1_000), Some(recovered));
         assert_eq!(recovery(&samples()[..390], [240.0, 360.0], 1_000), None, "never");
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(
             recovery(&backlog, [240.0, 360.0], 1_000),
             Some(recovered),
-            "what waited at first is another matter"
+            "the initial backlog must not count as the peak"
         );
     }
 

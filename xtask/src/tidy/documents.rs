@@ -1,39 +1,42 @@
-//! Rules about documents: the changelog is kept, decisions are whole, links lead somewhere.
+//! Lints for documents: the changelog's unreleased section, the structure of decision records, and broken links.
 
 use super::Tree;
 
-/// The changelog has a section for what is not released yet.
+/// Checks that the changelog has an `[Unreleased]` section.
 pub(super) fn changelog(tree: &Tree) -> Vec<String> {
     let kept = tree.get("CHANGELOG.md").is_some_and(|text| text.lines().any(|l| l.starts_with("## [Unreleased]")));
     if kept {
         vec![]
     } else {
-        vec!["CHANGELOG.md:1: no `## [Unreleased]`; each change for users has a line there".into()]
+        vec![
+            "CHANGELOG.md:1: missing `## [Unreleased]`; hint: add the section and list user-visible changes there"
+                .into(),
+        ]
     }
 }
 
 const PARTS: [&str; 4] = ["## Decision", "## Context", "## Why", "## What would reopen it"];
 
-/// A decision says what, in which situation, why (and why not otherwise), and what would reopen it.
+/// Checks that each decision record has all required sections and a unique four-digit number.
 pub(super) fn decisions(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in tree.ending(".md").filter(|(path, _)| path.starts_with("docs/decisions/")) {
         let has = |part: &str| text.lines().any(|l| l.starts_with(part));
         let missing = PARTS.iter().filter(|part| !has(part));
-        problems.extend(missing.map(|part| format!("{path}:1: no `{part}`; a decision has all four parts")));
+        problems.extend(missing.map(|part| format!("{path}:1: missing required section `{part}`")));
         let number = path.trim_start_matches("docs/decisions/").split('-').next().unwrap_or_default();
         if number.len() != 4 || !number.bytes().all(|b| b.is_ascii_digit()) {
-            problems.push(format!("{path}:1: call it NNNN-title.md"));
+            problems.push(format!("{path}:1: invalid file name; hint: use NNNN-title.md"));
         }
         let twins = tree.files().filter(|(p, _)| p.starts_with(&format!("docs/decisions/{number}-"))).count();
         if twins > 1 {
-            problems.push(format!("{path}:1: the number {number} is taken; take the next one"));
+            problems.push(format!("{path}:1: duplicate decision number {number}; hint: use the next free number"));
         }
     }
     problems
 }
 
-/// Relative links of Markdown files lead to a file of the tree, and to a heading where they name one.
+/// Checks that each relative Markdown link points to an existing file, and its anchor to an existing heading.
 pub(super) fn links(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in tree.ending(".md") {
@@ -41,7 +44,7 @@ pub(super) fn links(tree: &Tree) -> Vec<String> {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
             let file = if file.is_empty() { path.to_string() } else { join(path, file) };
             if !tree.has(&file) {
-                problems.push(format!("{path}:{n}: the link to `{target}` leads nowhere"));
+                problems.push(format!("{path}:{n}: broken link to `{target}`"));
             } else if !anchor.is_empty()
                 && file.ends_with(".md")
                 && !tree.get(&file).is_some_and(|t| has_heading(t, anchor))
@@ -67,7 +70,7 @@ pub(crate) fn targets(text: &str) -> Vec<(usize, &str)> {
     found
 }
 
-/// `target` as seen from the file `from`, without `.` and `..`.
+/// Resolves `target` relative to the file `from`, removing `.` and `..`.
 pub(crate) fn join(from: &str, target: &str) -> String {
     let mut parts: Vec<&str> = from.split('/').collect();
     parts.pop();

@@ -1,4 +1,5 @@
-//! The rule about `cargo x mutate`: what it takes out is still there, once, and so is the test that must notice.
+//! A lint that keeps `cargo x mutate` in step with the code: each mutation's text must occur exactly once, and its test
+//! must exist.
 
 use super::{Tree, requirements};
 use crate::mutate::{MUTATIONS, Mutation};
@@ -12,7 +13,7 @@ pub(super) fn there(tree: &Tree) -> Vec<String> {
 fn problems(tree: &Tree, m: &Mutation) -> Vec<String> {
     let times = tree.get(m.file).unwrap_or_default().matches(m.text).count();
     let moved = (times != 1).then(|| {
-        format!("{LIST}: {} has this {times} times, not once; take out what does the same now: {}", m.file, m.text)
+        format!("{LIST}: {} contains `{}` {times} times, expected once; hint: update the mutation", m.file, m.text)
     });
     let gone = requirements::missing(tree, &[m.test]).into_iter().map(|what| format!("{LIST}: {what}"));
     moved.into_iter().chain(gone).collect()

@@ -1,17 +1,17 @@
-//! The rule about requirements: docs/requirements.md maps each number to tests that exist and to a page.
-//! A row: `| Q1 | short form | done, part or open | tests in backticks | page as a link |`.
+//! Lints that docs/requirements.md and docs/cases.md refer to existing tests and pages. A requirement row has the form
+//! `| Q1 | summary | done, part or open | tests in backticks | link to a page |`.
 
 use super::{Tree, documents};
 use std::collections::HashSet;
 
 const MAP: &str = "docs/requirements.md";
 
-/// The numbers that the project was given; none may be dropped from the map.
+/// The requirement numbers. Each must have a row.
 fn numbers() -> impl Iterator<Item = u32> {
     (1..=6).chain(10..=21).chain(30..=33).chain(40..=45).chain(50..=51).chain(60..=61)
 }
 
-/// Every requirement has a row; what is `done` or `part` names tests that exist and a page that exists.
+/// Checks that every requirement has a row, and that `done` and `part` rows name existing tests and an existing page.
 pub(super) fn map(tree: &Tree) -> Vec<String> {
     let Some(text) = tree.get(MAP) else { return vec![format!("{MAP}: missing")] };
     let rows: Vec<(usize, Vec<&str>)> = text
@@ -33,7 +33,7 @@ pub(super) fn map(tree: &Tree) -> Vec<String> {
 
 fn row(tree: &Tree, cells: &[&str]) -> Vec<String> {
     let &[_, _, status, tests, page] = cells else {
-        return vec!["five cells: number, short form, status, tests, page".into()];
+        return vec!["expected five cells: number, summary, status, tests, page".into()];
     };
     let tests: Vec<&str> = quoted(tests).collect();
     let mut problems = missing(tree, &tests);
@@ -42,21 +42,21 @@ fn row(tree: &Tree, cells: &[&str]) -> Vec<String> {
         "open" => {}
         "done" | "part" => {
             if tests.is_empty() {
-                problems.push(format!("`{status}` without a test; name one, or say open"));
+                problems.push(format!("`{status}` without a test; hint: name a test, or set the status to open"));
             }
             if !pages
                 .iter()
                 .any(|(_, target)| tree.has(&documents::join(MAP, target.split('#').next().unwrap_or_default())))
             {
-                problems.push(format!("`{status}` without a page; link one that exists"));
+                problems.push(format!("`{status}` without a page; hint: link to an existing page"));
             }
         }
-        other => problems.push(format!("`{other}` is no status; say done, part or open")),
+        other => problems.push(format!("unknown status `{other}`; hint: use done, part or open")),
     }
     problems
 }
 
-/// What stands in backticks.
+/// Returns the spans of `text` that are in backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
@@ -67,12 +67,12 @@ pub(super) fn missing(tree: &Tree, tests: &[&str]) -> Vec<String> {
         tree.ending(".rs").any(|(_, text)| text.contains(&head) || text.contains(&generic))
     };
     let gone = tests.iter().filter(|name| !exists(name));
-    gone.map(|name| format!("there is no `fn {name}`; name a test that exists")).collect()
+    gone.map(|name| format!("there is no `fn {name}`; hint: name a test that exists")).collect()
 }
 
 const CASES: &str = "docs/cases.md";
 
-/// Every test that the table of cases names exists, and every test that is called after a case is in the table.
+/// Checks that every test in docs/cases.md exists, and that every `case_*` test is listed there.
 pub(super) fn cases(tree: &Tree) -> Vec<String> {
     let text = tree.get(CASES).unwrap_or_default();
     let rows = text.lines().enumerate().filter(|(_, line)| line.starts_with('|'));
@@ -85,7 +85,7 @@ pub(super) fn cases(tree: &Tree) -> Vec<String> {
     let sources = tree.ending(".rs").filter(|(path, _)| path.starts_with("crates/"));
     let named = sources.flat_map(|(_, text)| text.split("fn case_").skip(1).filter_map(name).collect::<Vec<_>>());
     let unlisted = named.filter(|name| !listed.contains(name.as_str()));
-    gone.chain(unlisted.map(|name| format!("{CASES}: `{name}` stands in no row"))).collect()
+    gone.chain(unlisted.map(|name| format!("{CASES}: `{name}` is not listed"))).collect()
 }
 
 #[cfg(test)]
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(table("case_w1_it_works"), [""; 0]);
         let problems = table("case_w1_it_worked");
         assert!(problems[0].starts_with("docs/cases.md:1: there is no `fn case_w1_it_worked`"), "{problems:?}");
-        assert_eq!(problems[1], "docs/cases.md: `case_w1_it_works` stands in no row");
+        assert_eq!(problems[1], "docs/cases.md: `case_w1_it_works` is not listed");
     }
 
     #[test]
@@ -125,7 +125,7 @@ mod tests {
             ("| Q1 | short | done | `it_worked` | [README](../README.md) |", "no `fn it_worked`"),
             ("| Q1 | short | done | – | [README](../README.md) |", "without a test"),
             ("| Q1 | short | part | `it_works` | [guide](guide.md) |", "without a page"),
-            ("| Q1 | short | nearly | – | – |", "no status"),
+            ("| Q1 | short | nearly | – | – |", "unknown status"),
             ("| Q1 | short | open | – |", "five cells"),
         ] {
             let problems = with_first(planted);

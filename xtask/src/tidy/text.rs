@@ -1,4 +1,4 @@
-//! Rules about text: how long files and headers may be, which words must not stand anywhere.
+//! Lints for source text: file and header length, forbidden words, and unexplained sleeps in tests.
 
 use super::Tree;
 
@@ -9,7 +9,7 @@ const HEADER_LINES_MAX: usize = 10;
 pub(super) fn size(tree: &Tree) -> Vec<String> {
     let own = tree.files().filter(|(path, _)| *path != "Cargo.lock");
     let long = own.map(|(path, text)| (path, text.lines().count())).filter(|(_, lines)| *lines > LINES_MAX);
-    long.map(|(path, lines)| format!("{path}: {lines} lines, {LINES_MAX} at most; split it by reason to change"))
+    long.map(|(path, lines)| format!("{path}: {lines} lines, limit {LINES_MAX}; hint: split it by responsibility"))
         .collect()
 }
 
@@ -18,46 +18,49 @@ pub(super) fn header(tree: &Tree) -> Vec<String> {
     let lines = |text: &str| text.lines().take_while(|l| l.starts_with("//!")).count();
     let long = tree.ending(".rs").map(|(path, text)| (path, lines(text))).filter(|(_, n)| *n > HEADER_LINES_MAX);
     long.map(|(path, n)| {
-        format!("{path}:1: a header of {n} lines, {HEADER_LINES_MAX} at most; keep what, where, never")
+        format!("{path}:1: the module header has {n} lines, limit {HEADER_LINES_MAX}; hint: move details to the items")
     })
     .collect()
 }
 
-/// Each word with its remedy. Written in two halves, so that this file passes its own rule.
+/// Forbidden words and their hints. Each word is split in two so that this file passes the lint.
 const WORDS: &[(&str, &str)] = &[
-    (concat!("/wo", "rk/"), "a path of one machine"),
-    (concat!("/ro", "ot/"), "a path of one machine"),
-    (concat!("issue ", "#"), "say what it was about"),
+    (concat!("/wo", "rk/"), "avoid machine-specific paths"),
+    (concat!("/ro", "ot/"), "avoid machine-specific paths"),
+    (concat!("issue ", "#"), "describe the problem instead"),
     (concat!("TO", "DO"), "do it, or name it under `open` in docs/requirements.md"),
-    (concat!("FIX", "ME"), "mend it"),
+    (concat!("FIX", "ME"), "fix the problem"),
     (concat!("to", "do!"), "finish it or leave it out"),
     (concat!("unimpl", "emented!"), "finish it or leave it out"),
-    (concat!("#[ign", "ore"), "a skipped test shows nothing: mend or delete it"),
-    (concat!("index.crates", ".io"), "the package client knows its registry"),
-    (concat!("static.crates", ".io"), "the package client knows its registry"),
-    (concat!("registry.npm", "js.org"), "the package client knows its registry"),
-    (concat!("pypi", ".org"), "the package client knows its registry"),
-    (concat!("pythonhosted", ".org"), "the package client knows its registry"),
-    (concat!("repo.maven", ".apache.org"), "the package client knows its registry"),
-    (concat!("repo1.maven", ".org"), "the package client knows its registry"),
-    (concat!("proxy.golang", ".org"), "the package client knows its registry"),
-    (concat!("deb.debian", ".org"), "the package client knows its registry"),
+    (concat!("#[ign", "ore"), "fix or delete the test instead of skipping it"),
+    (concat!("index.crates", ".io"), "let the package manager choose the registry"),
+    (concat!("static.crates", ".io"), "let the package manager choose the registry"),
+    (concat!("registry.npm", "js.org"), "let the package manager choose the registry"),
+    (concat!("pypi", ".org"), "let the package manager choose the registry"),
+    (concat!("pythonhosted", ".org"), "let the package manager choose the registry"),
+    (concat!("repo.maven", ".apache.org"), "let the package manager choose the registry"),
+    (concat!("repo1.maven", ".org"), "let the package manager choose the registry"),
+    (concat!("proxy.golang", ".org"), "let the package manager choose the registry"),
+    (concat!("deb.debian", ".org"), "let the package manager choose the registry"),
 ];
 
-/// No word that speaks of this machine, of work left undone, or of a registry.
+/// Rejects machine-specific paths, markers of unfinished work, and registry host names.
 pub(super) fn words(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in tree.files().filter(|(path, _)| *path != "Cargo.lock") {
         for (n, line) in text.lines().enumerate() {
             let found = WORDS.iter().filter(|(word, _)| line.contains(word));
-            problems.extend(found.map(|(word, remedy)| format!("{path}:{}: `{word}`; {remedy}", n + 1)));
+            problems
+                .extend(found.map(|(word, remedy)| format!("{path}:{}: forbidden `{word}`; hint: {remedy}", n + 1)));
         }
     }
     problems
 }
 
-/// No test sleeps and hopes: it waits for a fact, with a deadline. A sleep says, on its line or the one above, that it
-/// is "the step of a wait", or part of "the schedule" that the test plays. In virtual time it is a schedule anyway.
+/// Rejects unexplained sleeps in tests, which should poll for a condition with a deadline.
+///
+/// A sleep is allowed if its line or the line above says "the step of a wait" (a polling interval) or "the schedule"
+/// (timing that is part of the scenario). Files that use virtual time are exempt.
 pub(super) fn sleeps(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     let real_time = |(_, text): &(&str, &str)| !text.contains("start_paused = true");
@@ -68,14 +71,14 @@ pub(super) fn sleeps(tree: &Tree) -> Vec<String> {
         for n in from..lines.len() {
             let said = [lines[n], lines[n.saturating_sub(1)]].concat();
             if sleeps_here(lines[n]) && !said.contains("step of a wait") && !said.contains("the schedule") {
-                problems.push(format!("{path}:{}: a test sleeps; wait for a fact, with a deadline", n + 1));
+                problems.push(format!("{path}:{}: sleep in a test; hint: poll for a condition with a deadline", n + 1));
             }
         }
     }
     problems
 }
 
-/// A call of something whose name is `sleep`, outside a comment.
+/// Whether the line calls a function named `sleep`, outside a comment.
 fn sleeps_here(line: &str) -> bool {
     let named = |at: usize| !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_');
     !line.trim().starts_with("//") && line.match_indices(concat!("sle", "ep(")).any(|(at, _)| named(at))
@@ -116,7 +119,7 @@ mod tests {
         assert_eq!(sleeps(&tree(&[("crates/a/src/lib.rs", &product)])).len(), 0);
         let with_tests = format!("{product}#[cfg(test)]\nmod tests {{\n{call}}}\n");
         let found = sleeps(&tree(&[("crates/a/src/lib.rs", &with_tests)]));
-        assert_eq!(found, ["crates/a/src/lib.rs:6: a test sleeps; wait for a fact, with a deadline"]);
+        assert_eq!(found, ["crates/a/src/lib.rs:6: sleep in a test; hint: poll for a condition with a deadline"]);
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &product)])).len(), 1);
         let virtual_time = format!("#[tokio::test(start_paused = true)]\n{product}");
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &virtual_time)])).len(), 0);

@@ -1,10 +1,10 @@
-//! One cell: crashes at one failpoint, over one source, into one sink; then a relay that hangs there, a relay that
-//! fails there and lives on, and the count.
+//! Runs one cell of the crash matrix: one failpoint, source and sink. Processes first abort at the failpoint. Where
+//! applicable, one relay then hangs there and another gets an error there. Finally the deliveries are audited.
 
 use super::Servers;
 use super::destination::Destination;
 use super::outbox::Outbox;
-use crate::audit::Wrong;
+use crate::audit::Mismatch;
 use crate::crash::relays::owns;
 use crate::relay::Relay;
 use crate::world::postbox;
@@ -20,18 +20,18 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// For whatever a cell waits for, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two looks at the status: each is a process.
-const LOOK: Duration = Duration::from_millis(200);
+/// The timeout for each wait, long enough for a busy machine.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// The interval between status checks, each of which starts a process.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The relay's `events_max`. Small, so that the bound on duplicates is well below the number of events written.
 const EVENTS_MAX: usize = 20;
 /// How long a relay hangs: longer than its lease.
 const HANG: Duration = Duration::from_millis(1_500);
-/// What `process::abort` ends a process with.
+/// The signal that `process::abort` raises.
 const SIGABRT: i32 = 6;
-/// Of `postbox events retry`: no event is meant.
-const NONE_MEANT: i32 = 3;
+/// The exit code of `postbox events retry` when no event matches.
+const EXIT_NO_MATCH: i32 = 3;
 
 pub(super) struct Cell {
     pub(super) point: Failpoint,
@@ -69,7 +69,7 @@ impl Cell {
         let outbox = Outbox::new(self.source, &servers.postgres, folder.path());
         let topic = self.name().replace('/', "-");
         let destination = Destination::new(self.sink, (&servers.kafka, &servers.runtime), &topic, &log)?;
-        let place = Place { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
+        let place = CellRun { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
         place.configure(false)?;
         place.done(&["migrate"])?;
         let stop = AtomicBool::new(false);
@@ -77,31 +77,34 @@ impl Cell {
             let writer = scope.spawn(|| place.outbox.write(&stop, &servers.runtime));
             let lived = place.crash().and_then(|crashes| Ok((crashes, place.recover()?)));
             stop.store(true, Relaxed);
-            (lived, writer.join().expect("the writer does not panic"))
+            (lived, writer.join().expect("the writer panicked"))
         });
         let (truth, (crashes, mut relay)) = (truth.context("the writer failed")?, lived?);
-        place.until(Some(&mut relay), "all is published", || place.status(is_empty))?;
+        place.until(Some(&mut relay), "all events are published", || place.status(is_empty))?;
         relay.stop()?;
         let log = std::fs::read_to_string(&place.log)?;
         for action in ["hang", "error"] {
-            ensure!(!place.is_survivable() || place.has_passed(action)?, "no relay passed the failpoint with {action}");
+            ensure!(
+                !place.is_survivable() || place.has_passed(action)?,
+                "no relay reached the failpoint with {action}"
+            );
         }
-        ensure!(!log.contains("standstill"), "a relay at work says that it stands still:\n{log}");
+        ensure!(!log.contains("standstill"), "a working relay reported a stall:\n{log}");
         let (written, audit) = (truth.len() as u64, place.destination.audit()?);
         if self.point == Failpoint::Archiving {
             let kept = place.kept()?;
             let gone = truth.iter().filter(|event| !kept.contains(&(event.key, event.seq))).count();
             ensure!(gone == 0, "{gone} events are neither in the outbox nor in the archive");
         }
-        let Wrong { lost, foreign } = audit.against(truth.into_iter());
-        ensure!(foreign == 0, "{foreign} events were delivered that never committed");
+        let Mismatch { lost, phantom } = audit.against(truth.into_iter());
+        ensure!(phantom == 0, "{phantom} events were delivered but never committed");
         let allowed = place.duplicates_max(crashes, written);
         ensure!(audit.duplicated <= allowed, "{} duplicates, and at most {allowed} are allowed", audit.duplicated);
         Ok(Outcome { crashes, written, lost, reordered: audit.reordered, duplicated: audit.duplicated })
     }
 }
 
-struct Place<'a> {
+struct CellRun<'a> {
     cell: &'a Cell,
     binary: PathBuf,
     folder: TempDir,
@@ -110,8 +113,8 @@ struct Place<'a> {
     destination: Destination<'a>,
 }
 
-impl Place<'_> {
-    fn configure(&self, mended: bool) -> Result<()> {
+impl CellRun<'_> {
+    fn configure(&self, fixed: bool) -> Result<()> {
         let archive = self.archive();
         let archived = match self.cell.point {
             Failpoint::Archiving => format!("archive = \"{}\"", archive.display()),
@@ -122,12 +125,12 @@ impl Place<'_> {
         let config = format!(
             "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n[relay]\nlease = \"1s\"\nevents_max = {EVENTS_MAX}\n[http]\nlisten = \"off\"\n{}",
             self.outbox.url(),
-            self.destination.config(mended)
+            self.destination.config(fixed)
         );
         Ok(std::fs::write(self.folder.path().join("postbox.toml"), config)?)
     }
 
-    /// Events are removed when they are a second old.
+    /// Whether the failpoint is in retention. Such cells remove events after one second.
     fn removes(&self) -> bool {
         matches!(self.cell.point, Failpoint::Archiving | Failpoint::Emptying)
     }
@@ -139,11 +142,11 @@ impl Place<'_> {
     /// The events in the archive and in the outbox, by key and sequence.
     fn kept(&self) -> Result<BTreeSet<(u64, u64)>> {
         let read = Command::new("sh").args(["-c", "zcat */*.jsonl.gz"]).current_dir(self.archive()).output()?;
-        ensure!(read.status.success(), "the archive: {}", String::from_utf8_lossy(&read.stderr).trim());
+        ensure!(read.status.success(), "cannot read the archive: {}", String::from_utf8_lossy(&read.stderr).trim());
         let mut payloads = self.outbox.payloads()?;
         for line in String::from_utf8(read.stdout)?.lines() {
             let event: Value = serde_json::from_str(line)?;
-            payloads.push(event["payload"].as_str().context("an archived event has a payload")?.into());
+            payloads.push(event["payload"].as_str().context("an archived event has no payload")?.into());
         }
         let place = |payload: &String| {
             let payload: Value = serde_json::from_str(payload)?;
@@ -153,7 +156,7 @@ impl Place<'_> {
         payloads.iter().map(place).collect()
     }
 
-    /// `failpoint`: what it is to do there, and at which pass.
+    /// Builds a `postbox` command. `failpoint` gives the hit number and action, such as `4=abort`.
     fn postbox(&self, args: &[&str], failpoint: Option<&str>) -> Command {
         let mut command = postbox(&self.binary, self.folder.path(), args);
         if let Some(what) = failpoint {
@@ -173,21 +176,21 @@ impl Place<'_> {
         Ok(())
     }
 
-    /// `relay`: it must live meanwhile.
+    /// Polls until `fact` is true. Fails on timeout, or if `relay` exits first.
     fn until(&self, mut relay: Option<&mut Relay>, what: &str, fact: impl Fn() -> Result<bool>) -> Result<()> {
         let begin = Instant::now();
         while !fact()? {
             relay.as_mut().map_or(Ok(()), |relay| relay.alive())?;
-            if begin.elapsed() > PATIENCE {
+            if begin.elapsed() > WAIT_TIMEOUT {
                 let status = self.postbox(&["status"], None).output()?.stdout;
-                bail!("not within {PATIENCE:?}: {what}\n{}", String::from_utf8_lossy(&status));
+                bail!("timed out after {WAIT_TIMEOUT:?} waiting until {what}\n{}", String::from_utf8_lossy(&status));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// What `postbox status` says of each shard, if there is any.
+    /// Whether `postbox status` lists at least one shard and every shard satisfies `holds`.
     fn status(&self, holds: impl Fn(&Value) -> bool) -> Result<bool> {
         let output = self.postbox(&["status", "--json"], None).output()?;
         let status: Vec<Value> = serde_json::from_slice(&output.stdout)
@@ -195,7 +198,7 @@ impl Place<'_> {
         Ok(!status.is_empty() && status.iter().all(holds))
     }
 
-    /// Has processes crash at the failpoint; returns how many.
+    /// Crashes processes at the failpoint and returns the number of crashes.
     fn crash(&self) -> Result<u64> {
         match self.cell.point {
             Failpoint::Acting => self.crash_command(&["events", "retry", "--yes"]),
@@ -205,16 +208,16 @@ impl Place<'_> {
         }
     }
 
-    /// Twice, so that one also begins with what a crash has left.
+    /// Crashes two relays in turn, so that the second starts from the state that a crash leaves.
     fn crash_relays(&self) -> Result<u64> {
         let point = self.cell.point;
         if self.removes() {
             let mut before = self.relay(None)?;
             self.until(Some(&mut before), "something is published", || self.status(has_settled))?;
             before.stop()?;
-            std::thread::sleep(Duration::from_millis(1_200)); // the retention
+            std::thread::sleep(Duration::from_millis(1_200)); // wait out the retention period
         }
-        // In the midst of work, where it is passed often.
+        // For frequently hit failpoints, abort on the fourth hit, when the relay is in the middle of its work.
         let pass = match point {
             Failpoint::Leased | Failpoint::Leaving | Failpoint::Archiving | Failpoint::Emptying => "1=abort",
             _ => "4=abort",
@@ -225,18 +228,18 @@ impl Place<'_> {
                 self.wait_for_lease(&mut relay)?;
                 relay.terminate()?;
             }
-            self.crashed(relay.ended(PATIENCE).context("the failpoint was never passed")?)
+            self.crashed(relay.ended(WAIT_TIMEOUT).context("the failpoint was never reached")?)
                 .with_context(|| relay.log_tail())?;
         }
         Ok(2)
     }
 
     fn crashed(&self, status: ExitStatus) -> Result<()> {
-        ensure!(status.signal() == Some(SIGABRT), "the failpoint was never passed: the process ended with {status}");
+        ensure!(status.signal() == Some(SIGABRT), "the failpoint was never reached: the process exited with {status}");
         Ok(())
     }
 
-    /// A command crashes, beside a relay at work where it may; then it is given again.
+    /// Crashes an admin command and then repeats it. A relay runs meanwhile if the command allows that.
     fn crash_command(&self, args: &[&str]) -> Result<u64> {
         let mut relay = Some(self.relay(None)?);
         match self.cell.point {
@@ -247,7 +250,7 @@ impl Place<'_> {
         }
         if self.cell.point == Failpoint::Rebasing {
             relay.take().map_or(Ok(()), Relay::stop)?;
-            self.outbox.spoil()?;
+            self.outbox.invalidate_cursor()?;
         }
         let output = self.postbox(args, Some("1=abort")).output()?;
         self.crashed(output.status).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
@@ -265,10 +268,10 @@ impl Place<'_> {
         Ok(std::fs::read_to_string(&self.log)?.contains(&format!("failpoint {}:1={action}", self.cell.point.name())))
     }
 
-    /// The promise of SEMANTICS.md, once for each crash, hang and error.
+    /// The duplicate bound from SEMANTICS.md, applied once per crash, hang and error.
     fn duplicates_max(&self, crashes: u64, written: u64) -> u64 {
         if (self.cell.point, self.cell.source) == (Failpoint::Rebasing, "sqlite") {
-            return written; // there a rebase restarts the stream
+            return written; // on SQLite, a rebase restarts the stream
         }
         (crashes + if self.is_survivable() { 2 } else { 0 }) * repeated_max(EVENTS_MAX) as u64
     }
@@ -290,14 +293,14 @@ impl Place<'_> {
         relay.stop()
     }
 
-    /// What kept some events from going is mended, and a relay lives on.
+    /// Runs the hang step, fixes the route of the failing events, retries dead events and starts the final relay.
     fn recover(&self) -> Result<Relay> {
         if self.is_survivable() {
             self.hang()?;
         }
         self.configure(true)?;
         let retried = self.postbox(&["events", "retry", "--yes"], None).output()?;
-        let fine = retried.status.success() || retried.status.code() == Some(NONE_MEANT);
+        let fine = retried.status.success() || retried.status.code() == Some(EXIT_NO_MATCH);
         ensure!(fine, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());
         self.relay(self.is_survivable().then_some("1=error"))
     }

@@ -1,4 +1,4 @@
-//! Where the events of one cell go, and what arrived there.
+//! The sink side of a crash-matrix cell: sets up the destination, configures the stream and audits the deliveries.
 
 use crate::audit::{self, Audit, Seen};
 use crate::world::PARTITIONS;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::Handle;
 
-/// Nobody checks the signature here.
+/// A dummy secret. The receiver does not verify signatures.
 const SECRET: &str = "whsec_bm9ib2R5IGNoZWNrcyB0aGUgc2lnbmF0dXJlIGhlcmU=";
 
-/// What a receiver of webhooks took in, in its order.
+/// The events that the webhook receiver accepted, in arrival order.
 type Received = Arc<Mutex<Vec<Seen>>>;
 
 pub(super) enum Destination<'a> {
@@ -27,7 +27,7 @@ pub(super) enum Destination<'a> {
         url: String,
         received: Received,
     },
-    /// The relay's log, which has its events too.
+    /// The relay's log file, which also captures the events on stdout.
     Stdout(PathBuf),
 }
 
@@ -55,8 +55,9 @@ impl Destination<'_> {
         })
     }
 
-    /// The stream's part of `postbox.toml`. Before it is `mended`, events of the type `late` are refused, or have no route.
-    pub(super) fn config(&self, mended: bool) -> String {
+    /// The stream section of `postbox.toml`. Until `fixed` is set, events with aggregate type `late` are rejected or
+    /// have no route.
+    pub(super) fn config(&self, fixed: bool) -> String {
         let (sink, good, bad, more) = match self {
             Destination::Kafka { broker, topic } => (
                 "kafka",
@@ -72,7 +73,7 @@ impl Destination<'_> {
             ),
             Destination::Stdout(_) => ("stdout", "orders".into(), None, String::new()),
         };
-        let late = if mended { Some(&good) } else { bad.as_ref() };
+        let late = if fixed { Some(&good) } else { bad.as_ref() };
         let late =
             late.map(|topic| format!(", {{ aggregate_type = \"late\", topic = \"{topic}\" }}")).unwrap_or_default();
         format!(
@@ -81,7 +82,7 @@ impl Destination<'_> {
         )
     }
 
-    /// What arrived, in order.
+    /// Audits the deliveries in arrival order.
     pub(super) fn audit(&self) -> Result<Audit> {
         let mut audit = Audit::default();
         match self {
@@ -93,8 +94,8 @@ impl Destination<'_> {
             }
             Destination::Stdout(log) => {
                 for line in std::fs::read_to_string(log)?.lines().filter(|line| line.starts_with("{\"id\":")) {
-                    let line: Value = serde_json::from_str(line).with_context(|| format!("half a line: {line}"))?;
-                    audit.take(seen(&line["payload"], line["id"].as_str()).context("an event that nobody wrote")?);
+                    let line: Value = serde_json::from_str(line).with_context(|| format!("truncated line: {line}"))?;
+                    audit.take(seen(&line["payload"], line["id"].as_str()).context("unexpected event")?);
                 }
             }
         }
@@ -102,7 +103,7 @@ impl Destination<'_> {
     }
 }
 
-/// Takes an event in, or refuses it, as its path says.
+/// The webhook handler. Rejects requests to `/refused` and records all others.
 async fn take(State(received): State<Received>, request: Request) -> StatusCode {
     if request.uri().path() == "/refused" {
         return StatusCode::CONFLICT;

@@ -1,5 +1,7 @@
-//! The outbox of one cell, and who writes into it: each transaction has events that are published at once, one that is delayed, and
-//! one that no destination takes before the relay's configuration is mended, so that there always are held rows.
+//! The source side of a crash-matrix cell: the outbox and its writer.
+//!
+//! Each transaction writes ordinary events, one delayed event, and one event that fails until the relay's configuration
+//! is fixed. The outbox therefore has held rows at every crash.
 
 use crate::audit::Seen;
 use crate::world;
@@ -12,13 +14,14 @@ use tokio::runtime::Handle;
 
 /// Aggregates of the type `order`, whose events are published at once.
 const ORDERS: u64 = 20;
-/// Those of the type `late`, after them. What follows has one delayed event each.
+/// Aggregates of the type `late`, numbered after the orders. Each higher key has one delayed event.
 const LATE: u64 = 4;
 /// Orders in one transaction.
 const EVENTS: u64 = 8;
-/// Transactions that wait for the first relay.
+/// Transactions written without pausing, as a backlog for the first relay.
 const BEFORE: u64 = 30;
-/// From one transaction to the next: the relays, which are debug builds and several at once, must keep pace, or no bin is ever old.
+/// The interval between transactions. Several debug-build relays run at once and must keep up, or retention never finds
+/// a partition to empty.
 const PACE: Duration = Duration::from_millis(100);
 
 pub(super) enum Outbox<'a> {
@@ -55,7 +58,7 @@ impl Outbox<'_> {
         }
     }
 
-    /// Of all events that it has.
+    /// Returns the payloads of all events in the outbox.
     pub(super) fn payloads(&self) -> Result<Vec<String>> {
         match self {
             Outbox::Postgres { server, database } => {
@@ -70,8 +73,9 @@ impl Outbox<'_> {
         }
     }
 
-    /// Has the cursor tell of another cluster, or of events that were never written: no relay may trust it.
-    pub(super) fn spoil(&self) -> Result<()> {
+    /// Makes the cursor refer to another cluster (PostgreSQL) or to unwritten events (SQLite), so that relays require a
+    /// rebase.
+    pub(super) fn invalidate_cursor(&self) -> Result<()> {
         self.execute(match self {
             Outbox::Postgres { .. } => "UPDATE postbox.cursor SET system_id = system_id + 1",
             Outbox::Sqlite(_) => {
@@ -99,7 +103,7 @@ impl Outbox<'_> {
             let (mut next, postgres) = (written.clone(), service.is_some());
             match execute(&next.next(transaction, postgres)) {
                 Ok(()) => (written, transaction) = (next, transaction + 1),
-                // SQLite refuses to write behind a mistrusted cursor, so that the service knows: it tries again.
+                // SQLite rejects writes while the cursor is invalid. Retry, as an application would.
                 Err(_) if !postgres => std::thread::sleep(PACE),
                 Err(error) => return Err(error),
             }

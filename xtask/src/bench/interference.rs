@@ -1,18 +1,20 @@
-//! S9: what the neighbours of an event in trouble feel. In turn: S1 as it is, with one event in a thousand that the broker
-//! refuses, and with an aggregate of which 200,000 events wait behind a refused one.
+//! Benchmark S9: how failing events affect other aggregates. Runs the S1 load unchanged, with one event in 1,000
+//! rejected by the broker, and with 200,000 events blocked behind a rejected event.
+//!
+//! This module also provides the background workloads of S2 (`--beside`).
 
 use super::drain::wait;
 use super::{Beside, Scale, median, report, round};
 use crate::audit::{self, Listener, Seen};
 use crate::load::{self, KEYS, Written, payload};
-use crate::machine::Watch;
+use crate::machine::CpuMonitor;
 use crate::relay::Relay;
 use crate::world::{MEMORY_TOPIC, Setup, World};
 use anyhow::{Result, ensure};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::ToSql;
 
-/// Takes no message of more than 100 bytes.
+/// A topic that rejects messages over 100 bytes.
 const REFUSING: &str = "refusing";
 const REFUSED: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, destination)
     VALUES ($1, $2, 'order.refused', $3::text::json, 'refusing')";
@@ -21,12 +23,12 @@ const ONE_IN: u64 = 1_000;
 const HOT_BURST: u64 = 4;
 const WAITING: u64 = 200_000;
 const DELAYED: u64 = 1_000_000;
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// As in S1.
 const WARM_UP: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq)]
-enum Trouble {
+enum Interference {
     None,
     Refused,
     Blocked,
@@ -40,29 +42,30 @@ struct Round {
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let Scale { clients, size, .. } = scale;
     let (rounds, time) = (scale.rounds(3), scale.time(Duration::from_secs(15)));
-    let waiting = if scale.pause(PATIENCE) < PATIENCE { WAITING / 30 } else { WAITING };
+    let waiting = if scale.pause(WAIT_TIMEOUT) < WAIT_TIMEOUT { WAITING / 30 } else { WAITING };
     ensure!(KEYS.is_multiple_of(clients as u64), "--clients must divide {KEYS}, so that an aggregate has one writer");
     let world = World::start(Setup { bench: true, stream: "dead = \"block\"", ..Setup::default() })?;
     world.kafka[0].create_topic(REFUSING, 1, &[("max.message.bytes", "100")])?;
-    let (written, watch) = (Written::new(clients), Watch::start()?);
+    let (written, watch) = (Written::new(clients), CpuMonitor::start()?);
     let mut relay = world.relay("bench")?;
     load::write_for(&world, &written, size, scale.pause(WARM_UP)).await?;
     let mut results = [const { Vec::new() }; 3];
     for n in 0..rounds {
-        // Each in turn is the first, so that what a growing database costs all pay alike.
-        let mut turns = [Trouble::None, Trouble::Refused, Trouble::Blocked];
+        // Rotate the order, so that database growth affects all variants equally.
+        let mut turns = [Interference::None, Interference::Refused, Interference::Blocked];
         turns.rotate_left(n % 3);
-        for trouble in turns {
+        for interference in turns {
             let aggregate = format!("{n}");
-            if trouble == Trouble::Blocked {
+            if interference == Interference::Blocked {
                 block(&world, &aggregate, waiting, size).await?;
             }
             let round;
-            (round, relay) = measure(&world, &written, relay, (size, time), trouble == Trouble::Refused).await?;
-            results[trouble as usize].push(round);
-            if trouble == Trouble::Blocked {
+            (round, relay) =
+                measure(&world, &written, relay, (size, time), interference == Interference::Refused).await?;
+            results[interference as usize].push(round);
+            if interference == Interference::Blocked {
                 let aggregate = format!("blocked/{aggregate}");
-                world.does(&["events", "discard", "--aggregate", &aggregate, "--yes"])?;
+                world.run_postbox(&["events", "discard", "--aggregate", &aggregate, "--yes"])?;
                 until(&world, "SELECT sum(waiting) = 0 AND sum(pending) = 0 FROM postbox.lag").await?;
             }
         }
@@ -70,9 +73,9 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let sql = "SELECT (SELECT sum(dead) FROM postbox.lag)::bigint, (SELECT count(*) FROM postbox.outbox WHERE aggregate_type = 'refused')";
     let counts = world.connect().await?.query_one(sql, &[]).await?;
     let (dead, refused): (i64, i64) = (counts.get(0), counts.get(1));
-    ensure!(dead == refused, "the broker refused {refused} events, and {dead} are dead");
+    ensure!(dead == refused, "the broker rejected {refused} events, but {dead} are dead");
     let (freed, there) = (rounds as u64 * waiting, audit::messages(&audit::client(&world.bootstrap())?, MEMORY_TOPIC)?);
-    ensure!(there >= freed, "{freed} events waited for a dead one that was discarded, and {there} have arrived");
+    ensure!(there >= freed, "discarding dead events unblocked {freed} events, but only {there} arrived");
     let rss_mb = relay.rss_max_mb()?;
     relay.stop()?;
     let [alone, refused, blocked] = results.map(|rounds| {
@@ -113,7 +116,7 @@ async fn measure(
     let writing = load::write_for(world, written, size, time);
     if refused {
         tokio::select! {
-            biased; // the end of the writers is the end
+            biased; // stop as soon as the writers finish
             written = writing => drop(written?),
             ended = refuse(world, || written.events(), size) => ended?,
         }
@@ -130,7 +133,7 @@ async fn measure(
     Ok((round, relay))
 }
 
-/// What is there before the events of S2 whose latency is measured.
+/// Prepares the background workload of S2 before measurement starts.
 pub(super) async fn begin(world: &World, scale: Scale) -> Result<()> {
     if matches!(scale.beside, Some(Beside::Refused | Beside::Blocked)) {
         world.kafka[0].create_topic(REFUSING, 1, &[("max.message.bytes", "100")])?;
@@ -142,8 +145,8 @@ pub(super) async fn begin(world: &World, scale: Scale) -> Result<()> {
     }
 }
 
-/// What is written beside them from `begin` to `end`; returns how many events the hot aggregate has then.
-pub(super) async fn go_on(world: &World, scale: Scale, (begin, end): (Instant, Instant)) -> Result<u64> {
+/// Runs the background workload of S2 from `begin` to `end`. Returns the number of events written to the hot aggregate.
+pub(super) async fn run_background(world: &World, scale: Scale, (begin, end): (Instant, Instant)) -> Result<u64> {
     let Scale { rate, size, .. } = scale;
     tokio::time::sleep_until(begin.into()).await;
     match scale.beside {
@@ -157,9 +160,9 @@ pub(super) async fn go_on(world: &World, scale: Scale, (begin, end): (Instant, I
     }
     let (mut client, mut events) = (world.connect().await?, 0);
     let insert = client.prepare(load::INSERT).await?;
-    let mut beat = tokio::time::interval(Duration::from_secs(HOT_BURST) / u32::try_from(rate)?);
+    let mut ticker = tokio::time::interval(Duration::from_secs(HOT_BURST) / u32::try_from(rate)?);
     while Instant::now() < end {
-        beat.tick().await;
+        ticker.tick().await;
         let transaction = client.transaction().await?;
         for n in events..events + HOT_BURST {
             let event = hot(n);
@@ -178,21 +181,22 @@ pub(super) fn hot(n: u64) -> Seen {
     Seen { key: 2 * KEYS, seq: n + 1, event_id: 0 }
 }
 
-/// Beside the writers, one event for each thousand of theirs, which the broker will refuse. Ends with an error only.
+/// Writes one event that the broker will reject per 1,000 ordinary events. Returns only on error.
 async fn refuse(world: &World, written: impl Fn() -> u64, size: usize) -> Result<()> {
     let (client, from) = (world.connect().await?, written());
     let (refused, text) = (client.prepare(REFUSED).await?, payload(0, size));
-    let mut beat = tokio::time::interval(Duration::from_millis(10));
+    let mut ticker = tokio::time::interval(Duration::from_millis(10));
     for n in 1.. {
         while (written() - from) / ONE_IN < n {
-            beat.tick().await;
+            ticker.tick().await;
         }
         client.execute(&refused, &[&"refused", &format!("{from}-{n}"), &text]).await?;
     }
     Ok(())
 }
 
-/// An aggregate whose first event is dead and holds up so many others; freed, they go to a topic that is not counted.
+/// Creates an aggregate with `waiting` events blocked behind a dead event. Once unblocked, they go to a topic that is
+/// not audited.
 async fn block(world: &World, aggregate: &str, waiting: u64, size: usize) -> Result<()> {
     let client = world.connect().await?;
     client.execute(REFUSED, &[&"blocked", &aggregate, &payload(0, size)]).await?;
@@ -213,7 +217,7 @@ async fn delay(world: &World, events: u64, size: usize) -> Result<()> {
     );
     world.connect().await?.execute(&sql, &[&payload(0, size)]).await?;
     until(world, &format!("SELECT sum(delayed) = {events} FROM postbox.lag")).await?;
-    // What the database does after so many writes at once is not what they cost while they wait.
+    // Finish the maintenance caused by the bulk insert, so that only the cost of waiting events is measured.
     for rest in ["VACUUM ANALYZE postbox.outbox", "VACUUM ANALYZE postbox.held", "CHECKPOINT"] {
         world.connect().await?.batch_execute(rest).await?;
     }
@@ -223,7 +227,7 @@ async fn delay(world: &World, events: u64, size: usize) -> Result<()> {
 async fn until(world: &World, fact: &str) -> Result<()> {
     let (client, start) = (world.connect().await?, Instant::now());
     while !client.query_one(fact, &[]).await?.get::<_, Option<bool>>(0).unwrap_or_default() {
-        ensure!(start.elapsed() < PATIENCE, "not within {PATIENCE:?}: {fact}");
+        ensure!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {fact}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok(())

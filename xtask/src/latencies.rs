@@ -1,4 +1,5 @@
-//! How long events are under way: from the return of COMMIT in the writer to the receipt by a consumer in this process.
+//! Records end-to-end latency: the time from COMMIT returning in the writer until a consumer in this process receives
+//! the event.
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
@@ -7,23 +8,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Of numbered events.
-pub(crate) struct Ways {
+/// Start and arrival times, indexed by event number.
+pub(crate) struct Latencies {
     start: Instant,
-    /// Nanoseconds since then; 0: not yet.
+    /// Nanoseconds since `start`, or 0 if not yet recorded.
     committed: Vec<AtomicU64>,
     arrived: Vec<AtomicU64>,
 }
 
-impl Ways {
-    pub(crate) fn new(events: u64) -> Arc<Ways> {
+impl Latencies {
+    pub(crate) fn new(events: u64) -> Arc<Latencies> {
         let times = || (0..events).map(|_| AtomicU64::new(0)).collect();
-        Arc::new(Ways { start: Instant::now(), committed: times(), arrived: times() })
+        Arc::new(Latencies { start: Instant::now(), committed: times(), arrived: times() })
     }
     pub(crate) fn committed(&self, n: u64) {
         self.committed[n as usize].store(self.now(), Relaxed);
     }
-    /// Its way begins at `at`, which may be to come.
+    /// Measures event `n` from `at` instead of from its commit. For a delayed event, `at` is in the future.
     pub(crate) fn begins(&self, n: u64, at: Instant) {
         self.committed[n as usize].store(at.duration_since(self.start).as_nanos() as u64, Relaxed);
     }
@@ -34,22 +35,22 @@ impl Ways {
         self.start.elapsed().as_nanos() as u64
     }
 
-    /// How many arrived by more than `tolerance` before their way began.
+    /// Counts events that arrived more than `tolerance` before their start time.
     pub(crate) fn early(&self, tolerance: Duration) -> usize {
         let tolerance = tolerance.as_nanos() as u64;
-        let ways = self.arrived.iter().zip(&self.committed);
-        ways.filter(|(arrived, began)| arrived.load(Relaxed) + tolerance < began.load(Relaxed)).count()
+        let latencies = self.arrived.iter().zip(&self.committed);
+        latencies.filter(|(arrived, began)| arrived.load(Relaxed) + tolerance < began.load(Relaxed)).count()
     }
 
-    /// Of these events, in microseconds.
+    /// Returns the latency histogram of `events`, in microseconds.
     pub(crate) fn of(&self, events: Range<u64>) -> Result<Histogram<u64>> {
-        let mut ways = Histogram::new(3)?;
+        let mut latencies = Histogram::new(3)?;
         for n in events.start as usize..events.end as usize {
-            // The consumer may be faster than the answer to the writer: that is 0.
+            // An event can arrive before the writer sees COMMIT return. That counts as zero latency.
             let ns = self.arrived[n].load(Relaxed).saturating_sub(self.committed[n].load(Relaxed));
-            ways.record(ns / 1_000)?;
+            latencies.record(ns / 1_000)?;
         }
-        Ok(ways)
+        Ok(latencies)
     }
 }
 
