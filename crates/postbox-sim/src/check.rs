@@ -1,18 +1,18 @@
-//! What must hold, checked where it happens: at every send, delivery and record, and at the end. The first
-//! violation ends the run.
+//! The simulator's invariants and trace. Invariants are checked at every send, delivery and database write, and at the
+//! end of the run. The first violation ends the run.
 
 use crate::Kind;
 use crate::plan::SinkKind;
 use crate::process::Process;
-use crate::world::{Info, Mark, Nature, World, millis};
+use crate::world::{EventKind, EventState, Mark, World, millis};
 use postbox_engine::{Changes, DeadPolicy, HeldChange, HeldState, Message, SendError};
 use std::collections::VecDeque;
 
-/// What went wrong, in one sentence.
+/// A one-sentence description of a violated invariant. `pN` names process N.
 #[derive(Clone, Debug)]
 pub(crate) struct Violation(pub(crate) String);
 
-/// What happened: a hash of all, and the last steps.
+/// A hash of all steps so far, and the most recent steps for the failure report.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     pub(crate) hash: u64,
@@ -30,7 +30,7 @@ impl Trace {
 }
 
 impl World {
-    /// A step of the trace.
+    /// Appends a step to the trace.
     pub(crate) fn note(&mut self, kind: Kind, who: u64, a: u64, b: u64) {
         let at = self.now();
         let trace = &mut self.trace;
@@ -56,21 +56,22 @@ impl World {
         }
     }
 
-    /// A relay starts a send.
+    /// Checks the invariants that apply when a relay starts a send.
     pub(crate) fn check_send(&mut self, process: &Process, ids: &[usize], batch: &[Message]) {
         let (now, db_now, instance) = (self.now(), self.db_now(), process.instance);
         let plan = &self.plan;
         let fits = ids.len() <= plan.batch_max;
         self.require(fits && !ids.is_empty(), |_| format!("p{instance} sends a batch of {} messages", ids.len()));
-        let halted = self.halted().filter(|_| self.plan.sees_all()).map(|at| at + 1_000);
-        self.require(halted.is_none_or(|at| now < at), |_| format!("p{instance} sends, though the stream halts"));
+        let halted = self.halted().filter(|_| self.plan.polls_reliably()).map(|at| at + 1_000);
+        self.require(halted.is_none_or(|at| now < at), |_| format!("p{instance} sends while the stream is halted"));
         self.stats.sends += 1;
         for (&i, message) in ids.iter().zip(batch) {
-            // The epoch may be newer: an acquire that it gave up took effect late. The lease is its own all the same.
+            // Compare owners, not epochs: an abandoned acquire can take effect late and raise the epoch for the same
+            // owner.
             let (lease, epoch) = (self.lease(i), process.epoch(self.shard(i)));
             let holds = lease.owner == Some(instance) && db_now < lease.until;
             self.require(holds, |w| {
-                format!("p{instance} sends without the lease: {:?}, its time is {db_now}", w.lease(i))
+                format!("p{instance} sends without the lease: {:?}, database time {db_now}", w.lease(i))
             });
             let info = &self.events[i];
             let (id, key) = (info.event.id(), info.key);
@@ -78,27 +79,29 @@ impl World {
             self.note(Kind::Send, instance, id.cast_unsigned(), epoch);
             let info = &self.events[i];
             let marked = message.headers.get("replay").is_some() == (info.event.replay() != 0);
-            let goes = info.nature != Nature::Ignored;
+            let goes = info.nature != EventKind::Ignored;
             let same = message.body() == info.event.payload() && message.event.event_id() == info.event.event_id();
             let available = info.available_at <= db_now;
             let timed = |state| matches!(state, HeldState::Retry | HeldState::Replay);
             let due = !row.is_some_and(|row| timed(row.state) && row.due > db_now);
             let rested = !info.not_before.is_some_and(|(e, until)| e == epoch && now < until);
             let open = !info.published() && !info.dead();
-            let trouble = self.keys[key].trouble;
+            let last_failure = self.keys[key].last_failure;
             let needed = !info.acknowledged.is_some_and(|(e, step)| {
-                e == epoch && !(self.plan.sink == SinkKind::Pipelined && trouble.0 == epoch && trouble.1 >= step)
+                e == epoch
+                    && !(self.plan.sink == SinkKind::Pipelined && last_failure.0 == epoch && last_failure.1 >= step)
             });
             let free = self.plan.sink == SinkKind::Pipelined || self.keys[key].in_flight != Some(instance);
             let blocker = info.place.filter(|_| self.plan.policy == DeadPolicy::Block).and_then(|place| {
-                let blocks = |info: &Info| info.dead() || info.nature == Nature::Unroutable && !info.given_up();
+                let blocks =
+                    |info: &EventState| info.dead() || info.nature == EventKind::Unroutable && !info.discarded();
                 self.keys[key].order[..place].iter().copied().find(|&earlier| blocks(&self.events[earlier]))
             });
-            self.require(same, |_| format!("event {id} is not sent as it was written"));
-            self.require(goes, |_| format!("event {id} is sent although the routes leave it out"));
-            self.require(marked, |_| format!("event {id} is sent as what it is not: a first delivery or a replay"));
+            self.require(same, |_| format!("event {id} is sent with an altered id or payload"));
+            self.require(goes, |_| format!("event {id} is sent although a route ignores it"));
+            self.require(marked, |_| format!("event {id} has a missing or unexpected replay header"));
             self.require(available, |_| format!("event {id} is sent before it is available"));
-            self.require(due && rested, |_| format!("event {id} is sent again before its time"));
+            self.require(due && rested, |_| format!("event {id} is sent again before it is due"));
             self.require(open, |_| format!("event {id} is sent although it is recorded as published or dead"));
             self.require(needed, |_| format!("event {id} is sent again by the relay that saw it acknowledged"));
             self.require(free, |_| format!("event {id} is sent while another of key {key} is in flight"));
@@ -108,7 +111,7 @@ impl World {
         }
     }
 
-    /// The broker takes a message.
+    /// Records that the broker accepted an event, and checks the order of first deliveries.
     pub(crate) fn accept(&mut self, i: usize) {
         self.deliveries += 1;
         self.stats.deliveries += 1;
@@ -140,14 +143,15 @@ impl World {
         self.keys[key].expected = expected.max(place + 1);
     }
 
-    /// One that waited for its time passes no earlier one that was due no later.
+    /// Checks that a delayed event did not overtake an earlier delayed event of its key with the same or an earlier due
+    /// time.
     fn check_delayed(&mut self, i: usize) {
         if !self.events[i].waited {
             return;
         }
         let (key, due) = (self.events[i].key, self.events[i].available_at);
         let before = self.keys[key].later.iter().take_while(|&&earlier| earlier != i);
-        let passed = |earlier: &&Info| earlier.available_at <= due && !self.excused(earlier);
+        let passed = |earlier: &&EventState| earlier.available_at <= due && !self.excused(earlier);
         if let Some(earlier) = before.map(|&earlier| &self.events[earlier]).find(passed) {
             let (earlier, id) = (earlier.event.id(), self.events[i].event.id());
             self.stats.reordered += 1;
@@ -157,17 +161,17 @@ impl World {
         }
     }
 
-    /// Events behind it may be delivered before it, or without it: it is there already, given up, or (to be) dead, or it
-    /// failed alone while they were in flight behind it.
-    fn excused(&self, info: &Info) -> bool {
-        info.delivered() || info.lone || info.given_up() || self.may_be_dead(info)
+    /// Whether later events of the key may be delivered without waiting for this event. That is allowed if it is
+    /// delivered, discarded or eligible to become dead, or if it alone failed while they were already in flight.
+    fn excused(&self, info: &EventState) -> bool {
+        info.delivered() || info.lone || info.discarded() || self.may_be_dead(info)
     }
-    pub(crate) fn may_be_dead(&self, info: &Info) -> bool {
+    pub(crate) fn may_be_dead(&self, info: &EventState) -> bool {
         let answered = info.rejected || info.failures >= self.plan.attempts_max;
-        answered || info.killed >= 3 || info.nature == Nature::Unroutable
+        answered || info.killed >= 3 || info.nature == EventKind::Unroutable
     }
 
-    /// The relay sees the outcomes of a send.
+    /// Records that the relay received the outcomes of a send.
     pub(crate) fn returned(&mut self, process: &Process, ids: &[usize], results: &[Result<(), SendError>]) {
         let (now, clock) = (self.now(), self.plan.clock);
         self.landed(ids);
@@ -176,19 +180,19 @@ impl World {
             let id = self.events[i].event.id().cast_unsigned();
             self.note(Kind::Answer, process.instance, id, u64::from(result.is_ok()));
             let step = self.trace.steps;
-            // Behind another failed event of its key its own answer does not count: it goes again as if never tried.
-            let trouble = self.keys[self.events[i].key].trouble;
-            let head = (trouble.0 != epoch || trouble.1 < self.events[i].sent_at) && !self.has_unroutable(i);
+            // If an earlier event of the key failed, this outcome is ignored and the event is resent as if never tried.
+            let last_failure = self.keys[self.events[i].key].last_failure;
+            let head = (last_failure.0 != epoch || last_failure.1 < self.events[i].sent_at) && !self.has_unroutable(i);
             if result.is_err() {
                 self.forget_pauses(self.events[i].key);
             }
             let info = &mut self.events[i];
             match result {
-                // What is acknowledged behind a failed event of its key, in flight with it, goes again after it.
+                // An acknowledged event is still resent if an earlier in-flight event of its key fails.
                 Ok(()) => info.acknowledged = Some((epoch, info.sent_at)),
                 Err(error) => {
-                    self.keys[info.key].trouble = (epoch, step);
-                    // The database waits by its own clock, which may be the faster one.
+                    self.keys[info.key].last_failure = (epoch, step);
+                    // The backoff is measured by the database clock, which may run faster.
                     let pause =
                         error.retry_after.filter(|_| head).map(|pause| millis(pause) * 1_000 / clock.max(1_000));
                     info.not_before = pause.map(|pause| (epoch, now + pause));
@@ -197,13 +201,14 @@ impl World {
         }
     }
 
-    /// An event of its key fails without being sent.
+    /// Whether the event's key has an event that fails without being sent.
     fn has_unroutable(&self, i: usize) -> bool {
         let key = self.events[i].key;
-        self.events.iter().any(|info| info.key == key && info.nature == Nature::Unroutable)
+        self.events.iter().any(|info| info.key == key && info.nature == EventKind::Unroutable)
     }
 
-    /// Another event of the key failed: what failed in flight with it may be released.
+    /// Clears the key's unpersisted retry-after deadlines. After another failure, those events may be released instead
+    /// of retried.
     fn forget_pauses(&mut self, key: usize) {
         for info in self.events.iter_mut().filter(|info| info.key == key) {
             if !info.held.is_some_and(|row| row.state == HeldState::Retry) {
@@ -219,24 +224,24 @@ impl World {
         }
     }
 
-    /// A send was given up without its outcomes.
-    pub(crate) fn given_up(&mut self, ids: &[usize]) {
+    /// Records that the relay abandoned a send without receiving its outcomes.
+    pub(crate) fn send_abandoned(&mut self, ids: &[usize]) {
         self.landed(ids);
         for &i in ids {
             let key = self.events[i].key;
-            self.keys[key].trouble = (self.lease(i).epoch, self.trace.steps);
+            self.keys[key].last_failure = (self.lease(i).epoch, self.trace.steps);
         }
     }
 
     pub(crate) fn check_fence(&mut self, epoch: u64, current: u64) {
-        self.require(epoch == current, |_| format!("a record of epoch {epoch} was taken in epoch {current}"));
+        self.require(epoch == current, |_| format!("a write from epoch {epoch} was accepted in epoch {current}"));
     }
 
     pub(crate) fn check_forward(&mut self, old: Mark, new: Mark) {
-        self.require(new >= old, |_| format!("the cursor goes back from {old:?} to {new:?}"));
+        self.require(new >= old, |_| format!("the cursor moves backwards from {old:?} to {new:?}"));
     }
 
-    /// The cursor passes an event.
+    /// Checks that an event is delivered or held when the cursor passes it.
     pub(crate) fn check_passed(&mut self, i: usize) {
         let info = &self.events[i];
         let id = info.event.id();
@@ -248,18 +253,18 @@ impl World {
         let right = changes.events == passed && (passed == 0 || changes.max_id == id_max);
         let (events, max_id) = (changes.events, changes.max_id);
         self.require(right, |_| {
-            format!("the cursor counts {events} up to {max_id}, it passes {passed} up to {id_max}")
+            format!("the checkpoint reports {events} events up to id {max_id}, but covers {passed} up to id {id_max}")
         });
     }
 
-    /// A held row is written.
+    /// Checks that a write to a held row is justified.
     pub(crate) fn check_held(&mut self, i: usize, change: &HeldChange) {
         let info = &self.events[i];
         let (id, state, attempts) = (info.event.id(), change.state, change.attempts);
         let answers = info.failures + u32::from(info.rejected);
         let delivered = info.delivered();
-        let (may_be_dead, reopened) = (self.may_be_dead(info), info.published() || info.dead() || info.given_up());
-        let given_up = info.given_up();
+        let (may_be_dead, reopened) = (self.may_be_dead(info), info.published() || info.dead() || info.discarded());
+        let discarded = info.discarded();
         let failed = info.failures > 0;
         let reason = match state {
             HeldState::Done => delivered,
@@ -271,15 +276,15 @@ impl World {
         self.require(reason, |_| format!("event {id} is held as {state:?} without a reason"));
         let spent = attempts <= answers;
         self.require(spent, |_| {
-            format!("event {id} has spent {attempts} attempts, the broker answered {answers} times")
+            format!("event {id} has used {attempts} attempts, but the broker returned only {answers} errors for it")
         });
-        // The same change again is a repetition, which is harmless.
-        let open = !reopened || state == HeldState::Done || (state == HeldState::Dead && !given_up);
-        self.require(open, |_| format!("event {id} was published, dead or given up, and is held again as {state:?}"));
+        // Repeating the same change is harmless.
+        let open = !reopened || state == HeldState::Done || (state == HeldState::Dead && !discarded);
+        self.require(open, |_| format!("event {id} was published, dead or discarded, and is held again as {state:?}"));
     }
 
-    /// It is published or visibly dead, or waits behind a dead event by policy.
-    pub(crate) fn settled(&self, info: &Info) -> bool {
+    /// Whether the event needs no more work: uncommitted, published, dead, discarded, or blocked by a dead event.
+    pub(crate) fn settled(&self, info: &EventState) -> bool {
         let blocked = || {
             self.plan.policy == DeadPolicy::Block
                 && self.events.iter().any(|other| other.key == info.key && other.dead())
@@ -292,7 +297,7 @@ impl World {
             }
     }
 
-    /// At the end: nothing lost, and what overtook a failed event came again behind it.
+    /// The final checks: no event is lost, and any event that overtook a failed event was redelivered after it.
     pub(crate) fn check_end(&mut self) {
         for i in 0..self.events.len() {
             let info = &self.events[i];
@@ -301,20 +306,20 @@ impl World {
             self.stats.lost += u64::from(!fine);
             self.require(fine, |_| format!("event {id} is lost"));
             let info = &self.events[i];
-            // One that was given up may arrive all the same: its last send had no answer.
-            let failed = info.lone && info.deliveries > 0 && !info.given_up() && !self.may_be_dead(info);
+            // A discarded event may still arrive if its last send had an unknown outcome.
+            let failed = info.lone && info.deliveries > 0 && !info.discarded() && !self.may_be_dead(info);
             let Some(place) = info.place.filter(|_| failed) else { continue };
             let overtook = |&&later: &&usize| {
                 let later = &self.events[later];
-                // One that waits behind a dead event is to come again when an operator has seen to that.
+                // An event blocked by a dead event is redelivered only after an operator intervenes.
                 let waits = later.held.is_some_and(|row| row.state == HeldState::Waiting);
-                let excused = waits || later.given_up() || self.may_be_dead(later);
+                let excused = waits || later.discarded() || self.may_be_dead(later);
                 later.deliveries > 0 && later.last_at < first && !excused
             };
             let last = self.keys[key].order[place..].iter().find(overtook).copied();
             if let Some(later) = last {
                 let later = self.events[later].event.id();
-                self.violated(format!("event {later} overtook event {id}, which failed, and did not come again"));
+                self.violated(format!("event {later} overtook event {id}, which failed, and was not delivered again"));
             }
         }
     }

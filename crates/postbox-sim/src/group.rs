@@ -1,10 +1,11 @@
-//! The relays of the simulated stream, and an operator who divides it anew while they work.
+//! The simulated `Group`, through which relays share a stream's shards, and a task that reshards the stream while they
+//! run.
 
 use crate::Kind;
 use crate::log::{Connection, SimLog};
 use crate::plan::{between, pick};
 use crate::process::{Process, Running};
-use crate::watch::Watched;
+use crate::watch::CheckedSource;
 use crate::world::{HeldRow, Lease, Mark, Shard, Shared, World, millis};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{ClaimLimit, Closed, DeadPolicy, Group, Hands, HeldState, LogSource, SourceError, View};
@@ -12,10 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Twice the time from one look to the next where a dead event halts the stream.
+/// Twice the group polling interval for a stream that halts on dead events.
 const HALTS_WITHIN: Duration = Duration::from_secs(1);
 
-/// One process's part in the stream.
+/// One process's membership in the stream's group.
 pub(crate) struct SimGroup {
     connection: Connection,
     policy: DeadPolicy,
@@ -29,19 +30,19 @@ impl SimGroup {
 }
 
 impl Group for SimGroup {
-    type Source = Watched;
+    type Source = CheckedSource;
 
     async fn look(&self) -> Result<View, SourceError> {
         let instance = self.connection.process.instance;
         self.connection.call(move |world| Ok(world.look(instance))).await
     }
 
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> Watched {
+    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> CheckedSource {
         let Connection { shared, process, .. } = &self.connection;
         let shard = Shard { number: shard.into(), of: shards.into() };
         let log = SimLog::new(Connection::new(shared.clone(), process.clone()), shard);
         let source = LogSource::new(log, self.policy).for_hand(hand).beside(self.hands.clone());
-        Watched::new(source, shard.number, shared.clone(), process.clone())
+        CheckedSource::new(source, shard.number, shared.clone(), process.clone())
     }
 
     fn run<F: Future + Send + 'static>(&self, relay: F) -> impl Future<Output = F::Output> + Send + 'static {
@@ -51,7 +52,7 @@ impl Group for SimGroup {
     async fn leave(&self) {
         let instance = self.connection.process.instance;
         let left = self.connection.call(move |world| Ok(world.relays.remove(&instance)));
-        let _ = left.await; // it counts as dead in a while
+        let _ = left.await; // if this fails, the membership expires
     }
 }
 
@@ -66,20 +67,26 @@ impl World {
         let closed = if self.closed { Some(Closed::Dividing) } else { closed };
         let owners = if closed.is_some() { Vec::new() } else { self.leases.iter().map(owner).collect() };
         let lives = if self.plan.halts { HALTS_WITHIN } else { lives };
-        View { owners, relays: self.relays.len(), me: place(instance).expect("it is there"), lives, closed }
+        View {
+            owners,
+            relays: self.relays.len(),
+            me: place(instance).expect("the relay was just added"),
+            lives,
+            closed,
+        }
     }
 
-    /// A shard of a relay that lives, or has died a moment ago.
+    /// Whether any shard has an unexpired lease.
     fn is_served(&self) -> bool {
         let now = self.db_now();
         self.leases.iter().any(|lease| lease.owner.is_some() && now < lease.until)
     }
 
-    /// In one transaction: each new shard goes on where the old one stood that had its keys; or all stand at one
-    /// snapshot, and what some had not passed is held.
-    fn divide(&mut self, shards: usize) {
+    /// Reshards in one transaction. If the new count is a multiple of the old count, each shard inherits its parent's
+    /// cursor. Otherwise all cursors move to one snapshot, and the events that they skip become held.
+    fn reshard(&mut self, shards: usize) {
         let (before, now) = (self.leases.len(), self.db_now());
-        self.note(Kind::Divide, 0, before as u64, shards as u64);
+        self.note(Kind::Reshard, 0, before as u64, shards as u64);
         self.stats.divisions += 1;
         if shards.is_multiple_of(before) {
             self.cursors = (0..shards).map(|shard| self.cursors[shard % before]).collect();
@@ -104,23 +111,23 @@ impl World {
     }
 }
 
-/// Divides the stream anew, so often, until the storm ends.
-pub(crate) async fn divide(shared: Arc<Shared>) {
-    let (divisions, storm) = {
+/// Reshards the stream up to `plan.divisions` times during the fault phase.
+pub(crate) async fn reshard(shared: Arc<Shared>) {
+    let (divisions, fault_phase_ms) = {
         let world = shared.world();
-        (world.plan.divisions, world.plan.storm)
+        (world.plan.divisions, world.plan.fault_phase_ms)
     };
     for _ in 0..divisions {
         let (pause, shards) = {
             let rng = &mut shared.world().rng;
-            (between(rng, 1, storm), pick(rng, &[1, 2, 3, 4]))
+            (between(rng, 1, fault_phase_ms), pick(rng, &[1, 2, 3, 4]))
         };
         sleep(Duration::from_millis(pause)).await;
         shared.world().closed = true;
         while shared.world().is_served() {
             sleep(Duration::from_millis(50)).await;
         }
-        shared.world().divide(shards);
+        shared.world().reshard(shards);
         shared.progress.notify_waiters();
     }
 }

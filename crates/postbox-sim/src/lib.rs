@@ -1,10 +1,13 @@
-//! The simulator: the real [`postbox_engine::Relay`] over the real [`postbox_engine::LogSource`], against a database
-//! and a broker made of nothing, in virtual time. One seed is one run: a storm of crashes, pauses, half-done calls,
-//! outages and poison in which nothing may go wrong, then a calm in which everything must be settled.
+//! A deterministic simulator for the relay engine. It runs the real [`postbox_engine::Relay`] and
+//! [`postbox_engine::LogSource`] against an in-memory database and broker, in virtual time.
 //!
-//! Everything comes from the seed: the same seed gives the same trace, to the last step.
+//! Each seed produces one run in two phases. The fault phase injects crashes, pauses, partial failures, outages and
+//! poison events, and tests safety: no invariant may be violated. The recovery phase stops the faults and tests
+//! liveness: every event must be settled.
+//!
+//! The same seed always produces the same trace. Start reading at `run.rs`; the invariants are in `check.rs`.
 
-#![allow(missing_docs, reason = "for our own tests alone: what needs words has them")]
+#![allow(missing_docs, reason = "internal test crate: self-explanatory items are undocumented")]
 
 mod check;
 mod group;
@@ -25,7 +28,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// What a step of the trace is.
+/// The kind of a trace step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Commit,
@@ -45,23 +48,23 @@ pub(crate) enum Kind {
     Pause,
     Resume,
     Stop,
-    Calm,
-    Divide,
-    Act,
+    Recovery,
+    Reshard,
+    Admin,
 }
 
-/// What the runs of some seeds did.
+/// The combined results of a range of seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Summary {
     pub seeds: u64,
     #[serde(flatten)]
     pub stats: Stats,
-    /// Combines the traces of all seeds: equal for equal seeds and equal code.
+    /// A hash of all traces. It is identical for the same seeds and code.
     pub trace: u64,
 }
 
 impl Summary {
-    /// With what other seeds did.
+    /// Merges in the results of other seeds.
     pub fn add(&mut self, other: &Summary) {
         self.seeds += other.seeds;
         self.stats.add(&other.stats);
@@ -69,7 +72,7 @@ impl Summary {
     }
 }
 
-/// What was counted in the runs.
+/// Counters summed over runs. `tenures` counts lease terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Stats {
     pub events: u64,
@@ -83,13 +86,13 @@ pub struct Stats {
     pub pauses: u64,
     pub stops: u64,
     pub tenures: u64,
-    /// Renewals that succeeded after one of the same tenure had failed.
+    /// Renewals that succeeded after a failed renewal in the same lease term.
     pub renewed_late: u64,
-    /// Held rows that an operator changed or made.
+    /// Held rows that admin operations changed or created.
     pub acts: u64,
-    /// Relays that an event has ended.
+    /// Relay crashes caused by a poison event.
     pub killed: u64,
-    /// How often the stream was divided anew.
+    /// The number of times that the stream was resharded.
     pub divisions: u64,
     pub virtual_seconds: u64,
 }
@@ -115,21 +118,21 @@ impl Stats {
     }
 }
 
-/// A seed that went wrong.
+/// A seed whose run violated an invariant or panicked.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub seed: u64,
-    /// Planted on purpose, if any.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
-    /// Which rule was broken, by which event.
+    /// The violated invariant and the event involved.
     pub violation: String,
-    /// The last steps before it.
+    /// The last steps before the violation.
     pub trace: Vec<String>,
 }
 
 impl Failure {
     fn panicked(seed: u64, bug: Option<Bug>) -> Failure {
-        Failure { seed, bug, violation: "the simulator panicked, as said above".into(), trace: Vec::new() }
+        Failure { seed, bug, violation: "the simulator panicked; see the output above".into(), trace: Vec::new() }
     }
 }
 
@@ -139,16 +142,16 @@ impl fmt::Display for Failure {
             writeln!(f, "  {line}")?;
         }
         let Failure { seed, violation, .. } = self;
-        write!(f, "seed {seed}: {violation}\nto run it again: cargo x sim --seed {seed}")
+        write!(f, "seed {seed}: {violation}\nhint: reproduce it with `cargo x sim --seed {seed}`")
     }
 }
 
 impl std::error::Error for Failure {}
 
-/// Runs the seeds, on as many threads as there are cores, with a bug planted or without.
+/// Runs the seeds on one thread per core, optionally with a planted bug.
 ///
 /// # Errors
-/// The failure with the lowest seed of those that were found.
+/// Returns the failure with the lowest seed.
 pub fn run(seeds: Range<u64>, bug: Option<Bug>) -> Result<Summary, Failure> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
@@ -161,7 +164,7 @@ pub fn run(seeds: Range<u64>, bug: Option<Bug>) -> Result<Summary, Failure> {
             }
             let outcome = std::panic::catch_unwind(|| run::run_seed(seed, bug));
             let outcome = outcome.unwrap_or_else(|_| Err(Failure::panicked(seed, bug)));
-            let mut total = total.lock().expect("no panic while it was locked");
+            let mut total = total.lock().expect("the mutex is poisoned");
             match outcome {
                 Ok((stats, trace)) => total.0.add(&Summary { seeds: 1, stats, trace }),
                 Err(failure) => {
@@ -178,6 +181,6 @@ pub fn run(seeds: Range<u64>, bug: Option<Bug>) -> Result<Summary, Failure> {
             scope.spawn(work);
         }
     });
-    let (summary, failure) = total.into_inner().expect("no panic while it was locked");
+    let (summary, failure) = total.into_inner().expect("the mutex is poisoned");
     failure.map_or(Ok(summary), Err)
 }

@@ -1,5 +1,5 @@
-//! The log of a simulated relay: calls to the world that take time, get lost before or after their effect, and
-//! arrive late. A call that is on its way has its effect whatever becomes of who asked, as with a real server.
+//! The simulated `Log` and its database connection. Calls have latency, can fail before or after they take effect, and
+//! can arrive late. As with a real server, a request in transit takes effect even if its caller crashes or times out.
 
 use crate::plan::{between, chance};
 use crate::process::{Death, Process};
@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// A connection to the world.
+/// A connection to the simulated database.
 pub(crate) struct Connection {
     pub(crate) shared: Arc<Shared>,
     pub(crate) process: Arc<Process>,
-    /// When the call before this one has its effect: a connection keeps the order of its calls.
+    /// When the previous call takes effect. Calls on one connection execute in order.
     busy_until: Mutex<Instant>,
 }
 
@@ -26,23 +26,23 @@ pub(crate) struct Connection {
 pub(crate) struct SimLog {
     connection: Connection,
     shard: Shard,
-    /// The epoch of the lease that it took last, until it gives that back.
+    /// The epoch of the last lease acquired, until it is released.
     taken: Mutex<Option<u64>>,
-    /// Where reading stands.
+    /// The read position.
     at: Mutex<Mark>,
     crashes: Mutex<Crashes>,
-    /// The destination is out: written down with the next renewal.
+    /// Whether the sink is unavailable. The next renewal persists this flag.
     out: AtomicBool,
 }
 
-/// What becomes of one call.
-struct Fate {
-    there: Duration,
-    back: Duration,
-    /// It reaches the database.
+/// The latencies and fault drawn for one call.
+struct CallFaults {
+    request_delay: Duration,
+    response_delay: Duration,
+    /// Whether the request reaches the database.
     arrives: bool,
-    /// After this long the caller gives up.
-    patience: Duration,
+    /// How long the caller waits for a response.
+    response_timeout: Duration,
 }
 
 impl Connection {
@@ -50,31 +50,32 @@ impl Connection {
         Connection { shared, process, busy_until: Mutex::new(Instant::now()) }
     }
 
-    fn fate(world: &mut World) -> Fate {
+    fn fate(world: &mut World) -> CallFaults {
         let ms = Duration::from_millis;
         let faults = world.plan.faults;
         let down = world.database_is_down();
         let failed = world.roll(faults.database) || down;
         let slow = world.roll(faults.database_slow);
         let rng = &mut world.rng;
-        let there = ms(if slow { between(rng, 20, 1_500) } else { rng.below(4) });
-        let back = ms(rng.below(3));
+        let request_delay = ms(if slow { between(rng, 20, 1_500) } else { rng.below(4) });
+        let response_delay = ms(rng.below(3));
         if !failed {
-            world.late(there);
-            return Fate { there, back, arrives: true, patience: ms(20_000) };
+            world.late(request_delay);
+            return CallFaults { request_delay, response_delay, arrives: true, response_timeout: ms(20_000) };
         }
         let arrives = !down && chance(rng, 600);
-        // Done and then lost; or done late, when the caller has given up and perhaps somebody else leads.
+        // Either the response is lost, or the request runs after the caller's timeout, possibly under another lease
+        // owner.
         let late = chance(rng, 400);
-        let patience = if late { between(rng, 50, 3_000) } else { rng.below(5) };
+        let response_timeout = if late { between(rng, 50, 3_000) } else { rng.below(5) };
         let behind = if chance(rng, 600) { rng.below(60) } else { rng.below(9_000) };
-        let there = if late { ms(patience + behind) } else { there };
-        let patience = ms(patience);
-        world.late(there.max(patience));
-        Fate { there, back: ms(30_000), arrives, patience }
+        let request_delay = if late { ms(response_timeout + behind) } else { request_delay };
+        let response_timeout = ms(response_timeout);
+        world.late(request_delay.max(response_timeout));
+        CallFaults { request_delay, response_delay: ms(30_000), arrives, response_timeout }
     }
 
-    /// One statement.
+    /// Runs `effect` as one atomic statement, subject to injected faults.
     pub(crate) async fn call<R: Send + 'static>(
         &self,
         effect: impl FnOnce(&mut World) -> Result<R, SourceError> + Send + 'static,
@@ -82,7 +83,7 @@ impl Connection {
         self.process.gate().await;
         let (fate, death) = {
             let mut world = self.shared.world();
-            let death = self.process.call(world.storm);
+            let death = self.process.call(world.fault_phase);
             (Self::fate(&mut world), death)
         };
         if death == Death::Before {
@@ -91,7 +92,7 @@ impl Connection {
         }
         let effect_at = {
             let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
-            *busy_until = (Instant::now() + fate.there).max(*busy_until + Duration::from_millis(1));
+            *busy_until = (Instant::now() + fate.request_delay).max(*busy_until + Duration::from_millis(1));
             *busy_until
         };
         let (answer, answered) = oneshot::channel();
@@ -106,10 +107,10 @@ impl Connection {
         });
         let answered = async {
             let result = answered.await.ok()?;
-            sleep(fate.back).await;
+            sleep(fate.response_delay).await;
             Some(result)
         };
-        let result = timeout(fate.patience, answered).await;
+        let result = timeout(fate.response_timeout, answered).await;
         if death == Death::After {
             self.process.die();
         }
@@ -117,7 +118,7 @@ impl Connection {
         if let Ok(Some(result)) = result {
             return result;
         }
-        // A new connection: what the old one still has on its way may come after what the new one says.
+        // Reconnect. Requests still in transit on the old connection may execute after those on the new one.
         *self.busy_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         Err(SourceError::new(SourceErrorKind::Unavailable, "the connection to the simulated database is lost"))
     }
@@ -178,7 +179,7 @@ impl Log for SimLog {
         self.out.store(what.is_some(), Relaxed);
     }
 
-    /// Only where events end relays: in the other runs nothing is written, so that they stay as they were.
+    /// Reports crashes only in runs with crash-inducing events, so that poison isolation does not affect other traces.
     fn crashes(&self) -> Crashes {
         let killers = self.connection.shared.world().plan.killers > 0;
         if killers { *self.crashes.lock().unwrap_or_else(PoisonError::into_inner) } else { Crashes::default() }

@@ -1,10 +1,10 @@
-//! What `cargo x sim` runs, built for speed: `postbox-sim FIRST END`. Ends with one JSON line.
+//! The binary behind `cargo x sim`. `postbox-sim FIRST END` runs the seeds `FIRST..END` and prints one line of JSON.
 
 use postbox_sim::Summary;
 use std::process::ExitCode;
 
-/// After so many seeds it says where it is.
-const STRETCH: usize = 50_000;
+/// The number of seeds between progress reports.
+const PROGRESS_INTERVAL: usize = 50_000;
 
 fn main() -> ExitCode {
     let seeds: Vec<u64> = std::env::args().skip(1).filter_map(|arg| arg.parse().ok()).collect();
@@ -13,8 +13,8 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let mut total = Summary::default();
-    for from in (first..end).step_by(STRETCH) {
-        let to = end.min(from.saturating_add(STRETCH as u64));
+    for from in (first..end).step_by(PROGRESS_INTERVAL) {
+        let to = end.min(from.saturating_add(PROGRESS_INTERVAL as u64));
         match postbox_sim::run(from..to, None) {
             Ok(summary) => total.add(&summary),
             Err(failure) => {

@@ -1,5 +1,5 @@
-//! The operator: has events in trouble sent again, gives some up, and sends published ones again, at any moment and
-//! beside any relay. Each act is one transaction, as with a real database.
+//! A simulated operator who retries, discards and replays events at random times while relays run. Each admin operation
+//! is one transaction, as in a real database.
 
 use crate::Kind;
 use crate::plan::{between, chance, pick};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Acts until the storm ends.
+/// Runs random admin operations until the fault phase ends.
 pub(crate) async fn operate(shared: Arc<Shared>) {
     let pause_max = shared.world().plan.operator_pause;
     if pause_max == 0 {
@@ -30,7 +30,7 @@ pub(crate) async fn operate(shared: Arc<Shared>) {
     }
 }
 
-/// Gives dead events up while the stream halts for them: after the storm nobody else sees to that.
+/// Discards dead events that halt the stream. Without this, a halted stream could not finish the recovery phase.
 pub(crate) async fn decide(shared: Arc<Shared>) {
     loop {
         sleep(Duration::from_secs(3)).await;
@@ -46,10 +46,10 @@ pub(crate) async fn decide(shared: Arc<Shared>) {
 impl World {
     fn act(&mut self, what: u64, rows: usize) {
         self.stats.acts += rows as u64;
-        self.note(Kind::Act, 0, what, rows as u64);
+        self.note(Kind::Admin, 0, what, rows as u64);
     }
 
-    /// One of the held events in these states; often the one that was sent last, which a relay may have in hand.
+    /// Picks a held event in one of `states`. Favours the most recently sent event, which may still be in flight.
     fn any_held(&mut self, states: &[HeldState]) -> Option<usize> {
         let fits = |&&i: &&usize| self.events[i].held.is_some_and(|row| states.contains(&row.state));
         let held: Vec<usize> = self.held.iter().filter(fits).copied().collect();
@@ -57,7 +57,7 @@ impl World {
         Some(if chance(&mut self.rng, 600) { last } else { pick(&mut self.rng, &held) })
     }
 
-    /// With a dead or failed event go all such of its key.
+    /// Retries all dead and failed events of one key.
     fn retry(&mut self) {
         let failed = [HeldState::Dead, HeldState::Retry];
         let Some(one) = self.any_held(&failed) else { return };
@@ -85,7 +85,7 @@ impl World {
         self.act(1, 1);
     }
 
-    /// Some of what is published, at some rate.
+    /// Replays a random range of published events at a random rate.
     fn replay(&mut self) {
         let published = |&i: &usize| self.events[i].event.replay() == 0 && self.events[i].published();
         let all: Vec<usize> = (0..self.events.len()).filter(published).collect();
@@ -113,7 +113,7 @@ impl World {
     }
 }
 
-/// The same event, as this request sends it.
+/// Copies an event for the replay request with id `replay`.
 fn again(event: &Event, replay: i64) -> Event {
     Event::new(&EventParts {
         id: event.id(),

@@ -1,5 +1,5 @@
-//! What one run is made of, all of it from its seed: relays, writers, sizes, timings and faults. Each seed leaves
-//! whole kinds of fault out, so that the rest is also seen alone.
+//! Derives the parameters of a run from its seed: relays, writers, sizes, timings and fault rates. Each seed disables
+//! some kinds of fault entirely, so that the other kinds are also tested in isolation.
 
 use postbox_engine::{DeadPolicy, Rng};
 use std::time::Duration;
@@ -7,16 +7,17 @@ use std::time::Duration;
 /// How the sink treats the order of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SinkKind {
-    /// Like an idempotent Kafka producer: several messages of a key in flight, in order, failing as a suffix.
+    /// Like an idempotent Kafka producer: a key has several ordered messages in flight, and a failure also fails the
+    /// later ones.
     Pipelined,
-    /// Like webhooks: every message for itself.
+    /// Like a webhook: each message is sent independently.
     Single,
 }
 
-/// How often something happens, of a thousand times.
+/// A probability in thousandths.
 pub(crate) type PerMille = u64;
 
-/// Faults of the safety phase; none of them happens after it.
+/// Fault rates. They apply only during the fault phase.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Faults {
     pub(crate) database: PerMille,
@@ -26,18 +27,18 @@ pub(crate) struct Faults {
     pub(crate) unavailable: PerMille,
     pub(crate) unknown: PerMille,
     pub(crate) hang: PerMille,
-    /// Of a process's looks at its fate: crashed, paused, stopped.
+    /// `crash`, `pause` and `stop` apply each time a supervisor draws the next fault for its process.
     pub(crate) crash: PerMille,
     pub(crate) pause: PerMille,
     pub(crate) stop: PerMille,
 }
 
-/// One run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) relays: u64,
     pub(crate) shards: usize,
-    /// How often the stream is divided anew in the storm.
+    /// The number of reshards during the fault phase.
     pub(crate) divisions: u64,
     pub(crate) keys: u64,
     pub(crate) writers: u64,
@@ -45,14 +46,14 @@ pub(crate) struct Plan {
     pub(crate) writer_pause: u64,
     pub(crate) sink: SinkKind,
     pub(crate) policy: DeadPolicy,
-    /// The stream stands still while an event is dead.
+    /// Whether the stream halts while an event is dead.
     pub(crate) halts: bool,
     pub(crate) batch_max: usize,
     pub(crate) bytes_max: usize,
     pub(crate) in_flight_max: usize,
-    /// In the relay's hand: events, and their bytes.
+    /// The relay's in-flight limit in events. The next field is the limit in bytes.
     pub(crate) events_max: usize,
-    pub(crate) hand_bytes_max: usize,
+    pub(crate) claimed_bytes_max: usize,
     pub(crate) page_max: usize,
     pub(crate) lease: Duration,
     pub(crate) retry_base: Duration,
@@ -60,31 +61,31 @@ pub(crate) struct Plan {
     pub(crate) attempts_max: u32,
     pub(crate) send_timeout: Duration,
     pub(crate) drain_timeout: Duration,
-    /// The database's clock runs so many thousandths of the relays' clocks.
+    /// The speed of the database clock, in thousandths of the relays' clock speed.
     pub(crate) clock: u64,
     pub(crate) faults: Faults,
-    /// Events: refused for good, failing a few times, without usable headers, left out by the routes, available later.
+    /// This field and the next four are the rates of the matching `EventKind` variants.
     pub(crate) poison: PerMille,
     pub(crate) flaky: PerMille,
     pub(crate) unroutable: PerMille,
     pub(crate) ignored: PerMille,
-    /// Events that end whoever sends them.
+    /// Events that crash the relay that sends them.
     pub(crate) killers: PerMille,
     pub(crate) delayed: PerMille,
     pub(crate) delay_max: u64,
-    /// The safety phase, in milliseconds.
-    pub(crate) storm: u64,
-    /// When the broker is down, and when the database is: from and to, in milliseconds.
+    /// The length of the fault phase in milliseconds.
+    pub(crate) fault_phase_ms: u64,
+    /// The start and end of each outage, in milliseconds.
     pub(crate) broker_down: Vec<(u64, u64)>,
     pub(crate) database_down: Vec<(u64, u64)>,
-    /// The longest pause between two acts of the operator, in milliseconds; zero: there is none.
+    /// The longest interval between admin operations, in milliseconds. Zero disables the operator.
     pub(crate) operator_pause: u64,
 }
 
 impl Plan {
     pub(crate) fn new(rng: &mut Rng) -> Plan {
-        let storm_max = pick(rng, &[4_000, 12_000, 30_000]);
-        let storm = between(rng, 2_000, storm_max);
+        let fault_phase_max = pick(rng, &[4_000, 12_000, 30_000]);
+        let fault_phase_ms = between(rng, 2_000, fault_phase_max);
         Plan {
             relays: between(rng, 1, 3),
             shards: pick(rng, &[1, 1, 1, 2, 3, 4]),
@@ -100,7 +101,7 @@ impl Plan {
             bytes_max: pick(rng, &[1, 700, 1 << 20, 1 << 20]),
             in_flight_max: pick(rng, &[1, 2, 5]),
             events_max: pick(rng, &[1, 4, 16, 64]),
-            hand_bytes_max: pick(rng, &[1, 1_000, 1 << 20, 1 << 20]),
+            claimed_bytes_max: pick(rng, &[1, 1_000, 1 << 20, 1 << 20]),
             page_max: pick(rng, &[1, 3, 10, 50]),
             lease: millis(rng, 1_500, 10_000),
             retry_base: millis(rng, 5, 300),
@@ -113,18 +114,20 @@ impl Plan {
             poison: pick(rng, &[0, 0, 20, 60, 200]),
             flaky: sometimes(rng, 200),
             unroutable: sometimes(rng, 40),
-            ignored: sometimes(&mut Rng::new(storm), 200), // drawn apart: seeds of rare bugs keep their runs
+            // A separate generator keeps the known seeds of rare bugs valid.
+            ignored: sometimes(&mut Rng::new(fault_phase_ms), 200),
             killers: 0,
             delayed: pick(rng, &[0, 0, 100, 400]),
             delay_max: pick(rng, &[30, 300, 8_000]),
-            storm,
-            broker_down: windows(rng, storm),
-            database_down: windows(rng, storm),
+            fault_phase_ms,
+            broker_down: windows(rng, fault_phase_ms),
+            database_down: windows(rng, fault_phase_ms),
             operator_pause: pick(rng, &[0, 0, 400, 4_000]),
         }
     }
 
-    /// A stream that blocks halts in one of three runs. In half of these nothing keeps a relay from looking.
+    /// Enables halting in a third of the runs with the `block` policy. Half of those have no database faults or pauses,
+    /// so relays must notice a halt promptly.
     pub(crate) fn with_halts(self, seed: u64) -> Plan {
         let mut rng = Rng::new(!seed);
         let halts = self.policy == DeadPolicy::Block && rng.below(3) == 0;
@@ -135,14 +138,14 @@ impl Plan {
         Plan { halts, faults, database_down: Vec::new(), ..self }
     }
 
-    /// Each look of a relay at the database is answered at once.
-    pub(crate) fn sees_all(&self) -> bool {
+    /// Whether no fault can delay a relay's polls of the database.
+    pub(crate) fn polls_reliably(&self) -> bool {
         let Faults { database, database_slow, pause, .. } = self.faults;
         database + database_slow + pause == 0 && self.database_down.is_empty()
     }
 
-    /// In one of eight runs events end relays, and nothing else does: whoever is killed again and again with the same event
-    /// alone in hand cannot tell.
+    /// Adds crash-inducing events to one run in eight, and disables other crashes there. Repeated unrelated crashes
+    /// with the same single event in flight would be indistinguishable from a poison event.
     pub(crate) fn with_killers(self, seed: u64) -> Plan {
         let mut rng = Rng::new(seed);
         if rng.below(8) > 0 {
@@ -184,16 +187,16 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
     from[usize::try_from(rng.below(from.len() as u64)).expect("an index")]
 }
 
-/// Half of the seeds go without it.
+/// Draws a rate that is zero for half of the seeds.
 fn sometimes(rng: &mut Rng, per_mille_max: PerMille) -> PerMille {
     if chance(rng, 500) { 0 } else { between(rng, 1, per_mille_max) }
 }
 
-fn windows(rng: &mut Rng, storm: u64) -> Vec<(u64, u64)> {
+fn windows(rng: &mut Rng, fault_phase_ms: u64) -> Vec<(u64, u64)> {
     let count = pick(rng, &[0, 0, 1, 2]);
     let window = |rng: &mut Rng| {
-        let from = rng.below(storm);
-        (from, (from + between(rng, 100, 8_000)).min(storm))
+        let from = rng.below(fault_phase_ms);
+        (from, (from + between(rng, 100, 8_000)).min(fault_phase_ms))
     };
     (0..count).map(|_| window(rng)).collect()
 }

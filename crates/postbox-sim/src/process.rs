@@ -1,5 +1,5 @@
-//! One relay process as the operating system sees it: it can be stopped without notice (crash), frozen for a while
-//! (pause), and nothing it does between two looks at the world happens while it is either.
+//! A simulated operating-system process, which can crash or be paused without warning. Its futures make no progress
+//! while it is dead or paused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
@@ -9,18 +9,18 @@ use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tokio::sync::Notify;
 
-/// A process: one incarnation of one relay.
+/// One relay process, from its start to its exit.
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) instance: u64,
     /// The epochs of its leases by shard, as the process knows them.
     epochs: Mutex<BTreeMap<usize, u64>>,
-    /// Shards whose leases it has asked for, and has not tried to give back since.
+    /// Shards for which the process has called `acquire` and not yet `release`.
     asked: Mutex<BTreeSet<usize>>,
     dead: AtomicBool,
     paused: AtomicBool,
     calls: AtomicU64,
-    /// It dies at this call to the database; `true`: after the call's effect, before its answer.
+    /// The database call at which the process crashes, and whether it crashes after the call takes effect.
     dies_at: Option<(u64, bool)>,
     changed: Notify,
     pub(crate) died: Notify,
@@ -51,7 +51,7 @@ impl Process {
         }
     }
 
-    /// Of its lease on this shard; zero without one.
+    /// The epoch of the last lease acquired on this shard, or zero.
     pub(crate) fn epoch(&self, shard: usize) -> u64 {
         self.epochs.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied().unwrap_or_default()
     }
@@ -64,7 +64,7 @@ impl Process {
     pub(crate) fn gives_back(&self, shard: usize) {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
     }
-    /// It has tried to give back whatever it may have.
+    /// Whether the process has tried to release every lease that it might hold.
     pub(crate) fn has_handed_over(&self) -> bool {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
@@ -90,11 +90,11 @@ impl Process {
         frozen.into_iter().for_each(Waker::wake);
     }
 
-    /// Counts a call to the database and says whether the process dies in it.
-    pub(crate) fn call(&self, storm: bool) -> Death {
+    /// Counts a database call and returns whether the process crashes during it.
+    pub(crate) fn call(&self, fault_phase: bool) -> Death {
         let call = self.calls.fetch_add(1, Relaxed);
         match self.dies_at {
-            Some((at, after)) if at == call && storm => {
+            Some((at, after)) if at == call && fault_phase => {
                 if after {
                     Death::After
                 } else {
@@ -105,7 +105,7 @@ impl Process {
         }
     }
 
-    /// Goes on only while the process runs.
+    /// Waits while the process is paused. Never returns if the process is dead.
     pub(crate) async fn gate(&self) {
         loop {
             let changed = self.changed.notified();
@@ -120,7 +120,7 @@ impl Process {
     }
 }
 
-/// A future of a process: not polled while it is paused or dead, whatever wakes it.
+/// Wraps a future so that it is not polled while its process is paused or dead.
 pub(crate) struct Running<F> {
     pub(crate) process: std::sync::Arc<Process>,
     pub(crate) future: Pin<Box<F>>,

@@ -1,11 +1,12 @@
-//! One run: writers and relays in a storm, then the calm.
+//! Runs one seed: starts the writers, relays and operator, injects process faults during the fault phase, then waits
+//! for all events to settle and stops the relays.
 
 use crate::check::Violation;
 use crate::group::SimGroup;
 use crate::plan::{Plan, between, chance};
 use crate::process::{Process, Running};
 use crate::sink::SimSink;
-use crate::world::{Nature, Shared, World};
+use crate::world::{EventKind, Shared, World};
 use crate::{Bug, Failure, Kind, Stats};
 use postbox_engine::{
     Event, EventParts, RelayOptions, Retry, Rng, Route, Rule, SourceError, Stopped, Stream, StreamCounters, planted,
@@ -23,7 +24,7 @@ type Ended = Result<Result<Stopped, SourceError>, JoinError>;
 pub(crate) fn run_seed(seed: u64, bug: Option<Bug>) -> Outcome {
     planted::plant(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let outcome = runtime.expect("a runtime without I/O needs nothing").block_on(simulate(seed, bug));
+    let outcome = runtime.expect("cannot start a Tokio runtime").block_on(simulate(seed, bug));
     planted::plant(None);
     outcome
 }
@@ -31,14 +32,14 @@ pub(crate) fn run_seed(seed: u64, bug: Option<Bug>) -> Outcome {
 async fn simulate(seed: u64, bug: Option<Bug>) -> Outcome {
     let mut rng = Rng::new(seed);
     let plan = Plan::new(&mut rng);
-    // Seeds of rare bugs keep their runs.
+    // Skip these variations for planted bugs, so that the known seeds of rare bugs stay valid.
     let plan = if bug.is_none() { plan.with_killers(seed) } else { plan };
     let plan = if matches!(bug, None | Some(Bug::HaltIgnored)) { plan.with_halts(seed) } else { plan };
     let shared = Shared::new(World::new(plan.clone(), rng));
     let violated = tokio::select! {
         biased; // the first violation ends the run
         () = violation(&shared) => true,
-        () = storm_and_calm(&shared, &plan) => false,
+        () = run_phases(&shared, &plan) => false,
     };
     let mut world = shared.world();
     if !violated {
@@ -54,7 +55,7 @@ async fn simulate(seed: u64, bug: Option<Bug>) -> Outcome {
     }
 }
 
-/// A run of a few hundred events that takes more steps than this goes in circles.
+/// A run has a few hundred events, so more steps than this indicate a livelock.
 const STEPS_MAX: u64 = 2_000_000;
 
 async fn violation(shared: &Shared) {
@@ -63,7 +64,7 @@ async fn violation(shared: &Shared) {
         {
             let mut world = shared.world();
             if world.trace.steps > STEPS_MAX {
-                world.violated("the run goes in circles");
+                world.violated("livelock: the run exceeded its step limit");
             }
             if world.violation.is_some() {
                 return;
@@ -73,53 +74,53 @@ async fn violation(shared: &Shared) {
     }
 }
 
-async fn storm_and_calm(shared: &Arc<Shared>, plan: &Plan) {
+async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     let stop = Arc::new(Notify::new());
     let relays: Vec<_> =
         (0..plan.relays).map(|slot| tokio::spawn(supervise(shared.clone(), slot, stop.clone()))).collect();
     let locks: Vec<_> = (0..plan.keys).map(|_| Arc::new(tokio::sync::Mutex::new(()))).collect();
     let writers: Vec<_> = (0..plan.writers).map(|_| tokio::spawn(write(shared.clone(), locks.clone()))).collect();
     let operator = tokio::spawn(crate::operator::operate(shared.clone()));
-    let divider = tokio::spawn(crate::group::divide(shared.clone()));
-    sleep(Duration::from_millis(plan.storm)).await;
+    let divider = tokio::spawn(crate::group::reshard(shared.clone()));
+    sleep(Duration::from_millis(plan.fault_phase_ms)).await;
     operator.abort();
     divider.abort();
-    shared.world().closed = false; // as its time runs out
+    shared.world().closed = false; // an interrupted reshard expires
     for writer in writers {
-        writer.await.expect("a writer does not panic");
+        writer.await.expect("a writer panicked");
     }
     {
         let mut world = shared.world();
-        world.storm = false;
-        world.note(Kind::Calm, 0, 0, 0);
+        world.fault_phase = false;
+        world.note(Kind::Recovery, 0, 0, 0);
     }
-    shared.calm.notify_waiters();
+    shared.recovery.notify_waiters();
     let on_call = plan.halts.then(|| tokio::spawn(crate::operator::decide(shared.clone())));
     if timeout(bound(shared, plan), settled(shared)).await.is_err() {
         let mut world = shared.world();
         let unsettled = world.events.iter().filter(|info| !world.settled(info));
         let stuck: Vec<i64> = unsettled.map(|info| info.event.id()).take(5).collect();
-        return world.violated(format!("events {stuck:?} are not settled long after the storm"));
+        return world.violated(format!("events {stuck:?} are not settled long after the faults stopped"));
     }
-    // What was on its way when the storm ended may still fail, and a lease that nobody could give back then ends by
-    // itself; a stop after that finds nothing in its way.
+    // Wait for delayed calls from the fault phase and for unreleased leases to expire, so that the final stop must be
+    // clean.
     let late_until = shared.world().late_until;
     sleep_until(late_until.max(Instant::now()) + plan.lease + Duration::from_secs(1)).await;
     on_call.iter().for_each(JoinHandle::abort);
     stop.notify_waiters();
     for relay in relays {
-        relay.await.expect("a supervisor does not panic");
+        relay.await.expect("a supervisor panicked");
     }
 }
 
-/// Relays that an event may end before it is found, with others of its kind about.
+/// The crashes allowed for isolating one poison event when other poison events are present.
 const KILLS_MAX: u32 = 12;
 
-/// How long the calm may take: what was on its way, one lease, and every attempt of every event that fails.
+/// The time limit of the recovery phase: delayed calls, one lease, and every attempt of every failing event.
 fn bound(shared: &Shared, plan: &Plan) -> Duration {
-    let failing = shared.world().events.iter().filter(|info| info.nature != Nature::Good).count();
+    let failing = shared.world().events.iter().filter(|info| info.nature != EventKind::Good).count();
     let tries = u32::try_from(failing).expect("runs are small") * (plan.attempts_max + 1);
-    let killers = shared.world().events.iter().filter(|info| info.nature == Nature::Killer).count();
+    let killers = shared.world().events.iter().filter(|info| info.nature == EventKind::Killer).count();
     let ends = u32::try_from(killers).expect("runs are small") * KILLS_MAX * (plan.relays as u32);
     let pause = plan.retry_pause_max + Duration::from_secs(4);
     let halts = if plan.halts { u32::try_from(failing).expect("runs are small") } else { 0 };
@@ -127,7 +128,7 @@ fn bound(shared: &Shared, plan: &Plan) -> Duration {
 }
 
 async fn settled(shared: &Shared) {
-    let mut open = 0; // the event that was open at the last look: mostly it still is
+    let mut open = 0; // the last unsettled event found; it is usually still unsettled, which saves a scan
     loop {
         let progress = shared.progress.notified();
         {
@@ -143,7 +144,7 @@ async fn settled(shared: &Shared) {
     }
 }
 
-/// A service that writes events in transactions, each under its keys' locks.
+/// A simulated application that writes events in transactions while holding the locks of their keys.
 async fn write(shared: Arc<Shared>, locks: Vec<Arc<tokio::sync::Mutex<()>>>) {
     let (transactions, pause_max) = {
         let world = shared.world();
@@ -185,27 +186,27 @@ fn insert(world: &mut World, key: usize) -> i64 {
     let (db_now, nth) = (world.db_now(), world.events.len() as u64);
     let rng = &mut world.rng;
     let nature = if chance(rng, poison) {
-        Nature::Poison
+        EventKind::Poison
     } else if chance(rng, flaky) {
-        Nature::Flaky(u32::try_from(between(rng, 1, 6)).expect("at most six"))
+        EventKind::Flaky(u32::try_from(between(rng, 1, 6)).expect("at most six"))
     } else if chance(rng, unroutable) {
-        Nature::Unroutable
+        EventKind::Unroutable
     } else if chance(&mut Rng::new(nth), ignored) {
-        Nature::Ignored
+        EventKind::Ignored
     } else if chance(&mut Rng::new(nth ^ 0x5eed), killers) {
-        Nature::Killer
+        EventKind::Killer
     } else {
-        Nature::Good
+        EventKind::Good
     };
     let available_at = if chance(rng, delayed) { db_now + between(rng, 1, delay_max) } else { 0 };
-    let headers = if nature == Nature::Unroutable { "[]" } else { "{}" };
+    let headers = if nature == EventKind::Unroutable { "[]" } else { "{}" };
     let make = |id: i64| {
         Event::new(&EventParts {
             id,
             event_id: u128::from(id.cast_unsigned()).to_be_bytes(),
             aggregate_type: "order",
             aggregate_id: &key.to_string(),
-            event_type: if nature == Nature::Ignored { "order.noted" } else { "order.changed" },
+            event_type: if nature == EventKind::Ignored { "order.noted" } else { "order.changed" },
             payload: Some(&id.to_be_bytes()),
             headers,
             ..EventParts::default()
@@ -234,7 +235,7 @@ fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
         let options = RelayOptions {
             stream: "sim".into(),
             events_max: plan.events_max,
-            bytes_max: plan.hand_bytes_max,
+            bytes_max: plan.claimed_bytes_max,
             retry,
             halts: plan.halts,
             dead_topic: None,
@@ -249,12 +250,12 @@ fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
     let sink = Arc::new(SimSink::new(shared.clone(), process.clone()));
     let ignore = Rule { event_type: Some("order.noted".into()), ignore: true, ..Rule::default() };
     let rule = Rule { topic: "events".into(), ..Rule::default() };
-    let route = Route::new(vec![ignore, rule]).expect("a fixed topic is a topic");
+    let route = Route::new(vec![ignore, rule]).expect("the fixed routes are valid");
     let stream = Stream::new(group, sink, route, options);
     let counters = stream.counters();
     let (stop, stopped) = oneshot::channel();
     let stopped = async move {
-        // A supervisor that is gone stops nothing.
+        // A dropped sender is not a stop signal.
         if stopped.await.is_err() {
             std::future::pending().await
         }
@@ -263,16 +264,16 @@ fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
     Incarnation { process, relay: tokio::spawn(running), stop: Some(stop), counters }
 }
 
-/// What happens to a relay next.
+/// The next fault to inject into a relay process.
 #[derive(Clone, Copy, Debug)]
-enum Blow {
+enum ProcessFault {
     None,
     Crash,
     Pause(u64),
     Stop,
 }
 
-/// Starts a relay, again and again, and lets things happen to it.
+/// Starts a relay, injects process faults, and restarts the relay whenever it exits.
 async fn supervise(shared: Arc<Shared>, slot: u64, stop: Arc<Notify>) {
     let end = stop.notified();
     tokio::pin!(end);
@@ -280,7 +281,7 @@ async fn supervise(shared: Arc<Shared>, slot: u64, stop: Arc<Notify>) {
         let instance = incarnation * 10 + slot + 1;
         let mut running = start(&shared, instance);
         tokio::select! {
-            biased; // the end of the run first
+            biased; // the end of the run takes priority
             () = &mut end => return stop_relay(&shared, running, true).await,
             () = live(&shared, &mut running) => {}
         }
@@ -303,24 +304,24 @@ fn crash(shared: &Shared, running: &Incarnation) {
     world.note(Kind::Crash, running.process.instance, 0, 0);
 }
 
-/// Returns when the relay has died or is to be stopped.
+/// Injects process faults until the relay crashes or should be stopped.
 async fn live(shared: &Arc<Shared>, running: &mut Incarnation) {
     loop {
-        let calm = shared.calm.notified();
-        let (blow, after) = blow(shared);
-        let storm = shared.world().storm;
+        let recovery = shared.recovery.notified();
+        let (next_fault, after) = next_fault(shared);
+        let fault_phase = shared.world().fault_phase;
         tokio::select! {
-            biased; // what the relay did itself comes before what is done to it
+            biased; // notice the relay's own exit before injecting another fault
             ended = &mut running.relay => return ended_early(shared, running, ended).await,
             () = running.process.died.notified() => return,
-            () = calm, if storm => continue,
-            () = sleep(Duration::from_millis(after)), if storm => {}
+            () = recovery, if fault_phase => continue,
+            () = sleep(Duration::from_millis(after)), if fault_phase => {}
         }
-        match blow {
-            Blow::None => {}
-            Blow::Crash => return running.process.die(),
-            Blow::Stop => return,
-            Blow::Pause(pause) => {
+        match next_fault {
+            ProcessFault::None => {}
+            ProcessFault::Crash => return running.process.die(),
+            ProcessFault::Stop => return,
+            ProcessFault::Pause(pause) => {
                 {
                     let mut world = shared.world();
                     world.stats.pauses += 1;
@@ -328,8 +329,8 @@ async fn live(shared: &Arc<Shared>, running: &mut Incarnation) {
                 }
                 running.process.pause();
                 tokio::select! {
-                    biased; // no pause lasts into the calm
-                    () = shared.calm.notified() => {}
+                    biased; // the recovery phase ends any pause
+                    () = shared.recovery.notified() => {}
                     () = sleep(Duration::from_millis(pause)) => {}
                 }
                 shared.world().note(Kind::Resume, running.process.instance, 0, 0);
@@ -339,24 +340,24 @@ async fn live(shared: &Arc<Shared>, running: &mut Incarnation) {
     }
 }
 
-fn blow(shared: &Shared) -> (Blow, u64) {
+fn next_fault(shared: &Shared) -> (ProcessFault, u64) {
     let mut world = shared.world();
     let faults = world.plan.faults;
     let lease = crate::world::millis(world.plan.lease);
     let after = between(&mut world.rng, 20, 3_000);
-    let blow = if world.roll(faults.crash) {
-        Blow::Crash
+    let next_fault = if world.roll(faults.crash) {
+        ProcessFault::Crash
     } else if world.roll(faults.pause) {
-        Blow::Pause(between(&mut world.rng, 10, lease * 2))
+        ProcessFault::Pause(between(&mut world.rng, 10, lease * 2))
     } else if world.roll(faults.stop) {
-        Blow::Stop
+        ProcessFault::Stop
     } else {
-        Blow::None
+        ProcessFault::None
     };
-    (blow, after)
+    (next_fault, after)
 }
 
-/// A relay ends by a stop signal only.
+/// Reports a violation: a relay must exit only on a stop signal.
 async fn ended_early(shared: &Shared, running: &Incarnation, ended: Ended) {
     let instance = running.process.instance;
     let how = match ended {
@@ -364,44 +365,44 @@ async fn ended_early(shared: &Shared, running: &Incarnation, ended: Ended) {
         Ok(Err(error)) => error.to_string(),
         Err(panic) => panic.to_string(),
     };
-    shared.world().violated(format!("p{instance} ended by itself: {how}"));
+    shared.world().violated(format!("p{instance} exited unexpectedly: {how}"));
     shared.progress.notify_waiters();
     std::future::pending().await
 }
 
-/// A clean stop; in the calm nothing may be left in flight.
-async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, calm: bool) {
+/// Stops a relay gracefully. In the recovery phase, it must settle all in-flight events and release its leases.
+async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, recovery: bool) {
     let instance = running.process.instance;
-    shared.world().note(Kind::Stop, instance, u64::from(calm), 0);
+    shared.world().note(Kind::Stop, instance, u64::from(recovery), 0);
     let stop = running.stop.take().expect("a relay is stopped once");
     let _ = stop.send(());
     running.process.resume();
-    let patience =
-        if calm { shared.world().plan.drain_timeout + Duration::from_secs(30) } else { Duration::from_secs(120) };
+    let stop_timeout =
+        if recovery { shared.world().plan.drain_timeout + Duration::from_secs(30) } else { Duration::from_secs(120) };
     let ended = tokio::select! {
-        biased; // it may still crash while it stops
+        biased; // the relay may crash during shutdown
         () = running.process.died.notified() => return crash(shared, &running),
-        ended = timeout(patience, &mut running.relay) => ended,
+        ended = timeout(stop_timeout, &mut running.relay) => ended,
     };
     let mut world = shared.world();
     world.stats.stops += 1;
     let counters = running.counters.snapshot();
     world.stats.tenures += counters.tenures;
     let settled = counters.published + counters.retried + counters.dead + counters.released;
-    // A tenure that was lost takes what it had in hand with it.
+    // Losing a lease drops the in-flight events, so the counts must be equal only after a single unbroken lease term.
     let only = counters.tenures == 1 && world.leases.iter().any(|lease| running.process.epoch(0) == lease.epoch);
-    if settled > counters.claimed || (calm && only && settled != counters.claimed) {
+    if settled > counters.claimed || (recovery && only && settled != counters.claimed) {
         world.violated(format!("p{instance} claimed {} events and settled {settled}", counters.claimed));
     }
-    let kept =
-        !running.process.has_handed_over() || (calm && world.leases.iter().any(|lease| lease.owner == Some(instance)));
-    // A database that does not answer keeps no relay from ending; then that says that it kept the lease.
+    let kept = !running.process.has_handed_over()
+        || (recovery && world.leases.iter().any(|lease| lease.owner == Some(instance)));
+    // A relay may exit with its lease if the database is unavailable, but must not report that as a clean stop.
     if matches!(ended, Ok(Ok(Ok(Stopped::Clean)))) && kept {
-        world.violated(format!("p{instance} stopped and did not hand the lease over"));
+        world.violated(format!("p{instance} stopped without releasing its lease"));
     }
     match ended {
         Ok(Ok(Ok(Stopped::Clean))) => {}
-        Ok(Ok(Ok(Stopped::LeaseKept | Stopped::Abandoned { .. }))) if !calm => {}
+        Ok(Ok(Ok(Stopped::LeaseKept | Stopped::Abandoned { .. }))) if !recovery => {}
         Ok(Ok(how)) => world.violated(format!("p{instance} stopped with {how:?}")),
         Ok(Err(panic)) => world.violated(format!("p{instance} panicked: {panic}")),
         Err(_) => world.violated(format!("p{instance} does not stop")),

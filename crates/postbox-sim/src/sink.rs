@@ -1,10 +1,10 @@
-//! The simulated broker, as one relay process sees it: accepts, refuses, fails, goes away, says nothing, and takes
-//! messages in after their sender has given them up, all within what a real broker does.
+//! The simulated sink and broker. Like a real broker, it can accept, reject or fail a message, become unavailable, lose
+//! a response, or accept a message after the sender has abandoned it.
 
 use crate::Kind;
 use crate::plan::{SinkKind, between, chance};
 use crate::process::Process;
-use crate::world::{Nature, Shared, World};
+use crate::world::{EventKind, Shared, World};
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -24,16 +24,17 @@ pub(crate) struct SimSink {
     producer: Arc<Mutex<Producer>>,
 }
 
-/// What an idempotent producer keeps: batches land in the order of their making, and behind a message that did not
-/// land no later one of its key that was on its way does.
+/// The state of an idempotent producer. Batches arrive in order, and when a message fails to arrive, later in-flight
+/// messages of its key fail too.
 struct Producer {
     batches: u64,
     busy_until: Instant,
-    /// Calls whose outcomes are still to come, of all shards.
+    /// Unfinished sends, across all shards.
     flights: u64,
-    /// By key and failed batch: up to which batch nothing lands; without a bound until the relay has seen why.
+    /// Maps a key and its failed batch to the last batch that fails with it. Unbounded until the relay sees the
+    /// failure.
     failing: BTreeMap<(usize, u64), u64>,
-    /// The bound for what fails now.
+    /// The bound to store in `failing` for the batch being processed.
     until: u64,
 }
 
@@ -57,8 +58,8 @@ impl SimSink {
         SimSink { shared, process, limits, producer: Arc::new(Mutex::new(producer)) }
     }
 
-    /// Puts messages on the wire; their outcomes come when they land.
-    fn put(&self, ids: &[usize], batch: u64, given_up: &Arc<AtomicBool>) -> oneshot::Receiver<Results> {
+    /// Starts transmitting messages. The receiver yields their outcomes when they reach the broker.
+    fn put(&self, ids: &[usize], batch: u64, abandoned: &Arc<AtomicBool>) -> oneshot::Receiver<Results> {
         let lands_at = {
             let mut world = self.shared.world();
             let hang = world.plan.faults.hang;
@@ -74,12 +75,12 @@ impl SimSink {
             }
         };
         let (answer, answered) = oneshot::channel();
-        let (shared, producer, given_up) = (self.shared.clone(), self.producer.clone(), given_up.clone());
+        let (shared, producer, abandoned) = (self.shared.clone(), self.producer.clone(), abandoned.clone());
         let ids = ids.to_vec();
         tokio::spawn(async move {
             sleep_until(lands_at).await;
-            if !given_up.load(Relaxed) {
-                // A relay that has given it up never learns of a failure.
+            if !abandoned.load(Relaxed) {
+                // A relay that abandoned the send never sees its failure.
                 let mut producer = lock(&producer);
                 producer.until = if answer.is_closed() { producer.batches } else { u64::MAX };
                 let results = shared.world().land(&mut producer, batch, &ids);
@@ -94,14 +95,14 @@ fn lock(producer: &Mutex<Producer>) -> MutexGuard<'_, Producer> {
     producer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A send whose future may be dropped: then what has not landed never does, or lands all the same.
+/// A drop guard for a send. If the send is cancelled, its outstanding messages are either withdrawn or still delivered.
 struct Flight<'a> {
     sink: &'a SimSink,
     batch: u64,
     ids: Vec<usize>,
-    given_up: Arc<AtomicBool>,
-    /// Nothing lands after the drop.
-    recalled: bool,
+    abandoned: Arc<AtomicBool>,
+    /// Whether cancellation withdraws the outstanding messages.
+    withdrawn: bool,
     over: bool,
 }
 
@@ -111,21 +112,21 @@ impl Drop for Flight<'_> {
         let mut producer = lock(&self.sink.producer);
         producer.flights -= 1;
         let batches = producer.batches;
-        let recalled = !self.over && self.recalled;
+        let withdrawn = !self.over && self.withdrawn;
         for &i in &self.ids {
             let failing = (world.events[i].key, self.batch);
-            if recalled || producer.failing.contains_key(&failing) {
+            if withdrawn || producer.failing.contains_key(&failing) {
                 producer.failing.insert(failing, batches);
             }
         }
-        if recalled {
-            self.given_up.store(true, Relaxed);
+        if withdrawn {
+            self.abandoned.store(true, Relaxed);
             if producer.flights == 0 {
                 producer.busy_until = Instant::now();
             }
         }
         if !self.over {
-            world.given_up(&self.ids);
+            world.send_abandoned(&self.ids);
         }
     }
 }
@@ -150,15 +151,15 @@ impl Sink for SimSink {
             producer.flights += 1;
             producer.batches
         };
-        let recalled = {
+        let withdrawn = {
             let mut world = self.shared.world();
             world.check_send(&self.process, &ids, batch);
             chance(&mut world.rng, 500)
         };
-        let given_up = Arc::new(AtomicBool::new(false));
-        let mut flight = Flight { sink: self, batch: number, ids, given_up, recalled, over: false };
+        let abandoned = Arc::new(AtomicBool::new(false));
+        let mut flight = Flight { sink: self, batch: number, ids, abandoned, withdrawn, over: false };
         let group = if self.limits.keeps_key_order { flight.ids.len() } else { 1 };
-        let answers: Vec<_> = flight.ids.chunks(group).map(|ids| self.put(ids, number, &flight.given_up)).collect();
+        let answers: Vec<_> = flight.ids.chunks(group).map(|ids| self.put(ids, number, &flight.abandoned)).collect();
         let mut results = Vec::with_capacity(batch.len());
         for answer in answers {
             match answer.await {
@@ -180,18 +181,18 @@ impl Sink for SimSink {
 }
 
 impl World {
-    /// One of them ends whoever sends it.
+    /// Whether one of these events crashes the sending relay.
     fn kills(&mut self, ids: &[usize]) -> bool {
-        let killer = ids.iter().copied().find(|&i| self.events[i].nature == Nature::Killer);
+        let killer = ids.iter().copied().find(|&i| self.events[i].nature == EventKind::Killer);
         if let Some(i) = killer {
             self.stats.killed += 1;
             let id = self.events[i].event.held_id();
-            self.events[i].killed += u32::from(self.lease(i).hand == Some(id));
+            self.events[i].killed += u32::from(self.lease(i).isolated == Some(id));
         }
         killer.is_some()
     }
 
-    /// Messages reach the broker, which decides on each.
+    /// Delivers messages to the broker and returns its outcome for each.
     fn land(&mut self, producer: &mut Producer, batch: u64, ids: &[usize]) -> Results {
         let faults = self.plan.faults;
         let down_from = if self.broker_is_down() {
@@ -229,8 +230,8 @@ impl World {
         let faults = self.plan.faults;
         let info = &self.events[i];
         let (key, id, instance) = (info.key, info.event.id().cast_unsigned(), 0);
-        let rejects = info.nature == Nature::Poison;
-        let fails = matches!(info.nature, Nature::Flaky(times) if info.failures < times);
+        let rejects = info.nature == EventKind::Poison;
+        let fails = matches!(info.nature, EventKind::Flaky(times) if info.failures < times);
         if rejects || self.roll(faults.rejected) {
             self.events[i].rejected = true;
             self.note(Kind::Reject, instance, id, key as u64);

@@ -1,5 +1,5 @@
-//! A source that watches the relay and the log source at their border: claims are prefixes within bounds, and each
-//! claimed event gets one verdict, which is true.
+//! Wraps the log source to check the contract between relay and source. Claims must stay within their limits and skip
+//! no event of a key. Each claimed event gets one verdict, and `Published` requires an actual delivery.
 
 use crate::log::SimLog;
 use crate::process::Process;
@@ -12,17 +12,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub(crate) struct Watched {
+pub(crate) struct CheckedSource {
     inner: LogSource<SimLog>,
     shared: Arc<Shared>,
     process: Arc<Process>,
     shard: usize,
-    hands: Mutex<Hands>,
+    claims: Mutex<Claims>,
 }
 
-/// What the relay has in hand in this tenure.
+/// The relay's claims and verdicts in the current lease term.
 #[derive(Default)]
-struct Hands {
+struct Claims {
     tickets: BTreeMap<u64, usize>,
     events: BTreeSet<usize>,
     published: BTreeSet<usize>,
@@ -30,17 +30,22 @@ struct Hands {
     renewal_failed: bool,
 }
 
-impl Watched {
-    pub(crate) fn new(inner: LogSource<SimLog>, shard: usize, shared: Arc<Shared>, process: Arc<Process>) -> Watched {
-        Watched { inner, shared, process, shard, hands: Mutex::default() }
+impl CheckedSource {
+    pub(crate) fn new(
+        inner: LogSource<SimLog>,
+        shard: usize,
+        shared: Arc<Shared>,
+        process: Arc<Process>,
+    ) -> CheckedSource {
+        CheckedSource { inner, shared, process, shard, claims: Mutex::default() }
     }
 
-    fn hands(&self) -> MutexGuard<'_, Hands> {
-        self.hands.lock().unwrap_or_else(PoisonError::into_inner)
+    fn claims(&self) -> MutexGuard<'_, Claims> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Hands {
+impl Claims {
     fn take(&mut self, world: &mut World, instance: u64, claim: &Claim) {
         if claim.events.is_empty() {
             world.violated(format!("p{instance} got an empty claim"));
@@ -52,36 +57,37 @@ impl Hands {
             if twice || self.published.contains(&i) || (self.dead.contains(&i) && !world.events[i].asked()) {
                 world.violated(format!("p{instance} claims event {id} again"));
             }
-            if let Some(earlier) = self.left_out(world, i) {
-                world.violated(format!("p{instance} claims event {id} and not event {earlier} before it"));
+            if let Some(earlier) = self.skipped_predecessor(world, i) {
+                world.violated(format!("p{instance} claims event {id} but skips event {earlier} before it"));
             }
         }
         let bytes = |&i: &usize| world.events[i].event.bytes();
         let (total, greatest) = (self.events.iter().map(bytes).sum::<usize>(), self.events.iter().map(bytes).max());
-        // A single event may be greater than what is left.
-        if total >= world.plan.hand_bytes_max + greatest.unwrap_or_default() {
-            world.violated(format!("p{instance} has {total} bytes in hand"));
+        // A single event may exceed the remaining byte budget.
+        if total >= world.plan.claimed_bytes_max + greatest.unwrap_or_default() {
+            world.violated(format!("p{instance} has {total} bytes in flight, over the limit"));
         }
         if self.events.len() > world.plan.events_max {
-            world.violated(format!("p{instance} has {} events in hand", self.events.len()));
+            world.violated(format!("p{instance} has {} events in flight, over the limit", self.events.len()));
         }
-        // Were it to die now, these went out once more.
+        // These events would be redelivered after a crash at this point.
         let unrecorded = self.published.iter().filter(|&&i| !world.events[i].published()).count() + self.events.len();
         if unrecorded > repeated_max(world.plan.events_max) {
-            world.violated(format!("p{instance} has {unrecorded} events in hand or published and not recorded"));
+            world
+                .violated(format!("p{instance} has {unrecorded} events in flight or not checkpointed, over the limit"));
         }
     }
 
-    /// An earlier event of the key that is open and in nobody's hand.
-    fn left_out(&self, world: &World, i: usize) -> Option<i64> {
+    /// Finds an earlier event of the same key that is neither settled nor in flight.
+    fn skipped_predecessor(&self, world: &World, i: usize) -> Option<i64> {
         let place = world.events[i].place?;
         let settled = |earlier: usize| {
             let info = &world.events[earlier];
-            // One that was dead goes when the relay learns that an operator wants it; till then its key goes on without it.
+            // The key may continue past a retried dead event until the relay notices the admin operation.
             let dead = info.dead() || self.dead.contains(&earlier) || (info.asked() && world.may_be_dead(info));
             let skipped = dead && world.plan.policy == DeadPolicy::Skip;
             info.published()
-                || info.given_up()
+                || info.discarded()
                 || skipped
                 || self.events.contains(&earlier)
                 || self.published.contains(&earlier)
@@ -90,7 +96,7 @@ impl Hands {
         order.iter().find(|&&earlier| !settled(earlier)).map(|&earlier| world.events[earlier].event.id())
     }
 
-    fn give(&mut self, world: &mut World, instance: u64, settlement: &Settlement) {
+    fn settle(&mut self, world: &mut World, instance: u64, settlement: &Settlement) {
         let Some(i) = self.tickets.remove(&settlement.ticket) else {
             return world.violated(format!("p{instance} settles a ticket that it does not hold"));
         };
@@ -101,7 +107,7 @@ impl Hands {
             Verdict::Published => {
                 self.published.insert(i);
                 if !info.delivered() {
-                    world.violated(format!("p{instance} settles event {id} as published, and the broker has it not"));
+                    world.violated(format!("p{instance} settles event {id} as published, but it was never delivered"));
                 }
             }
             Verdict::Dead { .. } => {
@@ -112,29 +118,29 @@ impl Hands {
     }
 }
 
-impl Source for Watched {
+impl Source for CheckedSource {
     async fn acquire(&self) -> Result<Duration, SourceError> {
-        *self.hands() = Hands::default();
+        *self.claims() = Claims::default();
         self.process.asks(self.shard);
         self.inner.acquire().await
     }
 
     async fn renew(&self) -> Result<Duration, SourceError> {
         let renewed = self.inner.renew().await;
-        let failed_before = std::mem::replace(&mut self.hands().renewal_failed, renewed.is_err());
+        let failed_before = std::mem::replace(&mut self.claims().renewal_failed, renewed.is_err());
         self.shared.world().stats.renewed_late += u64::from(failed_before && renewed.is_ok());
         renewed
     }
 
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
         let claim = self.inner.claim(limit).await?;
-        self.hands().take(&mut self.shared.world(), self.process.instance, &claim);
+        self.claims().take(&mut self.shared.world(), self.process.instance, &claim);
         Ok(claim)
     }
 
     async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
         for settlement in settlements {
-            self.hands().give(&mut self.shared.world(), self.process.instance, settlement);
+            self.claims().settle(&mut self.shared.world(), self.process.instance, settlement);
         }
         self.inner.settle(settlements, sent).await
     }

@@ -1,5 +1,5 @@
-//! The fake database: an outbox whose transactions commit out of id order, cursor, held rows, a lease with an epoch
-//! and a clock of its own. Every function here is one statement: it happens at one moment, all or none.
+//! The shared state of a run, including the simulated database: an outbox whose transactions commit out of id order,
+//! cursors, held rows, leases with epochs, and a drifting clock. Each database function is one atomic statement.
 
 use crate::check::{Trace, Violation};
 use crate::plan::{Plan, chance};
@@ -15,28 +15,28 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The world and what wakes those who wait for it.
+/// The world, and the notifications that tasks wait on.
 pub(crate) struct Shared {
     world: Mutex<World>,
     pub(crate) committed: Notify,
     /// A statement has run.
     pub(crate) progress: Notify,
-    /// The storm is over.
-    pub(crate) calm: Notify,
+    /// The fault phase has ended.
+    pub(crate) recovery: Notify,
 }
 
 impl Shared {
     pub(crate) fn new(world: World) -> Arc<Shared> {
-        let (committed, progress, calm) = (Notify::new(), Notify::new(), Notify::new());
-        Arc::new(Shared { world: Mutex::new(world), committed, progress, calm })
+        let (committed, progress, recovery) = (Notify::new(), Notify::new(), Notify::new());
+        Arc::new(Shared { world: Mutex::new(world), committed, progress, recovery })
     }
-    /// Never held across an await.
+    /// Locks the world. Never hold the guard across an await.
     pub(crate) fn world(&self) -> MutexGuard<'_, World> {
         self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A position in the log: the commits before `since` are done, and of those before `until` the ids up to `last_id`.
+/// A log position. It covers all commits before index `since`, and the ids up to `last_id` in commits `since..until`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Mark {
     pub(crate) since: usize,
@@ -44,7 +44,7 @@ pub(crate) struct Mark {
     pub(crate) last_id: i64,
 }
 
-/// The shard of a relay, and into how many the stream is divided as far as it knows.
+/// A shard number and the shard count, as known to one relay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shard {
     pub(crate) number: usize,
@@ -55,40 +55,40 @@ pub(crate) struct Shard {
 pub(crate) struct Lease {
     pub(crate) owner: Option<u64>,
     pub(crate) epoch: u64,
-    /// By the database's clock.
+    /// The expiry time on the database clock.
     pub(crate) until: u64,
     pub(crate) crashes: Crashes,
-    /// The event that its owner has alone in hand.
-    pub(crate) hand: Option<HeldId>,
-    /// The destination was out when the owner looked last.
+    /// The owner's only in-flight event, during poison isolation.
+    pub(crate) isolated: Option<HeldId>,
+    /// Whether the owner last reported the sink as unavailable.
     pub(crate) out: bool,
 }
 
 impl Lease {
-    /// Its owner has ended in silence.
+    /// The crash counters after the owner exits without releasing the lease.
     fn crashed(&self) -> Crashes {
         let Crashes { relays, suspect, alone } = self.crashes;
-        match self.hand.filter(|_| !self.out) {
-            Some(hand) if suspect == Some(hand) => Crashes { relays: relays + 1, suspect, alone: alone + 1 },
-            Some(hand) => Crashes { relays: relays + 1, suspect: Some(hand), alone: 1 },
+        match self.isolated.filter(|_| !self.out) {
+            Some(isolated) if suspect == Some(isolated) => Crashes { relays: relays + 1, suspect, alone: alone + 1 },
+            Some(isolated) => Crashes { relays: relays + 1, suspect: Some(isolated), alone: 1 },
             None => Crashes { relays: relays + 1, suspect, alone },
         }
     }
 }
 
-/// What an event is like.
+/// How an event behaves when a relay handles it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Nature {
+pub(crate) enum EventKind {
     Good,
-    /// The broker refuses it, always.
+    /// The broker always rejects the event.
     Poison,
-    /// The broker answers with a failure so many times.
+    /// The broker fails the event this many times.
     Flaky(u32),
-    /// Its headers are no JSON object.
+    /// The event's headers are not a JSON object.
     Unroutable,
-    /// The stream's routes leave it out.
+    /// A route ignores the event.
     Ignored,
-    /// Whoever sends it ends.
+    /// Sending the event crashes the relay.
     Killer,
 }
 
@@ -97,51 +97,51 @@ pub(crate) struct HeldRow {
     pub(crate) state: HeldState,
     pub(crate) attempts: u32,
     pub(crate) due: u64,
-    /// The operator's act that changed it last.
+    /// The last admin operation that changed the row.
     pub(crate) act: i64,
 }
 
-/// All that is known of one event, by the database and by the broker. What an operator sends again is an event of its own
-/// here, and its run of a key another key: the same must hold for it.
+/// The database's and the broker's state for one event. A replayed event is a separate entry under a new key, so the
+/// same invariants apply to replays.
 #[derive(Debug)]
-pub(crate) struct Info {
+pub(crate) struct EventState {
     pub(crate) event: Event,
     pub(crate) key: usize,
-    /// Its place in the commit order of its key; none when it is delayed: see [`KeyState::later`].
+    /// The position in its key's commit order, or `None` for a delayed event (see [`KeyState::later`]).
     pub(crate) place: Option<usize>,
     pub(crate) committed: bool,
     pub(crate) available_at: u64,
-    /// That time had not come when the event was read last.
+    /// Whether `available_at` was in the future when the event was last read.
     pub(crate) waited: bool,
-    pub(crate) nature: Nature,
+    pub(crate) nature: EventKind,
     /// The cursor has passed it.
     pub(crate) passed: bool,
     pub(crate) held: Option<HeldRow>,
-    /// Deliveries: how many, and the numbers of the first and the last.
+    /// The delivery count. `first_at` and `last_at` are the global sequence numbers of the first and last delivery.
     pub(crate) deliveries: u64,
     pub(crate) first_at: u64,
     pub(crate) last_at: u64,
-    /// Answers about this event that the broker gave.
+    /// Retryable errors that the broker returned for this event.
     pub(crate) failures: u32,
     pub(crate) rejected: bool,
-    /// When it became dead, the last time.
+    /// When the event last became dead.
     pub(crate) dead_at: u64,
-    /// Relays that ended over it, with nothing else in hand.
+    /// Relay crashes while this event was the only one in flight.
     pub(crate) killed: u32,
-    /// It failed alone although others of its key were in flight behind it.
+    /// Whether the event failed without also failing the later in-flight events of its key.
     pub(crate) lone: bool,
     /// The step of its last send.
     pub(crate) sent_at: u64,
     /// The epoch and the step of the last send that a relay saw acknowledged.
     pub(crate) acknowledged: Option<(u64, u64)>,
-    /// The broker asked for a pause: epoch, and until when by the relays' clock.
+    /// The epoch and deadline (on the relays' clock) of a retry-after from the broker.
     pub(crate) not_before: Option<(u64, u64)>,
 }
 
-impl Info {
-    /// It has reached the broker, or does not go there.
+impl EventState {
+    /// Whether the event reached the broker or is ignored by a route.
     pub(crate) fn delivered(&self) -> bool {
-        self.deliveries > 0 || self.nature == Nature::Ignored
+        self.deliveries > 0 || self.nature == EventKind::Ignored
     }
     pub(crate) fn published(&self) -> bool {
         self.held.map_or(self.passed, |row| row.state == HeldState::Done)
@@ -149,10 +149,10 @@ impl Info {
     pub(crate) fn dead(&self) -> bool {
         self.held.is_some_and(|row| row.state == HeldState::Dead)
     }
-    pub(crate) fn given_up(&self) -> bool {
+    pub(crate) fn discarded(&self) -> bool {
         self.held.is_some_and(|row| row.state == HeldState::Discarded)
     }
-    /// An operator has had it sent again.
+    /// Whether an admin operation has touched the event.
     pub(crate) fn asked(&self) -> bool {
         self.held.is_some_and(|row| row.act > 0)
     }
@@ -163,12 +163,12 @@ impl Info {
 pub(crate) struct KeyState {
     /// Events in commit order.
     pub(crate) order: Vec<usize>,
-    /// Delayed ones in commit order: they have an order among themselves alone, see `check_delayed`.
+    /// Delayed events in commit order. They are ordered only among themselves; see `check_delayed`.
     pub(crate) later: Vec<usize>,
     /// The first of `order` that is neither delivered nor excused.
     pub(crate) expected: usize,
-    /// The epoch and the step of the last outcome that was no success.
-    pub(crate) trouble: (u64, u64),
+    /// The epoch and trace step of the last unsuccessful send.
+    pub(crate) last_failure: (u64, u64),
     /// The process that has a message of it in flight, for sinks that do not keep order.
     pub(crate) in_flight: Option<u64>,
 }
@@ -177,27 +177,27 @@ pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) rng: Rng,
     pub(crate) began: Instant,
-    pub(crate) storm: bool,
-    /// When the last of what the storm delays has arrived, or whoever waits for it has given up.
+    pub(crate) fault_phase: bool,
+    /// When the last delayed call of the fault phase arrives or times out.
     pub(crate) late_until: Instant,
-    pub(crate) events: Vec<Info>,
-    /// Where in `events` each is.
+    pub(crate) events: Vec<EventState>,
+    /// The index of each event in `events`.
     places: BTreeMap<HeldId, usize>,
     ids: i64,
     pub(crate) keys: Vec<KeyState>,
     /// Events in commit order.
     pub(crate) committed: Vec<usize>,
-    /// Of each shard.
+    /// Cursors and leases are indexed by shard.
     pub(crate) cursors: Vec<Mark>,
     pub(crate) leases: Vec<Lease>,
-    /// The last one given to any shard.
+    /// The latest epoch issued for any shard.
     pub(crate) epoch: u64,
-    /// Nobody may take a lease: the stream is being divided anew.
+    /// Set during a reshard, when no lease can be acquired.
     pub(crate) closed: bool,
-    /// Until when each relay counts as living, by the database's clock.
+    /// When each relay's group membership expires, on the database clock.
     pub(crate) relays: BTreeMap<u64, u64>,
     pub(crate) held: BTreeSet<usize>,
-    /// The operator's newest act.
+    /// The id of the latest admin operation.
     pub(crate) acts: i64,
     pub(crate) deliveries: u64,
     pub(crate) stats: Stats,
@@ -213,7 +213,7 @@ impl World {
             plan,
             rng,
             began: Instant::now(),
-            storm: true,
+            fault_phase: true,
             late_until: Instant::now(),
             events: Vec::new(),
             places: BTreeMap::new(),
@@ -243,22 +243,22 @@ impl World {
         self.now() * self.plan.clock / 1_000
     }
     pub(crate) fn roll(&mut self, per_mille: u64) -> bool {
-        self.storm && chance(&mut self.rng, per_mille)
+        self.fault_phase && chance(&mut self.rng, per_mille)
     }
-    /// Something arrives after this long, or is given up.
+    /// Records that a call will arrive or time out after this delay.
     pub(crate) fn late(&mut self, after: Duration) {
         self.late_until = self.late_until.max(Instant::now() + after);
     }
     pub(crate) fn database_is_down(&self) -> bool {
         let now = self.now();
-        self.storm && self.plan.database_down.iter().any(|w| w.0 <= now && now < w.1)
+        self.fault_phase && self.plan.database_down.iter().any(|w| w.0 <= now && now < w.1)
     }
     pub(crate) fn broker_is_down(&self) -> bool {
         let now = self.now();
-        self.storm && self.plan.broker_down.iter().any(|w| w.0 <= now && now < w.1)
+        self.fault_phase && self.plan.broker_down.iter().any(|w| w.0 <= now && now < w.1)
     }
 
-    /// Since when the stream is to stand still, if it is: an event is dead.
+    /// If a dead event halts the stream, returns when the halt began.
     pub(crate) fn halted(&self) -> Option<u64> {
         if !self.plan.halts {
             return None;
@@ -272,7 +272,7 @@ impl World {
         &mut self,
         make: impl FnOnce(i64) -> Event,
         key: usize,
-        nature: Nature,
+        nature: EventKind,
         available_at: u64,
     ) -> i64 {
         self.ids += 1;
@@ -286,10 +286,10 @@ impl World {
         self.places[&event.held_id()]
     }
 
-    /// An event of which nothing has happened yet; returns its place.
-    pub(crate) fn add(&mut self, event: Event, key: usize, nature: Nature, available_at: u64) -> usize {
+    /// Registers a new event and returns its index.
+    pub(crate) fn add(&mut self, event: Event, key: usize, nature: EventKind, available_at: u64) -> usize {
         self.places.insert(event.held_id(), self.events.len());
-        self.events.push(Info {
+        self.events.push(EventState {
             event,
             key,
             place: None,
@@ -343,8 +343,8 @@ impl World {
         &self.leases[self.shard(i)]
     }
 
-    /// Takes a shard's lease: its length, the new epoch, and where its cursor stands; or how long another holds it.
-    /// `mine`: the epoch that this very relay had last, not another of the same process.
+    /// Acquires a shard's lease. Returns its duration, epoch, cursor and crash counters, or the time to wait if it is
+    /// unavailable. `mine` is the last epoch of this particular relay instance, not of its whole process.
     pub(crate) fn acquire(
         &mut self,
         instance: u64,
@@ -371,18 +371,18 @@ impl World {
         Ok((ttl, self.epoch, self.cursors[shard.number], crashes))
     }
 
-    /// See `Log::suspect`; without an event with what the destination does.
+    /// Implements `Log::suspect` and persists the sink's availability. `None` resets the crash counters.
     pub(crate) fn suspect(
         &mut self,
         shard: Shard,
         epoch: u64,
-        hand: Option<HeldId>,
+        isolated: Option<HeldId>,
         out: bool,
     ) -> Result<(), SourceError> {
         let lease = self.leases.get_mut(shard.number).filter(|lease| lease.epoch == epoch);
         let lease = lease.ok_or_else(SourceError::lease_lost)?;
-        let crashes = if hand.is_none() { Crashes::default() } else { lease.crashes };
-        (lease.hand, lease.crashes, lease.out) = (hand, crashes, out);
+        let crashes = if isolated.is_none() { Crashes::default() } else { lease.crashes };
+        (lease.isolated, lease.crashes, lease.out) = (isolated, crashes, out);
         Ok(())
     }
 
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// The page after `at` and where the log stands behind it, if there is anything new.
+    /// Returns the page after `at`, with its end position, or `None` if there are no new commits.
     pub(crate) fn read(&mut self, at: Mark, shard: Shard, limit: usize) -> Option<LogPage<Mark>> {
         let Mark { since, mut until, last_id } = at;
         if until <= since {
@@ -443,7 +443,7 @@ impl World {
         Some(LogPage { events: page.iter().map(|&i| self.events[i].event.clone()).collect(), delays, mark })
     }
 
-    /// What the held rows say, but those of `known`.
+    /// Summarizes the held rows by key, excluding those in `known`.
     pub(crate) fn load(&self, shard: Shard, known: &[HeldId]) -> Loaded {
         let (mut keys, mut next_due): (BTreeMap<u64, (u32, bool)>, Option<u64>) = (BTreeMap::new(), None);
         for &i in self.held.iter().filter(|&&i| self.shard(i) == shard.number) {
@@ -472,7 +472,7 @@ impl World {
         Loaded { keys, next_due, acts: self.acts }
     }
 
-    /// Held events that may go now.
+    /// Returns the held events that are ready to send.
     pub(crate) fn held(&self, shard: Shard, query: &HeldQuery) -> HeldPage {
         let (now, mut page, mut next) = (self.db_now(), HeldPage::default(), None::<u64>);
         let (limit, mut bytes, mut ready) = (query.limit, 0, Vec::new());
@@ -502,7 +502,7 @@ impl World {
         page
     }
 
-    /// Writes what a settle changes, fenced by the epoch.
+    /// Persists the changes of a settle, fenced by the epoch.
     pub(crate) fn record(
         &mut self,
         instance: u64,
@@ -549,7 +549,7 @@ impl World {
         let due = if delayed { self.events[i].available_at } else { self.db_now() + millis(change.due) };
         let acted = self.events[i].held.is_some_and(|row| row.act != change.act);
         if acted && change.state != HeldState::Done && !planted::is(Bug::ActOverwritten) {
-            self.events[i].not_before = None; // an operator wants it now, whatever the broker asked for
+            self.events[i].not_before = None; // an admin retry overrides the broker's retry-after
             return;
         }
         self.note(Kind::Hold, instance, change.event.id().cast_unsigned(), change.state as u64);
@@ -571,13 +571,13 @@ fn micros(millis: u64) -> i64 {
 }
 
 pub(crate) fn millis(d: Duration) -> u64 {
-    // Rounded up: "not before" must hold for fractions too.
+    // Round up, so that a "not before" deadline is never shortened.
     u64::try_from(d.as_micros().div_ceil(1_000)).expect("runs are short")
 }
 /// As with the real log, all events of a key have one shard.
 fn shard_of(event: &Event, shards: usize) -> usize {
     usize::try_from(event.key() >> 40).expect("24 bits") % shards
 }
-fn info_key(info: &Info) -> u64 {
+fn info_key(info: &EventState) -> u64 {
     info.key as u64
 }

@@ -1,4 +1,4 @@
-//! The simulator finds what is planted, finds nothing where nothing is planted, and repeats itself.
+//! Tests the simulator: the unmodified engine passes, every planted bug is detected, and runs are deterministic.
 
 use postbox_sim::{Bug, run};
 
@@ -7,7 +7,7 @@ fn three_hundred_seeds_pass() {
     let summary = run(0..300, None).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(summary.seeds, 300);
     let stats = summary.stats;
-    // A run in which nothing happens finds nothing.
+    // Guard against vacuous runs: each kind of fault must actually occur.
     assert!(stats.crashes > 100 && stats.pauses > 50 && stats.stops > 100, "{stats:?}");
     assert!(stats.tenures > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
@@ -25,15 +25,16 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_failure_names_the_seed_and_the_command() {
-    let failure = run(0..300, Some(Bug::UnknownIsSuccess)).expect_err("a planted bug is found");
-    let again = run(failure.seed..failure.seed + 1, Some(Bug::UnknownIsSuccess)).expect_err("and found again");
+    let failure = run(0..300, Some(Bug::UnknownIsSuccess)).expect_err("the planted bug was not detected");
+    let again =
+        run(failure.seed..failure.seed + 1, Some(Bug::UnknownIsSuccess)).expect_err("the failure did not reproduce");
     assert_eq!((&failure.violation, &failure.trace), (&again.violation, &again.trace));
     assert!(failure.to_string().contains(&format!("cargo x sim --seed {}", failure.seed)), "{failure}");
     assert!(!failure.trace.is_empty());
 }
 
-/// Each bug is found within these seeds, by a rule whose message holds one of the words. A rare one has seeds near
-/// its first, so that the test is short in a debug build.
+/// Generates one test per planted bug: a seed in the range must fail with a message that contains one of the fragments.
+/// For a rare bug, the range is near its first failing seed, to keep debug builds fast.
 macro_rules! found {
     ($($name:ident: $bug:ident within $seeds:expr, by $($word:literal)|+;)+) => {$(
         #[test]
@@ -46,32 +47,32 @@ macro_rules! found {
 }
 
 found! {
-    finds_unknown_is_success: UnknownIsSuccess within 0..300, by "the broker has it not";
-    finds_outcomes_reversed: OutcomesReversed within 0..300, by "the broker has it not" | "without a reason" | "before its time";
+    finds_unknown_is_success: UnknownIsSuccess within 0..300, by "never delivered";
+    finds_outcomes_reversed: OutcomesReversed within 0..300, by "never delivered" | "without a reason" | "before it is due";
     finds_outage_costs_attempt: OutageCostsAttempt within 0..300, by "attempts" | "without a reason";
     finds_lane_goes_on: LaneGoesOn within 0..300, by "reached the broker before" | "before it" | "behind a dead event";
-    finds_drain_publishes: DrainPublishes within 0..300, by "the broker has it not";
+    finds_drain_publishes: DrainPublishes within 0..300, by "never delivered";
     finds_lease_deadline_ignored: LeaseDeadlineIgnored within 0..300, by "without the lease";
-    finds_verdicts_late: VerdictsLate within 0..300, by "reached the broker before" | "in hand" | "before it";
+    finds_verdicts_late: VerdictsLate within 0..300, by "reached the broker before" | "over the limit" | "before it";
     finds_release_is_published: ReleaseIsPublished within 0..300, by "lost";
     finds_cursor_passes_undecided: CursorPassesUndecided within 0..300, by "lost" | "not settled long after";
     finds_fresh_before_again: FreshBeforeAgain within 0..1_000, by "before it";
     finds_waiting_forgotten: WaitingForgotten within 0..300, by "not settled long after";
-    finds_retry_before_due: RetryBeforeDue within 0..300, by "before its time";
+    finds_retry_before_due: RetryBeforeDue within 0..300, by "before it is due";
     finds_delay_ignored: DelayIgnored within 0..300, by "before it is available";
     finds_held_rows_stale: HeldRowsStale within 0..300, by "again" | "before";
     finds_released_held_forgotten: ReleasedHeldForgotten within 2_500..2_700, by "not settled long after";
-    finds_writes_after_failure: WritesAfterFailure within 0..3_000, by "goes back" | "held again" | "before its time";
-    finds_stop_keeps_lease: StopKeepsLease within 0..300, by "hand the lease over";
+    finds_writes_after_failure: WritesAfterFailure within 0..3_000, by "moves backwards" | "held again" | "before it is due";
+    finds_stop_keeps_lease: StopKeepsLease within 0..300, by "without releasing its lease";
     finds_trouble_not_loaded: TroubleNotLoaded within 0..300, by "reached the broker before" | "before it" | "not settled long after";
     finds_first_row_decides: FirstRowDecides within 0..3_000, by "reached the broker before" | "before it";
     finds_acts_ignored: ActsIgnored within 0..300, by "not settled long after";
     finds_division_forgets: DivisionForgets within 0..300, by "lost";
     finds_act_overwritten: ActOverwritten within 0..300, by "held again";
-    finds_settle_not_fenced: SettleNotFenced within 0..300, by "was taken in epoch";
-    finds_fence_by_owner: FenceByOwner within 0..300, by "was taken in epoch";
+    finds_settle_not_fenced: SettleNotFenced within 0..300, by "was accepted in epoch";
+    finds_fence_by_owner: FenceByOwner within 0..300, by "was accepted in epoch";
     finds_lease_taken_early: LeaseTakenEarly within 0..300, by "without the lease";
     finds_release_not_fenced: ReleaseNotFenced within 0..300, by "without the lease";
-    finds_halt_ignored: HaltIgnored within 0..3_000, by "though the stream halts";
+    finds_halt_ignored: HaltIgnored within 0..3_000, by "while the stream is halted";
     finds_page_skips_event: PageSkipsEvent within 0..300, by "lost" | "before it";
 }

@@ -1,5 +1,5 @@
-//! The database of the model: the log, its cursor, the held rows and the lease. Each function is one statement: it
-//! happens at one moment, all or none. Beside them stands what the broker has said, for the rules alone.
+//! The model's database: log, cursor, held rows and lease. Each function is one atomic statement. The broker's outcome
+//! for each event is stored here too, for checking invariants only.
 
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
@@ -10,44 +10,53 @@ use std::time::Duration;
 /// Who has the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Owner {
-    /// Also when it has run out.
+    /// The lease is free or expired.
     Nobody,
     Relay(usize),
-    /// A process that is no more.
+    /// The owner's process has exited.
     Gone,
 }
 
-/// What the broker has said of an event.
+/// The broker's outcome for an event so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Said {
+pub(crate) enum BrokerOutcome {
     Nothing,
-    /// Refused for good: it may be dead, and its key go on without it.
+    /// Permanently rejected. The event may become dead, and its key may continue without it.
     Refused,
     Accepted,
 }
 
-/// A lease's epoch. States that differ in it alone are alike: only whether it is the newest counts, see `State`.
+/// A lease epoch. State comparison considers only whether an epoch is the latest; see `State`.
 pub(crate) type Epoch = u32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Database {
-    /// All events in commit order. One commits when it is first read: before, nobody could tell.
+    /// All events in commit order. An event commits when it is first read, because an earlier commit is unobservable.
     pub(crate) log: [usize; EVENTS],
-    /// How many of them are passed.
+    /// The number of log entries that the cursor has passed.
     pub(crate) cursor: usize,
     pub(crate) rows: [Option<HeldState>; EVENTS],
-    /// The operator's act that changed each row last, and the newest.
+    /// The last admin operation that changed each row. `acts` is the latest operation overall.
     pub(crate) row_acts: [i64; EVENTS],
     pub(crate) acts: i64,
     pub(crate) owner: Owner,
     pub(crate) epoch: Epoch,
-    pub(crate) said: [Said; EVENTS],
+    pub(crate) broker_outcome: [BrokerOutcome; EVENTS],
 }
 
 impl Database {
     pub(crate) fn new(log: [usize; EVENTS]) -> Database {
-        let (owner, said) = (Owner::Nobody, [Said::Nothing; EVENTS]);
-        Database { log, cursor: 0, rows: [None; EVENTS], row_acts: [0; EVENTS], acts: 0, owner, epoch: 0, said }
+        let (owner, broker_outcome) = (Owner::Nobody, [BrokerOutcome::Nothing; EVENTS]);
+        Database {
+            log,
+            cursor: 0,
+            rows: [None; EVENTS],
+            row_acts: [0; EVENTS],
+            acts: 0,
+            owner,
+            epoch: 0,
+            broker_outcome,
+        }
     }
 
     /// Whether a relay would get the lease now.
@@ -72,17 +81,17 @@ impl Database {
     pub(crate) fn read(&self, at: usize, mark: usize, outbox: &Outbox) -> LogPage<usize> {
         let events = self.log[at..mark].iter().map(|&e| outbox.events[e].clone()).collect();
         let delayed = self.log[at..mark].iter().position(|&e| outbox.is_delayed(e));
-        let delays = delayed.map(|n| (u32::try_from(n).expect("pages are small"), i64::MAX)); // time wakes none here
+        let delays = delayed.map(|n| (u32::try_from(n).expect("pages are small"), i64::MAX)); // the model has no timers
         LogPage { events, delays: delays.into_iter().collect(), mark }
     }
 
-    /// The held rows that are not done with, in the order of their ids.
+    /// The held rows that are neither done nor discarded, in id order.
     pub(crate) fn held_rows(&self) -> impl Iterator<Item = (usize, HeldState)> {
         let rows = self.rows.iter().enumerate().filter_map(|(e, row)| Some((e, (*row)?)));
         rows.filter(|(_, state)| !matches!(state, HeldState::Done | HeldState::Discarded))
     }
 
-    /// What the held rows say, but those of `known`.
+    /// Summarizes the held rows by key, excluding those in `known`.
     pub(crate) fn load(&self, known: &[HeldId], outbox: &Outbox) -> Loaded {
         let mut keys: BTreeMap<u64, (u32, bool)> = BTreeMap::new();
         for (e, state) in self.held_rows() {
@@ -102,7 +111,8 @@ impl Database {
         Loaded { keys, next_due: timed.then_some(Duration::ZERO), acts: self.acts }
     }
 
-    /// Held events that may go: those that wait under an open key, and of those that wait for their time `due` alone.
+    /// Returns the held events that are ready: waiting events of unblocked keys, and the one timed event named by
+    /// `due`.
     pub(crate) fn held(&self, query: &HeldQuery, due: Option<usize>, outbox: &Outbox) -> HeldPage {
         let mut page = HeldPage::default();
         for (e, state) in self.held_rows() {
@@ -127,7 +137,7 @@ impl Database {
         page
     }
 
-    /// Writes what a settle changes, fenced by the epoch. `false`: the relay's lease is lost, nothing is written.
+    /// Persists the changes of a settle, fenced by the epoch. Returns `false` without writing if the lease is lost.
     pub(crate) fn record(&mut self, relay: usize, epoch: Epoch, changes: &Changes<usize>) -> Result<bool, Rule> {
         if epoch != self.epoch {
             let by_owner = planted::is(Bug::FenceByOwner) && self.owner == Owner::Relay(relay);
@@ -137,12 +147,12 @@ impl Database {
             let e = index(change.event.id());
             let acted = self.rows[e].is_some() && self.row_acts[e] != change.act;
             if acted && change.state != HeldState::Done && !planted::is(Bug::ActOverwritten) {
-                continue; // what the operator did with it stands
+                continue; // the admin operation takes precedence
             }
             self.row_acts[e] = change.act;
             match change.state {
-                HeldState::Done if self.said[e] != Said::Accepted => return Err(Rule::Lost(e)),
-                HeldState::Dead if self.said[e] == Said::Nothing => return Err(Rule::Lost(e)),
+                HeldState::Done if self.broker_outcome[e] != BrokerOutcome::Accepted => return Err(Rule::Lost(e)),
+                HeldState::Dead if self.broker_outcome[e] == BrokerOutcome::Nothing => return Err(Rule::Lost(e)),
                 HeldState::Retry | HeldState::Waiting | HeldState::Delayed if self.is_decided(e) => {
                     return Err(Rule::Once(e));
                 }
@@ -154,11 +164,11 @@ impl Database {
             return Err(Rule::Back);
         }
         let passed = std::mem::replace(&mut self.cursor, mark)..mark;
-        let lost = |&e: &usize| self.said[e] != Said::Accepted && self.rows[e].is_none();
+        let lost = |&e: &usize| self.broker_outcome[e] != BrokerOutcome::Accepted && self.rows[e].is_none();
         self.log[passed].iter().copied().find(lost).map_or(Ok(true), |e| Err(Rule::Lost(e)))
     }
 
-    /// An operator has what failed of an event's key sent again.
+    /// The admin operation that retries all failed and dead events of a key.
     pub(crate) fn retry(&mut self, failed: usize, outbox: &Outbox) {
         self.acts += 1;
         for e in (0..EVENTS).filter(|&e| outbox.same_key(e, failed)) {
@@ -168,11 +178,11 @@ impl Database {
         }
     }
 
-    /// An operator gives an event up: its key goes on without it.
+    /// The admin operation that discards an event, so that its key continues without it.
     pub(crate) fn discard(&mut self, e: usize) {
         self.acts += 1;
         (self.rows[e], self.row_acts[e]) = (Some(HeldState::Discarded), self.acts);
-        self.said[e] = self.said[e].max(Said::Refused);
+        self.broker_outcome[e] = self.broker_outcome[e].max(BrokerOutcome::Refused);
     }
 
     pub(crate) fn is_passed(&self, e: usize) -> bool {
@@ -184,19 +194,19 @@ impl Database {
     pub(crate) fn is_discarded(&self, e: usize) -> bool {
         self.rows[e] == Some(HeldState::Discarded)
     }
-    /// Published, dead or given up.
+    /// Whether the event is published, dead or discarded.
     pub(crate) fn is_decided(&self, e: usize) -> bool {
         use HeldState::{Dead, Discarded, Done};
         self.rows[e].map_or(self.is_passed(e), |state| matches!(state, Done | Dead | Discarded))
     }
 }
 
-/// Its row waits for its time.
+/// Whether a held row in this state has a due time.
 pub(crate) fn is_timed(state: HeldState) -> bool {
     matches!(state, HeldState::Retry | HeldState::Delayed)
 }
 
-/// Ids count from one, as the outbox does.
+/// Converts a one-based outbox id to an index.
 pub(crate) fn index(id: i64) -> usize {
     usize::try_from(id - 1).expect("ids count from one")
 }

@@ -1,14 +1,15 @@
-//! An exhaustive check of lease, claim, send, settle and takeover: two relays and three events, in every order in which
-//! things can happen. `Lanes`, `Backlog` and `Retry` are the real ones. docs/model.md says what is modelled and proved;
-//! the counterexamples there are written by this test, see [`document`].
+//! An exhaustive model check of leasing, claiming, sending, settling and takeover, over every interleaving of two
+//! relays and three events. It uses the engine's real `Lanes`, `Backlog` and `Retry`.
+//!
+//! docs/model.md describes the model and its invariants. [`document`] generates the counterexamples on that page.
 
 mod database;
 mod document;
+mod lease_term;
 mod mix;
 mod planted_bugs;
 mod steps;
-mod tenure;
-mod words;
+mod trace;
 
 use mix::Mix;
 use postbox_engine::planted::{self, Bug};
@@ -21,27 +22,27 @@ use tokio::time::Instant;
 
 pub(crate) const EVENTS: usize = 3;
 
-/// There is no time in the model: steps come in any order.
+/// A fixed instant for engine calls that need one. The model has no clock.
 pub(crate) static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// What must never be, and the event that it happens to. Each has a planted bug that breaks it.
+/// An invariant violation and the affected event. Each variant is triggered by at least one planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Rule {
-    /// It counts as published or dead, and the broker knows nothing of it.
+    /// The event is recorded as published or dead, but the broker neither accepted nor rejected it.
     Lost(usize),
-    /// It is sent while one before it in its key has neither arrived nor been refused.
+    /// The event is sent while an earlier event of its key is neither delivered nor rejected.
     Order(usize),
-    /// It is sent by a relay that does not have the lease.
+    /// The event is sent by a relay that does not hold the lease.
     Lease(usize),
-    /// It is decided, and goes again.
+    /// A finished event is sent or held again.
     Once(usize),
-    /// It is sent before its time.
+    /// The event is sent before it is due.
     Early(usize),
-    /// The cursor goes back.
+    /// The cursor moves backwards.
     Back,
     /// A settle of an earlier epoch is recorded.
     Fence,
-    /// Nothing fails any more, and yet an event is never published or dead.
+    /// An event never becomes published or dead, although the faults have stopped.
     Stuck,
 }
 
@@ -53,16 +54,16 @@ pub(crate) struct Outbox {
     pub(crate) pipelined: bool,
     pub(crate) policy: DeadPolicy,
     bug: Option<Bug>,
-    /// States from which all ends well.
-    end_well: Mutex<HashSet<u64>>,
+    /// Hashes of states that are known to settle all events once the faults stop.
+    known_to_settle: Mutex<HashSet<u64>>,
 }
 
-/// The key of each event, and which of them is not to go before a later time.
+/// The key of each event, and which event is delayed, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Setup {
     keys: [usize; EVENTS],
     delayed: Option<usize>,
-    /// An operator acts on held events, once.
+    /// Whether one admin operation on held events may occur.
     pub(crate) operated: bool,
 }
 
@@ -78,19 +79,19 @@ impl Outbox {
             Event::new(&EventParts { id, aggregate_type: "k", aggregate_id, headers: "{}", ..Default::default() })
         };
         let events = (1..).zip(&setup.keys).map(event).collect();
-        Outbox { events, setup, pipelined, policy, bug, end_well: Mutex::default() }
+        Outbox { events, setup, pipelined, policy, bug, known_to_settle: Mutex::default() }
     }
 
     pub(crate) fn same_key(&self, a: usize, b: usize) -> bool {
         self.setup.keys[a] == self.setup.keys[b]
     }
 
-    /// The events of its key before it.
+    /// The events of the same key that commit before `e`.
     pub(crate) fn before(&self, e: usize) -> impl Iterator<Item = usize> {
         (0..e).filter(move |&before| self.same_key(before, e))
     }
 
-    /// Those that must go before it. A delay is a wish about one event: it has no order with others.
+    /// The events that must be delivered before `e`. A delayed event is not ordered relative to the others.
     pub(crate) fn earlier(&self, e: usize) -> impl Iterator<Item = usize> {
         self.before(e).filter(move |&before| !self.is_delayed(before) && !self.is_delayed(e))
     }
@@ -99,29 +100,29 @@ impl Outbox {
         self.setup.delayed == Some(e)
     }
 
-    /// Whether every event ends up published or dead from here on, if no more trouble comes. Where another rule breaks on
-    /// the way, that one is to be told.
-    fn ends_well(&self, state: &State) -> bool {
-        let mut end_well = self.end_well.lock().expect("no panic while it was locked");
+    /// The liveness check: whether all events settle from this state without further faults. Also returns true if the
+    /// path violates a safety invariant, so that the checker reports that violation instead.
+    fn settles_eventually(&self, state: &State) -> bool {
+        let mut known_to_settle = self.known_to_settle.lock().expect("the mutex is poisoned");
         let (mut way, mut at, mut here) = (Vec::new(), state.clone(), Mix::of(state));
-        while at.broken.is_none() && !at.is_settled(self) && !end_well.contains(&here) {
+        while at.broken.is_none() && !at.is_settled(self) && !known_to_settle.contains(&here) {
             way.push(here);
             let mut steps = Vec::new();
-            at.calm(self, &mut steps);
+            at.normal_steps(self, &mut steps);
             let mut changes = steps.iter().filter_map(|step| at.after(*step, self)).map(|next| (Mix::of(&next), next));
             match changes.find(|(next, _)| *next != here) {
                 Some((next, state)) if !way.contains(&next) => (here, at) = (next, state),
                 _ => return false,
             }
         }
-        end_well.extend(way);
+        known_to_settle.extend(way);
         true
     }
 
     /// The rule that is broken in this state, if any.
     pub(crate) fn broken(&self, state: &State) -> Option<Rule> {
-        planted::plant(self.bug); // the checker has threads of its own
-        state.broken.or_else(|| (!self.ends_well(state)).then_some(Rule::Stuck))
+        planted::plant(self.bug); // planted bugs are thread-local, and the checker uses its own threads
+        state.broken.or_else(|| (!self.settles_eventually(state)).then_some(Rule::Stuck))
     }
 }
 
@@ -129,7 +130,7 @@ impl Model for Outbox {
     type State = State;
     type Action = Step;
 
-    /// One for each order in which the events can commit.
+    /// One initial state for each possible commit order.
     fn init_states(&self) -> Vec<State> {
         let orders = [[2, 0, 1], [0, 2, 1], [0, 1, 2]];
         let in_order =
@@ -139,8 +140,8 @@ impl Model for Outbox {
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
         planted::plant(self.bug);
-        state.calm(self, steps);
-        state.trouble(self, steps);
+        state.normal_steps(self, steps);
+        state.fault_steps(self, steps);
     }
 
     fn next_state(&self, state: &State, step: Step) -> Option<State> {
@@ -149,7 +150,7 @@ impl Model for Outbox {
     }
 
     fn properties(&self) -> Vec<Property<Outbox>> {
-        // A single one, so that the first state that breaks any rule ends the search: the way there is a shortest one.
+        // With a single property, the breadth-first search stops at the first violation and yields a shortest trace.
         vec![Property::always("the rules hold", |outbox: &Outbox, state| outbox.broken(state).is_none())]
     }
 }
@@ -158,7 +159,7 @@ impl Model for Outbox {
 pub(crate) fn check(setup: Setup, policy: DeadPolicy, pipelined: bool) -> usize {
     let checker = Outbox::new(setup, policy, pipelined, None).checker().spawn_bfs().join();
     if let Some(path) = checker.discovery("the rules hold") {
-        panic!("{}", words::tell(checker.model(), path));
+        panic!("{}", trace::format_trace(checker.model(), path));
     }
     checker.unique_state_count()
 }
@@ -174,15 +175,15 @@ const CHECKS: [(&str, Setup, DeadPolicy, bool); 12] = [
     ("a1 a2 a3, a1 delayed", DELAYED, DeadPolicy::Skip, true),
     ("a1 a2 a3, a1 delayed", DELAYED, DeadPolicy::Block, false),
     ("a1 a2 a3, a1 delayed", DELAYED, DeadPolicy::Block, true),
-    ("a1 a2 a3, and an operator", OPERATED, DeadPolicy::Skip, false),
-    ("a1 a2 a3, and an operator", OPERATED, DeadPolicy::Block, false),
+    ("a1 a2 a3, one admin operation", OPERATED, DeadPolicy::Skip, false),
+    ("a1 a2 a3, one admin operation", OPERATED, DeadPolicy::Block, false),
 ];
 
 fn check_all(setup: Setup) {
     for (events, setup, policy, pipelined) in CHECKS.into_iter().filter(|check| check.1 == setup) {
         let states = check(setup, policy, pipelined);
         println!("{events}, dead events {policy:?}, pipelined {pipelined}: {states} states");
-        assert!(states > 1_000, "a model in which nothing happens proves nothing");
+        assert!(states > 1_000, "too few states for a meaningful check");
     }
 }
 

@@ -1,4 +1,4 @@
-//! A hash that is quick without optimisation, since every state goes through it.
+//! A hasher that is fast in unoptimized builds. The checker hashes every state.
 
 use std::hash::{Hash, Hasher};
 

@@ -1,20 +1,20 @@
-//! For each planted bug, where the check finds it, or why it cannot.
+//! Maps each planted bug to the model configuration that detects it, or to the reason why the model cannot.
 
-use crate::{DELAYED, ONE_KEY, OPERATED, Outbox, Setup, TWO_KEYS, words};
+use crate::{DELAYED, ONE_KEY, OPERATED, Outbox, Setup, TWO_KEYS, trace};
 use postbox_engine::DeadPolicy;
 use postbox_engine::planted::Bug;
 use stateright::{Checker, Model};
 
-/// Where a bug can be seen.
+/// Whether the model can detect a bug.
 pub(crate) enum Scope {
-    /// With these events, and a sink that keeps the order of a key in flight or does not.
+    /// Detected with this setup. The flag selects a pipelined sink.
     Found(Setup, bool),
-    /// The model has nothing that it could go wrong in.
+    /// Not detectable, for this reason.
     Outside(&'static str),
 }
 use Scope::{Found, Outside};
 
-/// One list makes both, so that a new bug does not compile before it has its place.
+/// Generates `BUGS` and the exhaustive match in `scope` from one list, so that an unlisted bug is a compile error.
 macro_rules! scopes {
     ($($bug:ident: $scope:expr;)+) => {
         pub(crate) const BUGS: &[Bug] = &[$(Bug::$bug),+];
@@ -46,17 +46,17 @@ scopes! {
     DelayIgnored: Found(DELAYED, false);
     ActsIgnored: Found(OPERATED, false);
     ActOverwritten: Found(OPERATED, false);
-    RetryBeforeDue: Outside("there is no time here: a retry may come at any moment");
-    OutageCostsAttempt: Outside("attempts are not counted here");
-    OutcomesReversed: Outside("a batch has one event here: larger ones do what several do in a row");
-    StopKeepsLease: Outside("it costs the next relay a wait, and there is no time here");
-    DivisionForgets: Outside("the stream has one shard here");
-    HaltIgnored: Outside("no stream halts here");
-    PageSkipsEvent: Outside("reading the log is each database's own, and has its own tests");
+    RetryBeforeDue: Outside("the model has no clock, so a retry may happen at any time");
+    OutageCostsAttempt: Outside("the model does not count attempts");
+    OutcomesReversed: Outside("the model's batches contain one event");
+    StopKeepsLease: Outside("the bug only delays a takeover, and the model has no clock");
+    DivisionForgets: Outside("the model has one shard");
+    HaltIgnored: Outside("the model does not halt streams");
+    PageSkipsEvent: Outside("log reading is specific to each database and has its own tests");
 }
 
-/// The shortest way to a broken rule with the bug planted, in words.
+/// Plants the bug and returns the shortest trace that violates an invariant, as text.
 pub(crate) fn counterexample(bug: Bug, setup: Setup, pipelined: bool) -> Option<String> {
     let checker = Outbox::new(setup, DeadPolicy::Skip, pipelined, Some(bug)).checker().spawn_bfs().join();
-    Some(words::tell(checker.model(), checker.discovery("the rules hold")?))
+    Some(trace::format_trace(checker.model(), checker.discovery("the rules hold")?))
 }

@@ -1,84 +1,84 @@
-//! What can happen next, and what comes of it.
+//! The model's state machine: the steps enabled in each state, and the state that each step produces.
 
-use crate::database::{Database, Epoch, Owner, Said, is_timed};
+use crate::database::{BrokerOutcome, Database, Epoch, Owner, is_timed};
+use crate::lease_term::{Answer, LeaseTerm};
 use crate::mix::Mix;
-use crate::tenure::{Answer, Tenure};
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{Changes, DeadPolicy, HeldState};
 use std::hash::{Hash, Hasher};
 
-/// What becomes of the write that is on its way when a tenure ends.
+/// What happens to a pending database write when a lease term ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Write {
-    /// There is none, or it takes effect, and the relay does not learn of it.
+    /// The write, if any, takes effect without the relay seeing the response.
     Arrives,
-    /// It comes when the lease has been taken anew.
+    /// The write arrives after the lease has been acquired again.
     Late,
 }
 
-/// One step. The first number is the relay's.
+/// A transition. For a relay's steps, the first field is the relay's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Step {
     /// The relay takes the lease.
     Take(usize),
-    /// The settle that is on its way is recorded, and the relay learns of it.
+    /// The pending settle is persisted and the relay sees the response.
     Settle(usize),
-    /// The source learns of verdicts late: with a planted bug alone.
+    /// Verdicts reach the source late. Occurs only with a planted bug.
     Tell(usize),
-    /// Held events that were asked for are claimed.
+    /// The relay claims the result of its query for held events.
     ClaimHeld(usize),
-    /// The send with this number comes back.
+    /// The in-flight send with this index completes.
     Answer(usize, usize, Answer),
-    /// Stopped, and all is settled.
+    /// The relay has drained and releases its lease.
     HandOver(usize, Write),
-    /// Asks for held events; the time of this one has come.
+    /// The relay queries held events. The second field is the event that has become due.
     AskHeld(usize, Option<usize>),
     Claim(usize),
-    /// Reads up to here, and claims.
+    /// The relay reads the log up to this position and claims.
     Read(usize, usize),
-    /// The lease runs out, perhaps while its relay stands still.
+    /// The lease expires, for example while its owner is paused.
     TimeOut(Write),
-    /// No answer to the settle: the relay takes the lease anew.
+    /// A settle gets no response, so the relay must reacquire the lease.
     Lose(usize, Write),
-    /// A write that was given up comes before the next: with a planted bug alone.
+    /// An abandoned write takes effect within the same epoch. Occurs only with a planted bug.
     LateWrite,
     Stop(usize),
-    /// Stopped, and what is in flight is not waited for any longer.
+    /// The relay stops without waiting for in-flight sends.
     GiveUp(usize, Write),
     Crash(usize, Write),
-    /// The relay renews its lease and learns that an operator has acted.
+    /// The relay renews its lease and notices an admin operation.
     Renew(usize),
-    /// Asks which keys are in trouble, after an operator's act.
+    /// After an admin operation, the relay queries which keys have held events.
     AskLoad(usize),
-    /// The answer.
+    /// The relay receives the result of `AskLoad`.
     Load(usize),
-    /// An operator has what failed of this event's key sent again.
+    /// An operator retries the failed and dead events of this event's key.
     Retry(usize),
-    /// An operator gives this event up.
+    /// An operator discards this event.
     Discard(usize),
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct State {
     pub(crate) database: Database,
-    pub(crate) relays: [Option<Tenure>; 2],
-    /// A write that was on its way when its relay's tenure ended.
+    pub(crate) relays: [Option<LeaseTerm>; 2],
+    /// A write that was pending when its lease term ended.
     pub(crate) late: Option<(usize, Epoch, Changes<usize>)>,
     pub(crate) broken: Option<Rule>,
 }
 
 impl Hash for State {
-    /// The relays are alike: which of them is which does not count, and of epochs only whether it is the newest.
+    /// Symmetry reduction: the relays are interchangeable, and an epoch matters only as latest or stale.
     fn hash<H: Hasher>(&self, h: &mut H) {
         let State { database, relays, late, broken } = self;
-        let Database { log, cursor, rows, row_acts, acts, owner, epoch, said } = database;
+        let Database { log, cursor, rows, row_acts, acts, owner, epoch, broker_outcome } = database;
         (log, cursor, rows, row_acts, acts, broken).hash(h);
-        // What the broker said of an event that is decided does not count any more.
-        (0..EVENTS).filter(|&e| !database.is_decided(e)).for_each(|e| said[e].hash(h));
+        // The broker's outcome no longer matters once an event is finished.
+        (0..EVENTS).filter(|&e| !database.is_decided(e)).for_each(|e| broker_outcome[e].hash(h));
         (*owner == Owner::Nobody, *owner == Owner::Gone, late.is_some()).hash(h);
         let mut each = [0, 1].map(|r| {
-            let newest = relays[r].as_ref().map(|tenure| tenure.epoch == *epoch);
+            let newest = relays[r].as_ref().map(|lease_term| lease_term.epoch == *epoch);
             Mix::of(&(*owner == Owner::Relay(r), newest, &relays[r]))
         });
         each.sort_unstable();
@@ -97,15 +97,15 @@ impl State {
         State { database: Database::new(log), relays: [None, None], late: None, broken: None }
     }
 
-    /// What happens as long as there is no trouble, the most urgent first.
-    pub(crate) fn calm(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
+    /// Appends the fault-free steps, in priority order.
+    pub(crate) fn normal_steps(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
         for (r, relay) in self.relays.iter().enumerate() {
             let Some(t) = relay else {
                 steps.extend(self.database.gives_lease(r).then_some(Step::Take(r)));
                 continue;
             };
             steps.extend(t.write.is_some().then_some(Step::Settle(r)));
-            steps.extend((!t.untold.is_empty()).then_some(Step::Tell(r)));
+            steps.extend((!t.unreported.is_empty()).then_some(Step::Tell(r)));
             steps.extend(t.found.is_some().then_some(Step::ClaimHeld(r)));
             steps.extend((0..t.flying.len()).map(|n| Step::Answer(r, n, t.answers(n, outbox)[0])));
             steps.extend(t.is_drained().then_some(Step::HandOver(r, Write::Arrives)));
@@ -126,14 +126,14 @@ impl State {
                 steps.extend((t.at + 1..=EVENTS).map(|mark| Step::Read(r, mark)));
             }
         }
-        // A relay that leads renews its lease.
+        // Without faults, an active relay renews its lease, so only an abandoned lease expires.
         if self.database.owner != Owner::Nobody && self.relays.iter().all(Option::is_none) {
             steps.push(Step::TimeOut(Write::Arrives));
         }
     }
 
-    /// What else can happen.
-    pub(crate) fn trouble(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
+    /// Appends the faults, stop signals and admin operations that can occur.
+    pub(crate) fn fault_steps(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
         for (r, relay) in self.relays.iter().enumerate() {
             let Some(t) = relay else {
                 steps.push(Step::Stop(r));
@@ -167,7 +167,7 @@ impl State {
         }
     }
 
-    /// The state after a step; `None` when it cannot happen after all.
+    /// Returns the state after a step, or `None` if the step turns out to be disabled.
     pub(crate) fn after(&self, step: Step, outbox: &Outbox) -> Option<State> {
         let mut next = self.clone();
         match next.take(step, outbox) {
@@ -184,8 +184,8 @@ impl State {
         match step {
             Step::Take(r) => {
                 let epoch = db.acquire(r);
-                self.relays[r] = Some(Tenure::new(epoch, db, outbox));
-                // Now or later: the fence looks at nothing but the epoch.
+                self.relays[r] = Some(LeaseTerm::new(epoch, db, outbox));
+                // Any later arrival is equivalent, because fencing compares only the epoch.
                 self.late_write()?;
             }
             Step::LateWrite => self.late_write()?,
@@ -203,14 +203,14 @@ impl State {
                 self.is_gone(r);
             }
             Step::Lose(r, write) => {
-                let tenure = self.relays[r].clone();
+                let lease_term = self.relays[r].clone();
                 self.end(r, write)?;
                 if planted::is(Bug::WritesAfterFailure) {
-                    self.relays[r] = tenure;
+                    self.relays[r] = lease_term;
                 }
             }
             Step::HandOver(r, write) | Step::GiveUp(r, write) => {
-                let t = self.relays[r].as_mut().expect("it leads");
+                let t = self.relays[r].as_mut().expect("the relay has a lease term");
                 t.hand_over();
                 let epoch = t.epoch;
                 if t.write.is_none() && write == Write::Late {
@@ -220,7 +220,8 @@ impl State {
                 self.database.release(epoch);
                 self.is_gone(r);
             }
-            // It gives back what it had: its own lease after a settle without an answer, or one that is another's by now.
+            // A relay without an active term still calls release. It may own the lease after an unanswered settle, or
+            // have a stale epoch.
             Step::Stop(r) if self.relays[r].is_none() => {
                 let epoch = if db.owner == Owner::Relay(r) { db.epoch } else { 0 };
                 db.release(epoch);
@@ -234,12 +235,12 @@ impl State {
         Ok(true)
     }
 
-    /// A step of a relay that goes on afterwards.
+    /// Applies a step within a lease term.
     fn work(&mut self, r: usize, step: Step, outbox: &Outbox) -> Result<bool, Rule> {
-        let (db, t) = (&mut self.database, self.relays[r].as_mut().expect("it leads"));
+        let (db, t) = (&mut self.database, self.relays[r].as_mut().expect("the relay has a lease term"));
         match step {
             Step::Settle(_) => {
-                let changes = t.write.as_ref().expect("it is on its way");
+                let changes = t.write.as_ref().expect("a database call is pending");
                 if !db.record(r, t.epoch, changes)? {
                     self.relays[r] = None;
                     return Ok(true);
@@ -247,11 +248,11 @@ impl State {
                 t.written();
             }
             Step::Answer(_, n, answer) => {
-                let said = &mut db.said[t.flying[n].event];
-                *said = match answer {
-                    Answer::Accepted | Answer::Lost => Said::Accepted,
-                    Answer::Refused => Said::Refused.max(*said),
-                    Answer::Failed | Answer::None => *said,
+                let broker_outcome = &mut db.broker_outcome[t.flying[n].event];
+                *broker_outcome = match answer {
+                    Answer::Accepted | Answer::Lost => BrokerOutcome::Accepted,
+                    Answer::Refused => BrokerOutcome::Refused.max(*broker_outcome),
+                    Answer::Failed | Answer::None => *broker_outcome,
                 };
                 t.answer(n, answer, outbox);
             }
@@ -267,13 +268,13 @@ impl State {
             _ => {}
         }
         t.send(r, db, outbox)?;
-        t.rest(db);
+        t.normalize(db);
         Ok(true)
     }
 
-    /// Ends a tenure, with what it had on its way to the database.
+    /// Ends a lease term and resolves its pending write.
     fn end(&mut self, r: usize, write: Write) -> Result<(), Rule> {
-        let Some(Tenure { epoch, write: Some(changes), .. }) = self.relays[r].take() else { return Ok(()) };
+        let Some(LeaseTerm { epoch, write: Some(changes), .. }) = self.relays[r].take() else { return Ok(()) };
         if write == Write::Arrives {
             return self.database.record(r, epoch, &changes).map(drop);
         }
@@ -281,7 +282,7 @@ impl State {
         Ok(())
     }
 
-    /// The process is no more; a lease that it did not give back has to run out.
+    /// Marks the process as exited. An unreleased lease remains until it expires.
     fn is_gone(&mut self, r: usize) {
         if self.database.owner == Owner::Relay(r) {
             self.database.owner = Owner::Gone;
@@ -293,7 +294,7 @@ impl State {
         self.database.record(r, epoch, &changes).map(drop)
     }
 
-    /// Everything is published or dead, or waits by policy behind what is dead.
+    /// Whether every event is finished, or blocked by a dead event under the `block` policy.
     pub(crate) fn is_settled(&self, outbox: &Outbox) -> bool {
         let db = &self.database;
         let held_up = |e| (0..EVENTS).any(|other| outbox.same_key(other, e) && db.is_dead(other));

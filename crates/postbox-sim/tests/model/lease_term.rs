@@ -1,8 +1,9 @@
-//! One tenure of a relay: the real `Lanes` and `Backlog`, joined as `LogSource` and the relay's loop join them. Those two
-//! are asynchronous and cannot be copied, so their steps are written down here once more. They decide nothing about
-//! order, held events or the cursor.
+//! Models one lease term of a relay by driving the real `Lanes` and `Backlog`.
+//!
+//! In production, `LogSource` and the relay loop drive them. Both are asynchronous and cannot be cloned, so this module
+//! mirrors their call sequence. Neither makes decisions about ordering, held events or the cursor.
 
-use crate::database::{Database, Epoch, Owner, Said, index, is_timed};
+use crate::database::{BrokerOutcome, Database, Epoch, Owner, index, is_timed};
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{
@@ -11,19 +12,19 @@ use postbox_engine::{
 };
 use std::hash::{Hash, Hasher};
 
-/// A larger claim or batch does what several small ones do in a row.
+/// A larger claim or batch is equivalent to several consecutive ones of one event.
 const ONE: ClaimLimit = ClaimLimit { events_max: 1, bytes_max: usize::MAX };
 
-/// How a send ends.
+/// The outcome of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Answer {
     Accepted,
-    /// For good.
+    /// Permanently rejected.
     Refused,
     Failed,
-    /// No answer, or that the destination is out: the event has not arrived.
+    /// The event did not arrive: there was no response, or the sink was unavailable.
     None,
-    /// No answer, and the event has arrived.
+    /// The event arrived, but the response was lost.
     Lost,
 }
 
@@ -32,63 +33,76 @@ pub(crate) enum Answer {
 pub(crate) struct Flying {
     pub(crate) event: usize,
     batch: Batch,
-    /// What is known by those of its key that are in flight with it, where the sink keeps their order.
+    /// For a pipelined sink: what the outcomes of the key's other in-flight events imply for this event.
     fate: Fate,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Fate {
     Open,
-    /// One before it has not arrived, so it will not.
+    /// An earlier event did not arrive, so this event cannot arrive.
     Stopped,
-    /// One behind it has arrived, so it has, or was refused.
+    /// A later event arrived, so this event arrived or was rejected.
     Arrived,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Tenure {
+pub(crate) struct LeaseTerm {
     pub(crate) epoch: Epoch,
-    /// Asked to stop: nothing new is claimed or sent.
+    /// Set after a stop signal: the relay starts no new claims or sends.
     pub(crate) drains: bool,
-    /// Where reading stands in the log.
+    /// The read position in the log.
     pub(crate) at: usize,
     backlog: Backlog<usize>,
     lanes: Lanes,
     /// Oldest first.
     pub(crate) flying: Vec<Flying>,
-    /// A settle on its way to the database. Others wait for it.
+    /// The pending database write. Later writes wait for it.
     pub(crate) write: Option<Changes<usize>>,
-    /// There may be held events to ask for.
+    /// Whether a query for held events might return any.
     ask: bool,
-    /// They are on their way here; nothing is written meanwhile.
+    /// The result of a held-event query, in transit to the relay. Writes wait for it.
     pub(crate) found: Option<Vec<HeldEvent>>,
-    /// Which keys are in trouble, on its way here; nothing is written meanwhile.
+    /// The summary of keys with held events, in transit to the relay. Writes wait for it.
     pub(crate) loading: Option<Loaded>,
-    /// The newest act of an operator that it was told of.
+    /// The latest admin operation that the relay has seen.
     pub(crate) acts: i64,
-    /// What this relay knows to have arrived, and has not recorded; for a sink that takes one event of a key at a time.
+    /// Events that are acknowledged but not yet checkpointed. Tracked only for a sink that is not pipelined.
     accepted: [bool; EVENTS],
-    /// Verdicts that the source does not know. It is told at once, unless a bug is planted.
-    pub(crate) untold: Vec<Settlement>,
+    /// Verdicts not yet passed to the source. Empty between steps unless a bug is planted.
+    pub(crate) unreported: Vec<Settlement>,
 }
 
-impl Hash for Tenure {
+impl Hash for LeaseTerm {
     fn hash<H: Hasher>(&self, h: &mut H) {
-        let Tenure { epoch: _, drains, at, backlog, lanes, flying, write, ask, found, loading, acts, accepted, untold } =
-            self;
-        (drains, at, backlog, lanes, write, ask, found, accepted, untold).hash(h);
+        let LeaseTerm {
+            epoch: _,
+            drains,
+            at,
+            backlog,
+            lanes,
+            flying,
+            write,
+            ask,
+            found,
+            loading,
+            acts,
+            accepted,
+            unreported,
+        } = self;
+        (drains, at, backlog, lanes, write, ask, found, accepted, unreported).hash(h);
         (acts, loading.as_ref().map(|l| (&l.keys, l.next_due, l.acts))).hash(h);
         flying.iter().for_each(|f| (f.event, f.fate).hash(h));
     }
 }
 
-impl Tenure {
-    /// As `LogSource::acquire`.
-    pub(crate) fn new(epoch: Epoch, database: &Database, outbox: &Outbox) -> Tenure {
+impl LeaseTerm {
+    /// Mirrors `LogSource::acquire`.
+    pub(crate) fn new(epoch: Epoch, database: &Database, outbox: &Outbox) -> LeaseTerm {
         let loaded = database.load(&[], outbox);
         let mut backlog = Backlog::new(outbox.policy);
         backlog.load(&loaded);
-        Tenure {
+        LeaseTerm {
             epoch,
             drains: false,
             at: database.cursor,
@@ -101,11 +115,11 @@ impl Tenure {
             loading: None,
             acts: database.acts,
             accepted: [false; EVENTS],
-            untold: Vec::new(),
+            unreported: Vec::new(),
         }
     }
 
-    /// Takes a ready event; without any, what needs no relay is written. `false`: there was neither.
+    /// Claims a ready event, or else starts writing pending changes. Returns `false` if neither was possible.
     pub(crate) fn claim(&mut self) -> bool {
         let (events, wrote) = (self.backlog.claim(ONE), self.write.is_some());
         if events.is_empty() {
@@ -116,7 +130,7 @@ impl Tenure {
         any
     }
 
-    /// Reads on in the log up to `mark`, as a claim does that finds nothing else to do. `false`: it does.
+    /// Reads the log up to `mark`, as an idle claim does. Returns `false` if the claim had other work.
     pub(crate) fn read(&mut self, mark: usize, database: &Database, outbox: &Outbox) -> bool {
         if self.claim() {
             return false;
@@ -127,7 +141,7 @@ impl Tenure {
         true
     }
 
-    /// Held events can be asked for, unless a write is on its way.
+    /// Whether the relay may query held events. A pending write must finish first.
     pub(crate) fn may_ask(&self) -> bool {
         self.ask && (self.write.is_none() || planted::is(Bug::HeldRowsStale))
     }
@@ -149,7 +163,7 @@ impl Tenure {
     }
 
     pub(crate) fn load(&mut self) {
-        self.backlog.load(&self.loading.take().expect("it is on its way"));
+        self.backlog.load(&self.loading.take().expect("a database call is pending"));
         self.write();
     }
 
@@ -160,15 +174,15 @@ impl Tenure {
     }
 
     pub(crate) fn claim_found(&mut self) {
-        let events = self.found.take().expect("they are on their way");
+        let events = self.found.take().expect("a database call is pending");
         let (claimed, next) = self.backlog.claim_held(HeldPage { events, ..HeldPage::default() }, ONE);
         self.ask |= next == Some(std::time::Duration::ZERO);
         self.lanes.admit(claimed);
         self.write();
     }
 
-    /// Sends all that may be sent, as the relay does after each step. Whether an event can overtake another is judged
-    /// here, since it may arrive at any moment from now on, also long after its relay has gone.
+    /// Sends every eligible event, as the relay does after each step. Ordering is checked here because a sent event can
+    /// arrive at any later time, even after its relay exits.
     pub(crate) fn send(&mut self, relay: usize, database: &Database, outbox: &Outbox) -> Result<(), Rule> {
         while !self.drains
             && let Some(batch) = self.lanes.next_batch(1, usize::MAX)
@@ -184,7 +198,7 @@ impl Tenure {
                 return Err(Rule::Early(event));
             }
             let ahead = |e| outbox.pipelined && self.flying.iter().any(|f| f.event == e && f.fate != Fate::Stopped);
-            if !outbox.earlier(event).all(|e| database.said[e] != Said::Nothing || ahead(e)) {
+            if !outbox.earlier(event).all(|e| database.broker_outcome[e] != BrokerOutcome::Nothing || ahead(e)) {
                 return Err(Rule::Order(event));
             }
             self.flying.push(Flying { event, batch, fate: Fate::Open });
@@ -192,13 +206,13 @@ impl Tenure {
         Ok(())
     }
 
-    /// The answers that a send can get, the best first.
+    /// The possible outcomes of a send, most successful first.
     pub(crate) fn answers(&self, n: usize, outbox: &Outbox) -> &'static [Answer] {
         use Answer::{Accepted, Failed, Lost, None, Refused};
         let sent = &self.flying[n];
         let alone = !self.flying.iter().any(|f| f.event != sent.event && outbox.same_key(f.event, sent.event));
         match sent.fate {
-            // Whether it has arrived makes a difference to others in flight alone.
+            // `Lost` differs from `None` only when other events of the key are in flight.
             Fate::Open if alone => &[Accepted, Refused, Failed, None],
             Fate::Open => &[Accepted, Refused, Failed, None, Lost],
             Fate::Stopped => &[None],
@@ -206,7 +220,7 @@ impl Tenure {
         }
     }
 
-    /// A send comes back.
+    /// Completes a send with the given outcome.
     pub(crate) fn answer(&mut self, n: usize, answer: Answer, outbox: &Outbox) {
         let Flying { event, batch, .. } = self.flying.remove(n);
         for (at, other) in self.flying.iter_mut().enumerate().filter(|(_, f)| outbox.same_key(f.event, event)) {
@@ -216,7 +230,7 @@ impl Tenure {
                 _ => {}
             }
         }
-        // Elsewhere, what was in flight behind one that failed goes again.
+        // A pipelined sink may resend acknowledged events that were in flight behind a failed event.
         self.accepted[event] |= answer == Answer::Accepted && !outbox.pipelined;
         let judged = |kind| {
             Outcome::Verdict(Retry::default().verdict(
@@ -238,15 +252,15 @@ impl Tenure {
     }
 
     fn settle(&mut self) {
-        self.untold.extend(self.lanes.settled());
+        self.unreported.extend(self.lanes.settled());
         if !planted::is(Bug::VerdictsLate) {
             self.tell();
         }
     }
 
-    /// The source learns of verdicts: they bind every claim from now on, also while they are not written.
+    /// Passes verdicts to the source. They affect all later claims, even before they are persisted.
     pub(crate) fn tell(&mut self) {
-        let settlements = std::mem::take(&mut self.untold);
+        let settlements = std::mem::take(&mut self.unreported);
         self.backlog.settle(&settlements, *crate::NOW);
         let released = settlements.iter().any(|s| s.verdict == Verdict::Release);
         self.ask |= self.backlog.has_open()
@@ -255,7 +269,7 @@ impl Tenure {
         self.write();
     }
 
-    /// One write at a time, and none while held events are asked for.
+    /// Starts a write, unless another write or a query of held rows is pending.
     fn write(&mut self) {
         if self.write.is_none() && ((self.found.is_none() && self.loading.is_none()) || planted::is(Bug::HeldRowsStale))
         {
@@ -263,23 +277,23 @@ impl Tenure {
         }
     }
 
-    /// The write is in the database, and the relay knows.
+    /// Handles the response to a successful write.
     pub(crate) fn written(&mut self) {
-        let changes = self.write.take().expect("it is on its way");
+        let changes = self.write.take().expect("a database call is pending");
         self.ask |= changes.held.iter().any(|c| is_timed(c.state)) || self.backlog.has_open();
         self.write();
     }
 
-    /// Takes at once what steps are the same now and later.
-    pub(crate) fn rest(&mut self, database: &Database) {
+    /// Eagerly applies steps whose timing is unobservable, which reduces the state space.
+    pub(crate) fn normalize(&mut self, database: &Database) {
         (0..EVENTS).for_each(|e| self.accepted[e] &= !database.is_decided(e));
         if self.found.is_none() && self.loading.is_none() {
-            self.backlog.held_query(ONE); // what was judged before a question does not count for its answer
+            self.backlog.held_query(ONE); // verdicts from before a query do not affect its result
             self.ask &= database.held_rows().next().is_some() || self.backlog.must_load();
         }
     }
 
-    /// Asked to stop.
+    /// Handles a stop signal.
     pub(crate) fn drain(&mut self) {
         self.drains = true;
         (self.found, self.loading) = (None, None);
@@ -287,12 +301,12 @@ impl Tenure {
         self.settle();
     }
 
-    /// Nothing is in hand, and nothing on its way.
+    /// Whether the relay is stopping and has no in-flight events or pending write.
     pub(crate) fn is_drained(&self) -> bool {
         self.drains && self.lanes.events() == 0 && self.write.is_none()
     }
 
-    /// The last write, before the lease is given back.
+    /// Starts the final write before the lease is released.
     pub(crate) fn hand_over(&mut self) {
         self.backlog.hand_over();
         self.write = self.backlog.changes();
