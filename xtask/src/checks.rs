@@ -1,6 +1,6 @@
 //! The small `cargo x` subcommands: `tidy`, `ci`, `sim` and `services`.
 
-use crate::{AlreadyReported, shell, tidy};
+use crate::{Reported, shell, tidy};
 use anyhow::{Result, bail};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};
 use serde_json::json;
@@ -14,7 +14,7 @@ pub(crate) fn tidy() -> Result<()> {
     }
     println!("{}", json!({ "files": tree.len(), "problems": problems.len() }));
     if !problems.is_empty() {
-        bail!(AlreadyReported(format!("{} problems", problems.len())));
+        bail!(Reported(format!("{} problems", problems.len())));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ mod servers;
 
 use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::world::{World, connect};
-use crate::{AlreadyReported, load};
+use crate::{Reported, load};
 use anyhow::{Result, bail};
 use clap::Args;
 use postbox_engine::Rng;
@@ -138,7 +138,7 @@ async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
     );
     if lost + reordered + phantom > 0 {
         let what = format!("{lost} lost, {reordered} reordered, {phantom} delivered but never committed; seed {seed}");
-        bail!(AlreadyReported(what));
+        bail!(Reported(what));
     }
     Ok(audit)
 }

@@ -105,15 +105,15 @@ impl Task {
 
 /// A failure whose JSON result line is already printed, so `main` must not print another.
 #[derive(Debug)]
-struct AlreadyReported(String);
+struct Reported(String);
 
-impl std::fmt::Display for AlreadyReported {
+impl std::fmt::Display for Reported {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for AlreadyReported {}
+impl std::error::Error for Reported {}
 
 fn main() -> ExitCode {
     let task = Args::parse().task;
@@ -121,7 +121,7 @@ fn main() -> ExitCode {
     let result = std::panic::catch_unwind(|| run(task))
         .unwrap_or_else(|_| Err(anyhow!("the task panicked; see the output above")));
     let Err(error) = result else { return ExitCode::SUCCESS };
-    if prints_json && !error.is::<AlreadyReported>() {
+    if prints_json && !error.is::<Reported>() {
         println!("{}", json!({ "error": format!("{error:#}") }));
     }
     eprintln!("cargo x: {error:#}");

@@ -5,7 +5,7 @@
 mod copy;
 mod list;
 
-use crate::AlreadyReported;
+use crate::Reported;
 use anyhow::{Result, bail, ensure};
 use copy::Copy;
 pub(crate) use list::MUTATIONS;
@@ -63,7 +63,7 @@ pub(crate) fn run(filter: &str) -> Result<()> {
     }
     println!("{}", json!({ "mutations": chosen.len(), "caught": chosen.len() - missed.len(), "missed": missed }));
     if !missed.is_empty() {
-        bail!(AlreadyReported(format!("{} of {} mutations were not caught", missed.len(), chosen.len())));
+        bail!(Reported(format!("{} of {} mutations were not caught", missed.len(), chosen.len())));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Helpers for running external commands and building the `postbox` binary. Errors include the failed command line.
 
-use crate::AlreadyReported;
+use crate::Reported;
 use anyhow::{Context, Result, bail};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -117,7 +117,7 @@ pub(crate) fn rerun_in_release() -> Result<bool> {
     let status = again.status().context("cannot start the release build of xtask")?;
     match status.code() {
         Some(0) => Ok(true),
-        Some(_) => bail!(AlreadyReported(format!("the xtask release build failed: {status}"))), // it printed its own JSON line
+        Some(_) => bail!(Reported(format!("the xtask release build failed: {status}"))), // it printed its own JSON line
         None => bail!("the xtask release build was killed: {status}"),
     }
 }

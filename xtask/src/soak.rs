@@ -9,7 +9,7 @@ use crate::latencies::{Latencies, ms};
 use crate::load::{self, place};
 use crate::relay::Relay;
 use crate::world::{Setup, World};
-use crate::{AlreadyReported, shell};
+use crate::{Reported, shell};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use postbox_testkit::services::Kafka;
@@ -126,14 +126,11 @@ async fn soak(options: Options, time: Duration, outage: Duration) -> Result<()> 
             "before_and_after": drift, "tables": tables(&client).await? })
     );
     if lost + audit.reordered + phantom > 0 {
-        bail!(AlreadyReported(format!(
-            "{lost} lost, {} reordered, {phantom} delivered but never committed",
-            audit.reordered
-        )));
+        bail!(Reported(format!("{lost} lost, {} reordered, {phantom} delivered but never committed", audit.reordered)));
     }
     ensure!(
         rss_max_mb < RSS_MAX_MB,
-        AlreadyReported(format!("the relay used {rss_max_mb} MB of memory; the limit is {RSS_MAX_MB} MB"))
+        Reported(format!("the relay used {rss_max_mb} MB of memory; the limit is {RSS_MAX_MB} MB"))
     );
     Ok(())
 }

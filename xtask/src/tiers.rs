@@ -1,7 +1,7 @@
-//! `cargo x test` and its two tiers. The fast tier runs every test that is not listed here; the full tier runs all tests,
-//! and then the checks that need another build or several minutes.
+//! `cargo x test` and its two tiers. The fast tier runs every test that is not listed here. The full tier runs all
+//! tests, and then the checks that need another build or several minutes.
 
-use crate::{AlreadyReported, lean, shell};
+use crate::{Reported, lean, shell};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use std::process::Command;
@@ -68,7 +68,7 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
     }
     let error = (!errors.is_empty()).then(|| errors.join("; "));
     counts.print(error.as_deref());
-    error.map_or(Ok(()), |error| Err(AlreadyReported(error).into()))
+    error.map_or(Ok(()), |error| Err(Reported(error).into()))
 }
 
 fn cargo_test(full: bool, extra: &[String]) -> Command {

@@ -5,7 +5,7 @@
 
 use super::drain::warm;
 use super::{ResultFields, Scale, line, median, round};
-use crate::AlreadyReported;
+use crate::Reported;
 use crate::machine::CpuMonitor;
 use crate::world::{MEMORY_TOPIC, Setup, World};
 use anyhow::{Context, Result, ensure};
@@ -362,7 +362,7 @@ fn report_effects(scenario: &str, mut figures: ResultFields, lost: u64, reordere
     figures.push(("cores", std::thread::available_parallelism()?.get().into()));
     println!("{}", line(&figures));
     let wrong = format!("{scenario} failed verification: {lost} lost, {reordered} reordered, {duplicated} duplicated");
-    ensure!(lost + reordered + duplicated == 0, AlreadyReported(wrong));
+    ensure!(lost + reordered + duplicated == 0, Reported(wrong));
     Ok(())
 }
 

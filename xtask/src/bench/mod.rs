@@ -15,7 +15,7 @@ pub(crate) use cost::{spent, tables};
 
 use crate::audit::{Audit, Mismatch, Seen};
 use crate::world::World;
-use crate::{AlreadyReported, shell};
+use crate::{Reported, shell};
 use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
@@ -133,7 +133,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
     for scenario in scenarios {
         // A fresh runtime ensures that no task survives into the next scenario.
         if let Err(error) = tokio::runtime::Runtime::new()?.block_on(run_one(scenario, scale)) {
-            if !error.is::<AlreadyReported>() {
+            if !error.is::<Reported>() {
                 println!(
                     "{}",
                     json!({ "scenario": format!("{scenario:?}").to_lowercase(), "error": format!("{error:#}") })
@@ -143,7 +143,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
             failed.push(scenario);
         }
     }
-    ensure!(failed.is_empty(), AlreadyReported(format!("failed: {failed:?}")));
+    ensure!(failed.is_empty(), Reported(format!("failed: {failed:?}")));
     Ok(())
 }
 
@@ -196,7 +196,7 @@ async fn report(
     println!("{}", line(&figures));
     if lost + audit.reordered + audit.duplicated + phantom > 0 {
         let Audit { reordered, duplicated, .. } = audit;
-        bail!(AlreadyReported(format!(
+        bail!(Reported(format!(
             "{scenario} failed: {lost} lost, {reordered} reordered, {duplicated} duplicated, {phantom} never committed"
         )));
     }

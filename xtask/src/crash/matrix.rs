@@ -8,7 +8,7 @@ mod cell;
 mod destination;
 mod outbox;
 
-use crate::{AlreadyReported, shell};
+use crate::{Reported, shell};
 use anyhow::{Result, bail, ensure};
 use cell::{Cell, Outcome};
 use postbox_engine::failpoint::Failpoint;
@@ -106,7 +106,7 @@ fn judge(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> 
         wrong.len()
     );
     if !wrong.is_empty() {
-        bail!(AlreadyReported(format!("failed cells (out of {cells}): {}", wrong.join(", "))));
+        bail!(Reported(format!("failed cells (out of {cells}): {}", wrong.join(", "))));
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! duplicates.
 
 use super::{Run, WAIT_TIMEOUT, Writers, arrived, judge};
-use crate::AlreadyReported;
+use crate::Reported;
 use crate::audit::{self, Listener};
 use crate::relay::Relay;
 use crate::world::{Setup, TOPIC, World};
@@ -49,7 +49,7 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
          checkpointed. {others} leases were lost for other reasons. At most {possible} duplicates are expected"
     );
     if duplicated > possible {
-        bail!(AlreadyReported(format!(
+        bail!(Reported(format!(
             "{duplicated} duplicates, but uncheckpointed deliveries explain at most {possible}; seed {seed}"
         )));
     }
