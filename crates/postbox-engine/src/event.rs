@@ -75,13 +75,13 @@ pub struct Event {
 struct Page {
     texts: String,
     payloads: Vec<u8>,
-    events: Vec<Own>,
+    events: Vec<Record>,
     /// See [`PageBuilder::invisible_at`]; 0: not known.
     invisible_at: i64,
 }
 
 /// What is an event's own: where its parts lie in the page, and what is no text.
-struct Own {
+struct Record {
     texts: usize,
     /// Where each text ends, from `texts` on.
     ends: [u32; TEXTS],
@@ -119,24 +119,24 @@ impl Event {
     }
 
     #[inline]
-    fn own(&self) -> &Own {
+    fn record(&self) -> &Record {
         &self.page.events[self.index as usize]
     }
     #[inline]
     fn text(&self, n: usize) -> &str {
-        let own = self.own();
-        let from = if n == 0 { 0 } else { own.ends[n - 1] as usize };
-        &self.page.texts[own.texts + from..own.texts + own.ends[n] as usize]
+        let record = self.record();
+        let from = if n == 0 { 0 } else { record.ends[n - 1] as usize };
+        &self.page.texts[record.texts + from..record.texts + record.ends[n] as usize]
     }
 
     #[inline]
     pub fn id(&self) -> i64 {
-        self.own().id
+        self.record().id
     }
     /// Which request of an operator sends it again; 0: none, this is its first delivery.
     #[inline]
     pub fn replay(&self) -> i64 {
-        self.own().replay
+        self.record().replay
     }
     /// The same, to tell elsewhere that it is dead: a run of its own, as a replay is, with a number below zero.
     pub fn letter(&self) -> Event {
@@ -169,10 +169,10 @@ impl Event {
     /// The ordering key, see [`key_of`] and [`replay_key_of`].
     #[inline]
     pub fn key(&self) -> u64 {
-        self.own().key
+        self.record().key
     }
     pub fn event_id(&self) -> [u8; 16] {
-        self.own().event_id
+        self.record().event_id
     }
     pub fn aggregate_type(&self) -> &str {
         self.text(0)
@@ -192,26 +192,26 @@ impl Event {
     }
     /// Why the event cannot be published: its row could not be read.
     pub fn unreadable(&self) -> Option<&str> {
-        (self.own().flags & UNREADABLE != 0).then(|| self.text(4))
+        (self.record().flags & UNREADABLE != 0).then(|| self.text(4))
     }
     pub fn destination(&self) -> Option<&str> {
-        (self.own().flags & HAS_DESTINATION != 0).then(|| self.text(5))
+        (self.record().flags & HAS_DESTINATION != 0).then(|| self.text(5))
     }
     /// `None` is a tombstone.
     pub fn payload(&self) -> Option<&[u8]> {
-        let own = self.own();
-        let payload = || &self.page.payloads[own.payload..own.payload + own.payload_len as usize];
-        (own.flags & HAS_PAYLOAD != 0).then(payload)
+        let record = self.record();
+        let payload = || &self.page.payloads[record.payload..record.payload + record.payload_len as usize];
+        (record.flags & HAS_PAYLOAD != 0).then(payload)
     }
     pub fn aggregate_seq(&self) -> Option<i64> {
-        (self.own().flags & HAS_SEQ != 0).then_some(self.own().aggregate_seq)
+        (self.record().flags & HAS_SEQ != 0).then_some(self.record().aggregate_seq)
     }
     pub fn schema_version(&self) -> i32 {
-        self.own().schema_version
+        self.record().schema_version
     }
     /// Microseconds since 1970-01-01 UTC.
     pub fn created_at(&self) -> i64 {
-        self.own().created_at
+        self.record().created_at
     }
     /// Not before then it was committed, in microseconds since 1970-01-01 UTC, as nearly as its source knows.
     pub fn committed_at(&self) -> i64 {
@@ -219,8 +219,8 @@ impl Event {
     }
     /// What the event holds in memory, in bytes: the unit of every `bytes_max`.
     pub fn bytes(&self) -> usize {
-        let own = self.own();
-        own.ends[TEXTS - 1] as usize + own.payload_len as usize + size_of::<Own>() + size_of::<Event>()
+        let record = self.record();
+        record.ends[TEXTS - 1] as usize + record.payload_len as usize + size_of::<Record>() + size_of::<Event>()
     }
 }
 
@@ -270,7 +270,7 @@ impl PageBuilder {
             | flag(e.destination.is_some(), HAS_DESTINATION)
             | flag(e.aggregate_seq.is_some(), HAS_SEQ)
             | flag(e.unreadable.is_some(), UNREADABLE);
-        events.push(Own {
+        events.push(Record {
             texts: texts_start,
             ends,
             payload: payload_start,

@@ -82,24 +82,25 @@ mod on {
     use std::time::Duration;
 
     #[derive(Debug, PartialEq)]
-    enum What {
+    enum Action {
         Abort,
         Error,
         Hang(Duration),
     }
 
     /// What, where, and at which pass.
-    type Plan = (What, Failpoint, u64);
+    type Plan = (Action, Failpoint, u64);
 
     fn plan(text: &str) -> Option<Plan> {
-        let ((name, at), what) = text.split_once('=').and_then(|(place, what)| Some((place.split_once(':')?, what)))?;
-        let what = match what.split_once(' ') {
-            None if what == "abort" => What::Abort,
-            None if what == "error" => What::Error,
-            Some(("hang", ms)) => What::Hang(Duration::from_millis(ms.parse().ok()?)),
+        let ((name, at), action) =
+            text.split_once('=').and_then(|(place, action)| Some((place.split_once(':')?, action)))?;
+        let action = match action.split_once(' ') {
+            None if action == "abort" => Action::Abort,
+            None if action == "error" => Action::Error,
+            Some(("hang", ms)) => Action::Hang(Duration::from_millis(ms.parse().ok()?)),
             _ => return None,
         };
-        Some((what, *Failpoint::ALL.iter().find(|point| point.name() == name)?, at.parse().ok()?))
+        Some((action, *Failpoint::ALL.iter().find(|point| point.name() == name)?, at.parse().ok()?))
     }
 
     pub(super) fn pass(point: Failpoint) -> Result<(), SourceError> {
@@ -112,17 +113,17 @@ mod on {
             Some((plan, format!("failpoint {text}")))
         });
         static PASSED: AtomicU64 = AtomicU64::new(0);
-        let Some(((what, _, at), told)) = PLAN.as_ref().filter(|((_, place, _), _)| *place == point) else {
+        let Some(((action, _, at), label)) = PLAN.as_ref().filter(|((_, place, _), _)| *place == point) else {
             return Ok(());
         };
         if PASSED.fetch_add(1, Relaxed) + 1 != *at {
             return Ok(());
         }
-        eprintln!("{told}"); // the log may be filtered, and an abort would lose what is buffered
-        match what {
-            What::Abort => std::process::abort(),
-            What::Error => Err(SourceError::new(SourceErrorKind::Unavailable, told.as_str())),
-            What::Hang(time) => {
+        eprintln!("{label}"); // the log may be filtered, and an abort would lose what is buffered
+        match action {
+            Action::Abort => std::process::abort(),
+            Action::Error => Err(SourceError::new(SourceErrorKind::Unavailable, label.as_str())),
+            Action::Hang(time) => {
                 std::thread::sleep(*time); // with all that its thread does, as on a machine that stands still
                 Ok(())
             }
@@ -135,9 +136,9 @@ mod on {
 
         #[test]
         fn a_failpoint_is_told_by_name_pass_and_what_to_do() {
-            assert_eq!(plan("sent:3=abort"), Some((What::Abort, Failpoint::Sent, 3)));
-            assert_eq!(plan("leased:1=error"), Some((What::Error, Failpoint::Leased, 1)));
-            assert_eq!(plan("read:2=hang 50"), Some((What::Hang(Duration::from_millis(50)), Failpoint::Read, 2)));
+            assert_eq!(plan("sent:3=abort"), Some((Action::Abort, Failpoint::Sent, 3)));
+            assert_eq!(plan("leased:1=error"), Some((Action::Error, Failpoint::Leased, 1)));
+            assert_eq!(plan("read:2=hang 50"), Some((Action::Hang(Duration::from_millis(50)), Failpoint::Read, 2)));
             for wrong in ["", "sent", "sent=abort", "sent:3", "nowhere:1=abort", "sent:x=abort", "sent:1=hang"] {
                 assert_eq!(plan(wrong), None, "{wrong}");
             }

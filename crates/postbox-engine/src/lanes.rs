@@ -4,7 +4,7 @@
 //! A lane is the run of one key's events in hand. It goes on after success only; anything else ends it.
 
 #[cfg(feature = "planted")]
-mod alike;
+mod fingerprint;
 
 use crate::planted::{self, Bug};
 use crate::{Claimed, Settlement, Verdict};
@@ -70,7 +70,7 @@ struct Slot {
     state: State,
     lane: u32,
     next: u32,
-    round: u32,
+    generation: u32,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -146,7 +146,7 @@ impl Lanes {
             if self.draining {
                 self.touched.push(lane);
             } else if !stuck && (first || self.pipelined) {
-                self.ready.push_back((slot, self.slots[slot as usize].round));
+                self.ready.push_back((slot, self.slots[slot as usize].generation));
             }
         }
         self.resolve_touched();
@@ -159,22 +159,22 @@ impl Lanes {
             Entry::Vacant(entry) => entry,
         };
         let new = Lane { key, head: NONE, tail: NONE, in_flight: 0, stuck: false };
-        *entry.insert(place(&mut self.lanes, &mut self.free_lanes, new))
+        *entry.insert(allocate(&mut self.lanes, &mut self.free_lanes, new))
     }
 
     fn slot(&mut self, claimed: Claimed, lane: u32) -> u32 {
-        let round = self.free.last().map_or(0, |slot| self.slots[*slot as usize].round);
-        let new = Slot { claimed: Some(claimed), state: State::Queued, lane, next: NONE, round };
-        place(&mut self.slots, &mut self.free, new)
+        let generation = self.free.last().map_or(0, |slot| self.slots[*slot as usize].generation);
+        let new = Slot { claimed: Some(claimed), state: State::Queued, lane, next: NONE, generation };
+        allocate(&mut self.slots, &mut self.free, new)
     }
 
     /// The next batch: at most `events_max` events and, unless it is a single one, `bytes_max` bytes.
     pub fn next_batch(&mut self, events_max: usize, bytes_max: usize) -> Option<Batch> {
         let mut batch = Batch { slots: Vec::new(), events: Vec::new() };
         let mut bytes = 0;
-        while let Some(&(slot, round)) = self.ready.front() {
+        while let Some(&(slot, generation)) = self.ready.front() {
             let s = &mut self.slots[slot as usize];
-            let current = s.round == round && s.state == State::Queued;
+            let current = s.generation == generation && s.state == State::Queued;
             let Some(claimed) = s.claimed.as_ref().filter(|_| current) else {
                 self.ready.pop_front();
                 continue;
@@ -255,7 +255,7 @@ impl Lanes {
                 }
                 State::Again if idle => return self.restart(lane),
                 State::Queued if !self.pipelined && idle => {
-                    self.ready.push_back((head, self.slots[head as usize].round));
+                    self.ready.push_back((head, self.slots[head as usize].generation));
                     return;
                 }
                 _ => return,
@@ -292,9 +292,9 @@ impl Lanes {
         while slot != NONE {
             let s = &mut self.slots[slot as usize];
             s.state = State::Queued;
-            s.round = s.round.wrapping_add(1);
+            s.generation = s.generation.wrapping_add(1);
             if self.pipelined || slot == lane.head {
-                self.ready.push_back((slot, s.round));
+                self.ready.push_back((slot, s.generation));
             }
             slot = s.next;
         }
@@ -311,7 +311,7 @@ impl Lanes {
         let slot = l.head;
         let s = &mut self.slots[slot as usize];
         let claimed = s.claimed.take().expect("a slot in a lane is in use");
-        s.round = s.round.wrapping_add(1);
+        s.generation = s.generation.wrapping_add(1);
         l.head = s.next;
         if l.head == NONE {
             self.by_key.remove(&l.key);
@@ -325,7 +325,7 @@ impl Lanes {
 }
 
 /// Puts it where something was before, or at the end.
-fn place<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
+fn allocate<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
     if let Some(index) = free.pop() {
         all[index as usize] = new;
         return index;
@@ -340,15 +340,15 @@ pub(crate) struct KeyIsHash;
 
 /// See [`KeyIsHash`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SameHash(u64);
+pub(crate) struct IdentityHasher(u64);
 
 impl std::hash::BuildHasher for KeyIsHash {
-    type Hasher = SameHash;
-    fn build_hasher(&self) -> SameHash {
-        SameHash::default()
+    type Hasher = IdentityHasher;
+    fn build_hasher(&self) -> IdentityHasher {
+        IdentityHasher::default()
     }
 }
-impl std::hash::Hasher for SameHash {
+impl std::hash::Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

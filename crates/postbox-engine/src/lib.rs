@@ -5,17 +5,22 @@
 //! virtual time, and randomness comes from a seed. The engine that is simulated is the engine that runs.
 
 mod backlog;
-mod care;
 #[allow(missing_docs, reason = "a getter says what its field in EventParts says")]
 mod event;
 pub mod failpoint;
+mod held;
+mod histogram;
 mod lanes;
 mod log;
+mod log_source;
 mod message;
+mod meter;
 #[cfg(feature = "planted")]
 pub mod planted;
 #[cfg(not(feature = "planted"))]
 mod planted;
+mod poison;
+mod read_ahead;
 mod relay;
 mod retry;
 mod route;
@@ -26,12 +31,17 @@ mod source;
 mod stream;
 mod telemetry;
 
-pub use backlog::{Backlog, Changes, DeadPolicy, HeldChange, HeldState};
-pub use care::{Crashes, Hands};
+pub use backlog::Backlog;
 pub use event::{Event, EventParts, HeldId, PageBuilder, key_of, replay_key_of};
+pub use held::{DeadPolicy, HeldChange, HeldEvent, HeldPage, HeldQuery, HeldState, Loaded};
+pub use histogram::Histogram;
 pub use lanes::{Batch, Lanes, Outcome};
-pub use log::{HeldEvent, HeldPage, HeldQuery, Loaded, Log, LogPage, LogSource, repeated_max};
+pub use log::{Changes, Log, LogPage};
+pub use log_source::LogSource;
 pub use message::{Headers, Message};
+pub use meter::SourceMeter;
+pub use poison::{Crashes, Hands};
+pub use read_ahead::repeated_max;
 pub use relay::{Relay, RelayOptions, Stopped};
 pub use retry::{Retry, Rng};
 pub use route::{Envelope, Route, RouteError, Rule};
@@ -39,4 +49,4 @@ pub use share::{Closed, View};
 pub use sink::{Limits, SendError, SendErrorKind, Sink};
 pub use source::{Claim, ClaimLimit, Claimed, Letter, Settlement, Source, SourceError, SourceErrorKind, Verdict};
 pub use stream::{Group, Stream};
-pub use telemetry::{Counters, Histogram, Snapshot, SourceMeter, StreamCounters};
+pub use telemetry::{Counters, Snapshot, StreamCounters};

@@ -94,7 +94,7 @@ impl Headers {
     }
 
     /// Those that postbox has written.
-    pub(crate) fn own(&self) -> Headers {
+    pub(crate) fn only_reserved(&self) -> Headers {
         let mut own = Headers::with_capacity(self.0.len());
         self.iter().filter(|(name, _)| Headers::is_own(name)).for_each(|(name, value)| own.push(name, value));
         own

@@ -1,18 +1,18 @@
 //! The one loop: claim, lanes, send, settle. It holds the lease as long as it sends, and not a moment shorter.
 //! [`Relay::run`] is the outer loop, one [`Tenure`] per lease the inner one.
 
-mod patience;
-mod tenure;
+mod lease_term;
+mod timeout;
 
 use crate::planted::{self, Bug};
 use crate::telemetry::Counters;
 use crate::{ClaimLimit, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind};
+use lease_term::{End, LeaseTerm};
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tenure::{End, Tenure};
 use tokio::time::Instant;
 
 /// How a relay runs.
@@ -70,7 +70,7 @@ pub struct Relay<S, K> {
     options: RelayOptions,
     pub(crate) counters: Arc<Counters>,
     /// It begins where others have worked before: what the source refuses may pass by itself, and is an outage.
-    pub(crate) steadfast: bool,
+    pub(crate) retry_refused: bool,
 }
 
 /// How a relay ended without an error.
@@ -104,12 +104,12 @@ impl Stopped {
 /// How often a relay that stands by looks whether there is something for it to do.
 pub(crate) const STAND_BY_POLL: Duration = Duration::from_millis(250);
 /// How long a source that does not answer may keep a relay from ending: once for what is to be settled, once for the lease.
-pub(crate) const TELL_MAX: Duration = Duration::from_secs(3);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<S: Source, K: Sink> Relay<S, K> {
     /// Joins them; nothing happens before [`Relay::run`].
     pub fn new(source: Arc<S>, sink: Arc<K>, route: Route, options: RelayOptions) -> Relay<S, K> {
-        Relay { source, sink, route, options, counters: Arc::default(), steadfast: false }
+        Relay { source, sink, route, options, counters: Arc::default(), retry_refused: false }
     }
 
     /// The counters; they live on after the relay.
@@ -126,27 +126,27 @@ impl<S: Source, K: Sink> Relay<S, K> {
         let mut stop: Pin<&mut (dyn Future<Output = ()> + Send)> = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
         let (mut failures, stream) = (0, self.options.stream.clone());
-        self.counters.measured_by(self.source.meter());
+        self.counters.set_meter(self.source.meter());
         loop {
             self.sink.prepare();
             let acquired = tokio::select! {
                 biased; // a stop signal wins over a lease that comes at the same moment
-                () = &mut stop => return Ok(self.hand_over(Stopped::Clean).await),
+                () = &mut stop => return Ok(self.release_lease(Stopped::Clean).await),
                 acquired = self.source.acquire() => acquired,
             };
             let began = Instant::now();
             let end = match acquired {
-                Ok(proven) => Tenure::new(&self, proven, &mut rng).run(&mut stop).await,
+                Ok(valid_for) => LeaseTerm::new(&self, valid_for, &mut rng).run(&mut stop).await,
                 Err(error) => End::Lost(error),
             };
             self.counters.leading.store(false, Relaxed);
             self.counters.in_hand.store(0, Relaxed);
             self.counters.paused.store(false, Relaxed);
             let error = match end {
-                End::Stopped(stopped) => return Ok(self.hand_over(stopped).await),
+                End::Stopped(stopped) => return Ok(self.release_lease(stopped).await),
                 // Where it cannot be written down, this very source must go on: a new one would have the event sent again at once.
-                End::Halted => match tokio::time::timeout(TELL_MAX, self.source.write_down()).await {
-                    Ok(Ok(())) => return Ok(self.hand_over(Stopped::Clean).await),
+                End::Halted => match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await {
+                    Ok(Ok(())) => return Ok(self.release_lease(Stopped::Clean).await),
                     Ok(Err(error)) => error,
                     Err(_) => {
                         SourceError::new(SourceErrorKind::Unavailable, "could not write a dead event down: no answer")
@@ -157,7 +157,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             self.counters.failed(&error);
             Counters::add(&self.counters.failures, 1);
             match error.kind {
-                SourceErrorKind::Refused if !self.steadfast => return Err(error),
+                SourceErrorKind::Refused if !self.retry_refused => return Err(error),
                 SourceErrorKind::LeaseLost => tracing::warn!(%stream, "the lease is lost: standing by"),
                 SourceErrorKind::Refused | SourceErrorKind::Unavailable | SourceErrorKind::Disconnected => {
                     tracing::warn!(%stream, %error, "the source is out")
@@ -172,7 +172,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                     if planted::is(Bug::StopKeepsLease) {
                         return Ok(Stopped::Clean);
                     }
-                    return Ok(self.hand_over(Stopped::Clean).await);
+                    return Ok(self.release_lease(Stopped::Clean).await);
                 }
                 () = tokio::time::sleep(pause) => {}
             }
@@ -180,11 +180,11 @@ impl<S: Source, K: Sink> Relay<S, K> {
     }
 
     /// Failing to hand over costs the next relay a wait for the lease's end, nothing else.
-    async fn hand_over(&self, stopped: Stopped) -> Stopped {
-        let error = match tokio::time::timeout(TELL_MAX, self.source.release()).await {
+    async fn release_lease(&self, stopped: Stopped) -> Stopped {
+        let error = match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.release()).await {
             Ok(Ok(())) => return stopped,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("the source did not answer within {TELL_MAX:?}"),
+            Err(_) => format!("the source did not answer within {SHUTDOWN_TIMEOUT:?}"),
         };
         tracing::warn!(stream = %self.options.stream, %error, "the lease was not handed over; it ends by itself");
         if stopped == Stopped::Clean { Stopped::LeaseKept } else { stopped }

@@ -74,7 +74,13 @@ impl Retry {
 
     /// As [`Retry::verdict`], but no letter is given up that has not gone without its payload, for which it has as many
     /// attempts again.
-    pub(crate) fn letter(&self, before: u32, failing: Duration, error: &SendError, rng: &mut Rng) -> Verdict {
+    pub(crate) fn dead_letter_verdict(
+        &self,
+        before: u32,
+        failing: Duration,
+        error: &SendError,
+        rng: &mut Rng,
+    ) -> Verdict {
         let bare = self.bare_after();
         let retry = Retry { attempts_max: bare + self.attempts_max, ..self.clone() };
         match retry.verdict(before, failing, error, rng) {
@@ -131,7 +137,7 @@ mod tests {
             let retry = Retry { attempts_max, failing_max: Some(hour), ..Retry::default() };
             let mut before = 0;
             for expected in expected {
-                let attempts = match retry.letter(before, failing, &SendError::new(kind, "no"), &mut rng) {
+                let attempts = match retry.dead_letter_verdict(before, failing, &SendError::new(kind, "no"), &mut rng) {
                     Verdict::Retry { attempts, .. } => Some(attempts),
                     _ => None,
                 };

@@ -4,7 +4,7 @@
 
 mod envelope;
 
-use crate::care::ENDED;
+use crate::poison::ENDED;
 use crate::{Event, Headers, Letter, Message};
 use bytes::Bytes;
 use envelope::Texts;
@@ -20,15 +20,15 @@ const REASON_MAX: usize = 1_000;
 /// the rule says what becomes of it.
 #[derive(Clone, Debug)]
 pub struct Route {
-    rules: Vec<Compiled>,
-    names: Arc<Mutex<Names>>,
+    rules: Vec<CompiledRule>,
+    names: Arc<Mutex<NameCache>>,
     check: Option<Check>,
 }
 
 /// See [`Route::checked`].
 #[derive(Clone)]
-struct Check(Arc<Fits>);
-type Fits = dyn Fn(&Event) -> Result<(), String> + Send + Sync;
+struct Check(Arc<CheckFn>);
+type CheckFn = dyn Fn(&Event) -> Result<(), String> + Send + Sync;
 
 impl std::fmt::Debug for Check {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -132,7 +132,7 @@ impl Route {
     /// # Ok::<(), postbox_engine::RouteError>(())
     /// ```
     pub fn new(rules: Vec<Rule>) -> Result<Route, RouteError> {
-        let rules = rules.into_iter().map(Compiled::new).collect::<Result<_, _>>()?;
+        let rules = rules.into_iter().map(CompiledRule::new).collect::<Result<_, _>>()?;
         Ok(Route { rules, names: Arc::default(), check: None })
     }
 
@@ -156,7 +156,7 @@ impl Route {
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let texts = Texts::of(event);
         let rule = self.rules.iter().find(|rule| rule.matches(&texts, event.destination()));
-        if let Some(Compiled { topic: Topic::Nowhere, .. }) = rule {
+        if let Some(CompiledRule { topic: Topic::Ignored, .. }) = rule {
             return Ok(None);
         }
         if let Some(reason) = event.unreadable() {
@@ -166,7 +166,7 @@ impl Route {
             (Some(rule), own) if own.is_none() || rule.maps_destinations => match &rule.topic {
                 Topic::Fixed(topic) => topic.clone(),
                 Topic::Template { parts } => self.fill(parts, event, &texts)?,
-                Topic::Nowhere => return Ok(None),
+                Topic::Ignored => return Ok(None),
             },
             (_, Some(own)) => self.names().intern(|name| name.push_str(own)),
             (_, None) => {
@@ -186,13 +186,13 @@ impl Route {
     /// An event that is dead, for the topic of such: as it would have gone, and what became of it. One that cannot be routed
     /// goes with its payload alone, and one that ends relays without even that. `bare`: without its
     /// payload and the row's own headers, which may be refused there as well.
-    pub(crate) fn letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
-        let deadly = letter.reason.starts_with(ENDED);
-        let routed = if deadly { None } else { self.unchecked(event, false).ok().flatten() };
+    pub(crate) fn dead_letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
+        let poison = letter.reason.starts_with(ENDED);
+        let routed = if poison { None } else { self.unchecked(event, false).ok().flatten() };
         let (from, mut message) = match routed {
             Some(message) => (Some(message.destination.clone()), message),
             None => {
-                let body = deadly.then(Bytes::new);
+                let body = poison.then(Bytes::new);
                 let mut plain =
                     Message { event: event.clone(), destination: topic.clone(), headers: Headers::default(), body };
                 let id = plain.id_text();
@@ -202,7 +202,7 @@ impl Route {
         };
         if bare {
             message.body = Some(Bytes::new());
-            message.headers = message.headers.own(); // a name that the sink refuses was in the row
+            message.headers = message.headers.only_reserved(); // a name that the sink refuses was in the row
         }
         // Some sinks carry no line break in a header.
         let reason: String =
@@ -219,14 +219,14 @@ impl Route {
     pub fn fixed_topics(&self) -> impl Iterator<Item = &str> {
         self.rules.iter().filter_map(|rule| match &rule.topic {
             Topic::Fixed(topic) => Some(&**topic),
-            Topic::Template { .. } | Topic::Nowhere => None,
+            Topic::Template { .. } | Topic::Ignored => None,
         })
     }
 
     /// What each topic that depends on the event has in any case: its text without the placeholders. For the same checks.
     pub fn topic_texts(&self) -> impl Iterator<Item = String> {
         self.rules.iter().filter_map(|rule| match &rule.topic {
-            Topic::Fixed(_) | Topic::Nowhere => None,
+            Topic::Fixed(_) | Topic::Ignored => None,
             Topic::Template { parts } => Some(parts.iter().filter_map(Part::fixed).collect()),
         })
     }
@@ -252,14 +252,14 @@ impl Route {
         }))
     }
 
-    fn names(&self) -> std::sync::MutexGuard<'_, Names> {
+    fn names(&self) -> std::sync::MutexGuard<'_, NameCache> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A rule, ready for use.
 #[derive(Clone, Debug)]
-struct Compiled {
+struct CompiledRule {
     aggregate_type: Pattern,
     event_type: Pattern,
     /// `None`: no matter whether the event has one.
@@ -270,11 +270,11 @@ struct Compiled {
     envelope: Envelope,
 }
 
-impl Compiled {
-    fn new(rule: Rule) -> Result<Compiled, RouteError> {
-        let topic = if rule.ignore { Topic::nowhere(rule.topic)? } else { Topic::new(rule.topic)? };
+impl CompiledRule {
+    fn new(rule: Rule) -> Result<CompiledRule, RouteError> {
+        let topic = if rule.ignore { Topic::ignored(rule.topic)? } else { Topic::new(rule.topic)? };
         let filled_in = matches!(&topic, Topic::Template { parts } if parts.contains(&Part::Destination));
-        Ok(Compiled {
+        Ok(CompiledRule {
             maps_destinations: rule.destination.is_some() || filled_in,
             aggregate_type: Pattern::new(rule.aggregate_type),
             event_type: Pattern::new(rule.event_type),
@@ -335,7 +335,7 @@ impl Pattern {
 enum Topic {
     Fixed(Arc<str>),
     Template { parts: Vec<Part> },
-    Nowhere,
+    Ignored,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -365,9 +365,9 @@ impl Part {
 }
 
 impl Topic {
-    fn nowhere(topic: String) -> Result<Topic, RouteError> {
+    fn ignored(topic: String) -> Result<Topic, RouteError> {
         if topic.is_empty() {
-            return Ok(Topic::Nowhere);
+            return Ok(Topic::Ignored);
         }
         Err(RouteError::BadTopic { topic, reason: "stands beside `ignore = true`: take one of them away".into() })
     }
@@ -403,7 +403,7 @@ impl Topic {
 
 /// Destinations seen lately, so that events of one destination share one string.
 #[derive(Debug, Default)]
-struct Names {
+struct NameCache {
     buffer: String,
     known: HashSet<Arc<str>>,
 }
@@ -411,7 +411,7 @@ struct Names {
 /// More destinations than most streams have; at Kafka's 249 characters a name the cache stays below 300 kB.
 const NAMES_MAX: usize = 1024;
 
-impl Names {
+impl NameCache {
     fn intern(&mut self, write: impl FnOnce(&mut String)) -> Arc<str> {
         self.buffer.clear();
         write(&mut self.buffer);

@@ -1,15 +1,15 @@
 //! The numbers that a service gives an aggregate's events, as they come from the log: one that counts wrongly is told.
 
 /// Aggregates whose last number is known; another may take one's place.
-const PLACES: usize = 1 << 14;
+const SLOTS: usize = 1 << 14;
 
 /// What is odd about a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Oddity {
+pub(crate) enum Anomaly {
     /// Some before it did not come.
     Gap,
     /// It is not above one that came before.
-    Back,
+    Regression,
 }
 
 /// By key, each with its last number; empty until there is one.
@@ -18,20 +18,20 @@ pub(crate) struct Sequences(Vec<(u64, i64)>);
 
 impl Sequences {
     /// The next event of this key has this number.
-    pub(crate) fn next(&mut self, key: u64, seq: i64) -> Option<Oddity> {
+    pub(crate) fn next(&mut self, key: u64, seq: i64) -> Option<Anomaly> {
         if self.0.is_empty() {
-            self.0.resize(PLACES, (0, 0));
+            self.0.resize(SLOTS, (0, 0));
         }
-        let place = &mut self.0[key as usize % PLACES];
-        let (known, last) = std::mem::replace(place, (key, seq));
+        let slot = &mut self.0[key as usize % SLOTS];
+        let (known, last) = std::mem::replace(slot, (key, seq));
         if known != key {
             return None;
         }
-        place.1 = seq.max(last);
+        slot.1 = seq.max(last);
         match seq.checked_sub(last) {
             Some(1) => None,
-            Some(2..) => Some(Oddity::Gap),
-            _ => Some(Oddity::Back),
+            Some(2..) => Some(Anomaly::Gap),
+            _ => Some(Anomaly::Regression),
         }
     }
 }
@@ -42,12 +42,15 @@ mod tests {
 
     #[test]
     fn gaps_and_numbers_that_go_back_are_odd_and_a_first_one_never_is() {
-        let (mut sequences, other) = (Sequences::default(), 7 + PLACES as u64);
+        let (mut sequences, other) = (Sequences::default(), 7 + SLOTS as u64);
         let mut next = |key, seqs: &[i64]| seqs.iter().map(|seq| sequences.next(key, *seq)).collect::<Vec<_>>();
-        use Oddity::{Back, Gap};
-        assert_eq!(next(7, &[5, 6, 9, 9, 8, 10, 11]), [None, None, Some(Gap), Some(Back), Some(Back), None, None]);
+        use Anomaly::{Gap, Regression};
+        assert_eq!(
+            next(7, &[5, 6, 9, 9, 8, 10, 11]),
+            [None, None, Some(Gap), Some(Regression), Some(Regression), None, None]
+        );
         assert_eq!(next(8, &[1, 2]), [None, None]);
-        assert_eq!(next(other, &[1, 1]), [None, Some(Back)], "it takes the place of 7");
+        assert_eq!(next(other, &[1, 1]), [None, Some(Regression)], "it takes the place of 7");
         assert_eq!(next(7, &[1]), [None], "which is forgotten");
     }
 }

@@ -2,7 +2,7 @@
 //! moves by a clean stop here and a start elsewhere; the others go on meanwhile.
 
 use crate::planted::{self, Bug};
-use crate::relay::{STAND_BY_POLL, TELL_MAX};
+use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};
 use crate::share::{Closed, View};
 use crate::telemetry::StreamCounters;
 use crate::{ClaimLimit, Relay, RelayOptions, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Stopped};
@@ -41,7 +41,7 @@ pub struct Stream<G, K> {
 }
 
 /// A shard at work.
-struct AtWork {
+struct RunningShard {
     shards: u16,
     /// Dropped, it stops the relay cleanly.
     stop: Option<oneshot::Sender<()>>,
@@ -66,17 +66,17 @@ impl<G: Group, K: Sink> Stream<G, K> {
     /// # Errors
     /// A source error of kind `Refused` before anything has worked: an operator must act. Then it may be run again.
     pub async fn run(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
-        self.counters.refused_by(None);
-        let outcome = self.work(stop).await;
-        self.counters.refused_by(outcome.as_ref().err());
+        self.counters.set_refused(None);
+        let outcome = self.supervise(stop).await;
+        self.counters.set_refused(outcome.as_ref().err());
         outcome
     }
 
-    async fn work(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
+    async fn supervise(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         let mut stop = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
-        let (mut at_work, mut relays) = (BTreeMap::new(), JoinSet::new());
-        let (mut looks, mut failures, mut look_at) = (0u64, 0, Instant::now());
+        let (mut running, mut relays) = (BTreeMap::new(), JoinSet::new());
+        let (mut polls, mut failures, mut poll_at) = (0u64, 0, Instant::now());
         let mut outcome = Ok(Stopped::Clean);
         loop {
             tokio::select! {
@@ -84,7 +84,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                 () = &mut stop => break,
                 Some(ended) = relays.join_next() => {
                     let (shard, ended): Ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-                    at_work.remove(&shard);
+                    running.remove(&shard);
                     match ended {
                         Ok(Stopped::Abandoned { in_flight }) => tracing::warn!(
                             stream = %self.options.stream, shard, in_flight,
@@ -97,27 +97,27 @@ impl<G: Group, K: Sink> Stream<G, K> {
                         }
                     }
                 }
-                view = async { sleep_until(look_at).await; self.group.look().await } => match view {
+                view = async { sleep_until(poll_at).await; self.group.look().await } => match view {
                     Ok(view) => {
-                        (looks, failures) = (looks + 1, 0);
-                        self.serve(&view, looks > 1, &mut at_work, &mut relays);
-                        look_at = Instant::now() + again(&view);
+                        (polls, failures) = (polls + 1, 0);
+                        self.rebalance(&view, polls > 1, &mut running, &mut relays);
+                        poll_at = Instant::now() + poll_interval(&view);
                     }
                     Err(error) => {
                         self.counters.failed(&error);
-                        if error.kind == SourceErrorKind::Refused && looks == 0 {
+                        if error.kind == SourceErrorKind::Refused && polls == 0 {
                             return Err(error);
                         }
                         failures += 1;
-                        if at_work.is_empty() {
+                        if running.is_empty() {
                             tracing::warn!(stream = %self.options.stream, %error, "the source is out");
                         } // else the relays say so
-                        look_at = Instant::now() + self.options.retry.outage_pause(failures, &mut rng);
+                        poll_at = Instant::now() + self.options.retry.outage_pause(failures, &mut rng);
                     }
                 },
             }
         }
-        at_work.clear();
+        running.clear();
         let drained = async {
             while let Some(ended) = relays.join_next().await {
                 let (_, ended): Ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
@@ -126,13 +126,19 @@ impl<G: Group, K: Sink> Stream<G, K> {
             outcome
         };
         // Said before all is drained: others take each shard as it comes free, and not when the slowest does.
-        let leaving = tokio::time::timeout(TELL_MAX, self.group.leave()); // unsaid, it counts as dead in a while
+        let leaving = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.group.leave()); // unsaid, it counts as dead in a while
         tokio::join!(drained, leaving).0
     }
 
     /// Starts and stops relays, so that those of this process's share are at work.
-    fn serve(&self, view: &View, steadfast: bool, at_work: &mut BTreeMap<u16, AtWork>, relays: &mut JoinSet<Ended>) {
-        if self.counters.close(view.closed) && view.closed == Some(Closed::Halted) {
+    fn rebalance(
+        &self,
+        view: &View,
+        retry_refused: bool,
+        running: &mut BTreeMap<u16, RunningShard>,
+        relays: &mut JoinSet<Ended>,
+    ) {
+        if self.counters.set_closed(view.closed) && view.closed == Some(Closed::Halted) {
             tracing::warn!(stream = %self.options.stream, "halted: an event is dead, and nothing is sent before it is sent again or discarded");
         }
         if view.closed == Some(Closed::Halted) && planted::is(Bug::HaltIgnored) {
@@ -141,26 +147,26 @@ impl<G: Group, K: Sink> Stream<G, K> {
         self.sink.prepare(); // also where all are at work elsewhere: this process may be next
         let shards = u16::try_from(view.owners.len()).expect("a stream has few shards");
         let share = view.share();
-        for (shard, relay) in at_work.iter_mut() {
+        for (shard, relay) in running.iter_mut() {
             if relay.shards != shards || !share.contains(shard) {
                 relay.stop = None;
             }
         }
         for shard in share {
             // One that is being stopped is started again when it has ended, if it is still ours by then.
-            at_work.entry(shard).or_insert_with(|| {
+            running.entry(shard).or_insert_with(|| {
                 let (stop, stopped) = oneshot::channel::<()>();
-                let relay = self.relay(shard, shards, steadfast);
+                let relay = self.relay(shard, shards, retry_refused);
                 relays.spawn(self.group.run(async move {
                     let stopped = async { drop(stopped.await) }; // an error means that `stop` was dropped
                     (shard, relay.run(stopped).await)
                 }));
-                AtWork { shards, stop: Some(stop) }
+                RunningShard { shards, stop: Some(stop) }
             });
         }
     }
 
-    fn relay(&self, shard: u16, shards: u16, steadfast: bool) -> Relay<G::Source, K> {
+    fn relay(&self, shard: u16, shards: u16, retry_refused: bool) -> Relay<G::Source, K> {
         let RelayOptions { ref stream, events_max, bytes_max, seed, .. } = self.options;
         let options = RelayOptions {
             stream: if shards == 1 { stream.clone() } else { format!("{stream}/{shard}").into() },
@@ -171,18 +177,18 @@ impl<G: Group, K: Sink> Stream<G, K> {
         };
         let source = Arc::new(self.group.source(shard, shards, options.hand()));
         let mut relay = Relay::new(source, self.sink.clone(), self.route.clone(), options);
-        (relay.counters, relay.steadfast) = (self.counters.shard(shard), steadfast);
+        (relay.counters, relay.retry_refused) = (self.counters.shard(shard), retry_refused);
         relay
     }
 }
 
 /// One that comes, and a stream that is to be divided anew, wait so long at most for who is alone.
-const ALONE_POLL: Duration = Duration::from_secs(5);
+const SINGLE_RELAY_POLL: Duration = Duration::from_secs(5);
 
 /// When to look again. Who is alone only has to say that it lives; others wait for shards that come free.
-fn again(view: &View) -> Duration {
+fn poll_interval(view: &View) -> Duration {
     match view.relays {
-        0 | 1 if !view.owners.is_empty() => ALONE_POLL.min(view.lives / 2),
+        0 | 1 if !view.owners.is_empty() => SINGLE_RELAY_POLL.min(view.lives / 2),
         _ => STAND_BY_POLL.min(view.lives / 2),
     }
 }

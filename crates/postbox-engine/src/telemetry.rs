@@ -1,11 +1,7 @@
 //! What the relay counts. Read by the command line, metrics and tests; never by the engine's decisions.
 
-mod histogram;
-mod meter;
-
-pub use histogram::Histogram;
-pub use meter::SourceMeter;
-
+use crate::histogram::Histogram;
+use crate::meter::{REFUSED_MAX, SourceMeter};
 use crate::share::Closed;
 use crate::{Claimed, Outcome, SourceError};
 use std::collections::BTreeMap;
@@ -62,9 +58,6 @@ pub struct Counters {
     refused: Mutex<Vec<(u64, bool)>>,
 }
 
-/// So many keys tell a destination that refuses all from one poisoned key.
-pub(crate) const REFUSED_MAX: usize = 8;
-
 /// The counters at one moment.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 pub struct Snapshot {
@@ -120,7 +113,7 @@ impl Counters {
         locked(&self.source).clone()
     }
 
-    pub(crate) fn measured_by(&self, meter: Arc<SourceMeter>) {
+    pub(crate) fn set_meter(&self, meter: Arc<SourceMeter>) {
         *locked(&self.source) = meter;
     }
 
@@ -147,7 +140,7 @@ impl Counters {
             paused: self.paused.load(Relaxed),
             last_error: locked(&self.last_error).clone(),
             sequence_gaps: get(&self.source().gaps),
-            sequence_returns: get(&self.source().backs),
+            sequence_returns: get(&self.source().regressions),
             refused_keys: self.refused_keys(),
             waiting_keys: locked(&self.refused).iter().filter(|(_, waits)| *waits).count(),
         }
@@ -233,7 +226,7 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub struct StreamCounters {
     /// Of what no shard does: only `failures` and `last_error` are used.
-    own: Counters,
+    membership: Counters,
     shards: Mutex<BTreeMap<u16, Arc<Counters>>>,
     closed: Mutex<Option<Closed>>,
     refused: AtomicBool,
@@ -242,7 +235,7 @@ pub struct StreamCounters {
 impl StreamCounters {
     /// All of them together.
     pub fn snapshot(&self) -> Snapshot {
-        self.shards().iter().fold(self.own.snapshot(), |sum, (_, counters)| sum.and(counters.snapshot()))
+        self.shards().iter().fold(self.membership.snapshot(), |sum, (_, counters)| sum.and(counters.snapshot()))
     }
 
     /// Of each shard that this process ever served.
@@ -253,7 +246,7 @@ impl StreamCounters {
     /// Of the looks which shards this process should serve; `leading` when it has any.
     pub fn membership(&self) -> Snapshot {
         let leading = self.shards().iter().any(|(_, counters)| counters.leading.load(Relaxed));
-        Snapshot { leading, ..self.own.snapshot() }
+        Snapshot { leading, ..self.membership.snapshot() }
     }
 
     /// Why nobody may serve the stream, as the last look had it.
@@ -266,22 +259,22 @@ impl StreamCounters {
         self.refused.load(Relaxed)
     }
 
-    pub(crate) fn refused_by(&self, error: Option<&SourceError>) {
+    pub(crate) fn set_refused(&self, error: Option<&SourceError>) {
         if let Some(error) = error {
-            self.own.failed(error);
+            self.membership.failed(error);
         }
         self.refused.store(error.is_some(), Relaxed);
     }
 
     /// True: that is news.
-    pub(crate) fn close(&self, why: Option<Closed>) -> bool {
+    pub(crate) fn set_closed(&self, why: Option<Closed>) -> bool {
         std::mem::replace(&mut *locked(&self.closed), why) != why
     }
 
     /// Such a look failed.
     pub(crate) fn failed(&self, error: &dyn std::fmt::Display) {
-        self.own.failed(error);
-        Counters::add(&self.own.failures, 1);
+        self.membership.failed(error);
+        Counters::add(&self.membership.failures, 1);
     }
 
     pub(crate) fn shard(&self, shard: u16) -> Arc<Counters> {

@@ -40,14 +40,14 @@ impl<'a> Texts<'a> {
 
 /// The event's fields as headers, but only those that say something: each header costs at the broker.
 pub(super) fn plain(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    plain_and(event, texts, replay, 0)
+    plain_with_capacity(event, texts, replay, 0)
 }
 
 /// With room for so many bytes more.
-fn plain_and(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Built<Headers> {
+fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Built<Headers> {
     let seq = event.aggregate_seq();
-    let odd = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
-    let mut headers = texts.buffer(more + if odd { 256 + texts.media_type.len() } else { 128 });
+    let has_optional = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
+    let mut headers = texts.buffer(more + if has_optional { 256 + texts.media_type.len() } else { 128 });
     headers.push("event_id", &uuid_text(event.event_id()));
     headers.push("event_type", texts.event_type.as_bytes());
     headers.push("aggregate_type", texts.aggregate_type.as_bytes());
@@ -63,13 +63,13 @@ fn plain_and(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Bui
     if replay {
         headers.push("replay", b"true");
     }
-    own_headers(texts.headers, &mut headers)?;
+    push_row_headers(texts.headers, &mut headers)?;
     Ok(headers)
 }
 
 /// As Debezium's outbox event router sends an event: its id in the header `id`. What `plain` has stays beside it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    let mut headers = plain_and(event, texts, replay, 48)?;
+    let mut headers = plain_with_capacity(event, texts, replay, 48)?;
     if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
         return Err(RouteError::BadHeaders(format!("the name {own:?} is postbox's own under envelope = \"debezium\"")));
     }
@@ -96,7 +96,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
         headers.push("ce_replay", b"true");
     }
     headers.push("content-type", texts.media_type.as_bytes());
-    own_headers(texts.headers, &mut headers)?;
+    push_row_headers(texts.headers, &mut headers)?;
     Ok(headers)
 }
 
@@ -104,7 +104,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
 pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<(Headers, Option<Bytes>)> {
     let mut headers = texts.buffer(64);
     headers.push("content-type", b"application/cloudevents+json");
-    own_headers(texts.headers, &mut headers)?;
+    push_row_headers(texts.headers, &mut headers)?;
 
     let payload = event.payload().unwrap_or_default();
     let mut out = String::with_capacity(payload.len() * 4 / 3 + 256 + event.aggregate_id().len());
@@ -158,13 +158,13 @@ fn embeddable<'a>(media_type: &str, payload: &'a [u8]) -> Option<&'a str> {
 /// What the writer calls the request or process that an event belongs to, for people; `None` where it says nothing of it.
 pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     let mut headers = Headers::default();
-    own_headers(event.headers(), &mut headers).ok()?;
+    push_row_headers(event.headers(), &mut headers).ok()?;
     let id = headers.get("correlation_id").or_else(|| headers.get("correlation-id"))?;
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
 /// The row's own headers, in their order.
-fn own_headers(text: &str, into: &mut Headers) -> Built<()> {
+fn push_row_headers(text: &str, into: &mut Headers) -> Built<()> {
     if text.is_empty() || text == "{}" {
         return Ok(());
     }

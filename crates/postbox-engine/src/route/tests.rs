@@ -321,7 +321,7 @@ fn a_dead_letter_goes_whatever_is_wrong_with_its_event() {
         let parts =
             EventParts { event_type, payload: Some(b"1"), headers: r#"{"host": "x"}"#, ..EventParts::default() };
         let letter = Letter { reason: reason.into(), attempts: 2 };
-        let message = route.letter(&Event::new(&parts), &letter, "dead".into(), again);
+        let message = route.dead_letter(&Event::new(&parts), &letter, "dead".into(), again);
         assert_eq!((&*message.destination, message.headers.get("dead-attempts")), ("dead", Some(&b"2"[..])));
         assert!(message.headers.get("event_id").is_some());
         assert!(!again || message.headers.get("host").is_none(), "no sink of HTTP would take it");

@@ -1,11 +1,11 @@
 //! One tenure of the lease: everything in hand belongs to it and is forgotten with it.
 
-use super::patience::Patience;
-use super::{Relay, Stopped, TELL_MAX};
-use crate::care::{ALONE_MAX, ENDED};
+use super::timeout::AdaptiveTimeout;
+use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
 use crate::failpoint::{self, Failpoint};
 use crate::message::uuid_text;
 use crate::planted::{self, Bug};
+use crate::poison::{ENDED, POISON_CRASHES};
 use crate::route::correlation_id;
 use crate::telemetry::Counters;
 use crate::{
@@ -23,11 +23,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 /// How often the log tells of events that are tried again, while that goes on.
-const RETRIES_TOLD: Duration = Duration::from_secs(10);
+const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// After a renewal that failed: several tries fit into the shortest lease.
-const RENEW_PAUSE: Duration = Duration::from_millis(250);
+const RENEW_BACKOFF: Duration = Duration::from_millis(250);
 /// Until a dead letter is tried again whose destination may be out.
-const LETTER_PAUSE: Duration = Duration::from_secs(30);
+const DEAD_LETTER_BACKOFF: Duration = Duration::from_secs(30);
 
 pub(super) enum End {
     Stopped(Stopped),
@@ -40,7 +40,7 @@ pub(super) enum End {
 type Sent = (Batch, Instant, Result<Vec<Result<(), SendError>>, Duration>);
 type Waiting<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
 
-pub(super) struct Tenure<'a, S, K> {
+pub(super) struct LeaseTerm<'a, S, K> {
     relay: &'a Relay<S, K>,
     rng: &'a mut Rng,
     lanes: Lanes,
@@ -58,24 +58,24 @@ pub(super) struct Tenure<'a, S, K> {
     renew_at: Instant,
     /// Outages of the destination in a row; while there are any, one batch at a time probes it.
     outages: u32,
-    patience: Patience,
+    send_timeout: AdaptiveTimeout,
     paused_until: Option<Instant>,
     draining: Option<Instant>,
     /// An event is dead, and the stream halts for it.
     halted: bool,
     /// Verdicts of retry that the log has not told of, and when it did last.
     retries: usize,
-    retries_told: Option<Instant>,
+    retries_logged_at: Option<Instant>,
 }
 
-impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
-    pub(super) fn new(relay: &'a Relay<S, K>, proven: Duration, rng: &'a mut Rng) -> Self {
+impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
+    pub(super) fn new(relay: &'a Relay<S, K>, valid_for: Duration, rng: &'a mut Rng) -> Self {
         relay.counters.leading.store(true, Relaxed);
         Counters::add(&relay.counters.tenures, 1);
         tracing::info!(stream = %relay.options.stream, "the lease is ours");
         relay.source.trouble(None);
         let now = Instant::now();
-        let mut tenure = Tenure {
+        let mut term = LeaseTerm {
             lanes: Lanes::new(relay.sink.limits().keeps_key_order),
             relay,
             rng,
@@ -88,21 +88,21 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
             send_until: now,
             renew_at: now,
             outages: 0,
-            patience: Patience::new(relay.options.send_timeout),
+            send_timeout: AdaptiveTimeout::new(relay.options.send_timeout),
             paused_until: None,
             draining: None,
             halted: false,
             retries: 0,
-            retries_told: None,
+            retries_logged_at: None,
         };
-        tenure.proven(now, proven);
-        tenure
+        term.set_deadlines(now, valid_for);
+        term
     }
 
     /// The lease holds for `proven` from `now`: stop sending a tenth before its end, renew after a third.
-    fn proven(&mut self, now: Instant, proven: Duration) {
-        self.send_until = now + proven * 9 / 10;
-        self.renew_at = now + proven / 3;
+    fn set_deadlines(&mut self, now: Instant, valid_for: Duration) {
+        self.send_until = now + valid_for * 9 / 10;
+        self.renew_at = now + valid_for / 3;
     }
 
     pub(super) async fn run(mut self, stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
@@ -139,12 +139,12 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
         };
         // What came back in time need not be sent again. Failing here costs duplicates, nothing else.
         let (settling, unsettled) = (&mut self.settling, &mut self.unsettled);
-        let told = async {
+        let settles = async {
             while let Some(settled) = settling.next().await {
                 *unsettled -= settled.ok().and_then(Result::ok).unwrap_or_default();
             }
         };
-        let _ = tokio::time::timeout(TELL_MAX, told).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, settles).await;
         *in_flight += self.unsettled;
         end
     }
@@ -187,8 +187,8 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
         if settlements.is_empty() {
             return;
         }
-        count(&self.relay.counters, &settlements);
-        let (source, sent, n) = (self.relay.source.clone(), self.sent, outcomes(&settlements));
+        count_verdicts(&self.relay.counters, &settlements);
+        let (source, sent, n) = (self.relay.source.clone(), self.sent, count_outcomes(&settlements));
         self.unsettled += n;
         let mut settle = Box::pin(async move { source.settle(&settlements, sent).await.map(|()| n) });
         let polled = if late { Poll::Pending } else { poll_fn(|cx| Poll::Ready(settle.as_mut().poll(cx))).await };
@@ -200,8 +200,8 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
 
     /// The clock is looked at here too: the process may have stood still since the last step.
     fn may_send(&self) -> bool {
-        let proven = Instant::now() < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
-        proven && self.paused_until.is_none() && self.draining.is_none() && !self.halted
+        let lease_valid = Instant::now() < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
+        lease_valid && self.paused_until.is_none() && self.draining.is_none() && !self.halted
     }
 
     /// Routes and sends one batch. What cannot be routed, and what goes nowhere, is decided at once.
@@ -232,7 +232,7 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
                 Err(error) => {
                     self.relay.counters.failed(&error);
                     let verdict = Verdict::Dead { attempts: claimed.attempts, error: error.into() };
-                    self.tell(claimed, &verdict);
+                    self.report_failure(claimed, &verdict);
                     dead.insert(key);
                     unsent.push(n);
                     outcomes.push(Outcome::Verdict(verdict));
@@ -247,7 +247,7 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
             return;
         }
         Counters::add(&self.relay.counters.sends, 1);
-        let timeout = self.patience.timeout();
+        let timeout = self.send_timeout.timeout();
         let sink = self.relay.sink.clone();
         let sent = Instant::now();
         let mut send: Pin<Box<dyn Future<Output = Sent> + Send>> = Box::pin(async move {
@@ -263,14 +263,14 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
 
     /// As it is to be sent; `None` where it goes nowhere; or why it cannot be.
     fn message(&self, claimed: &Claimed) -> Result<Option<Message>, String> {
-        if claimed.crashes >= ALONE_MAX {
+        if claimed.crashes >= POISON_CRASHES {
             let times = claimed.crashes;
             return Err(format!("{ENDED} {times} times without a word while it sent this event and no other"));
         }
         if let Some(letter) = &claimed.letter {
             let topic = self.relay.options.dead_topic.clone(); // none any more: nobody wants it
             let bare = claimed.attempts >= self.relay.options.retry.bare_after();
-            return Ok(topic.map(|topic| self.relay.route.letter(&claimed.event, letter, topic, bare)));
+            return Ok(topic.map(|topic| self.relay.route.dead_letter(&claimed.event, letter, topic, bare)));
         }
         self.relay.route.message(&claimed.event, claimed.replay).map_err(|error| error.to_string())
     }
@@ -278,7 +278,7 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
     fn complete(&mut self, (batch, sent, results): Sent) {
         self.sent = self.sent.max(sent);
         let results = results.unwrap_or_else(|timeout| {
-            self.patience.timed_out(timeout);
+            self.send_timeout.timed_out(timeout);
             let unknown =
                 SendError::new(SendErrorKind::Unknown, format!("no outcome within the send timeout, {timeout:?}"));
             batch.events.iter().map(|_| Err(unknown.clone())).collect()
@@ -302,13 +302,13 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
                 Err(mut error) => {
                     // Nobody waits for a letter, and the stream least of all.
                     if claimed.letter.is_some() && error.kind == SendErrorKind::Doubtful {
-                        (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(LETTER_PAUSE));
+                        (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(DEAD_LETTER_BACKOFF));
                     }
                     self.relay.counters.failed(&error);
                     let retry = &self.relay.options.retry;
-                    let verdict = if claimed.letter.is_some() { Retry::letter } else { Retry::verdict };
+                    let verdict = if claimed.letter.is_some() { Retry::dead_letter_verdict } else { Retry::verdict };
                     let verdict = verdict(retry, claimed.attempts, claimed.failing, &error, self.rng);
-                    self.tell(claimed, &verdict);
+                    self.report_failure(claimed, &verdict);
                     answered |= !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
                     if error.kind == SendErrorKind::Doubtful {
                         outage = Some(error);
@@ -323,7 +323,7 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
         match outage {
             Some(error) => self.pause(&error),
             None if answered => {
-                self.patience.answered(sent.elapsed());
+                self.send_timeout.answered(sent.elapsed());
                 if self.outages > 0 {
                     self.outages = 0;
                     self.relay.source.trouble(None);
@@ -334,7 +334,7 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
     }
 
     /// Who reads the log alone must learn of trouble too: of each event that is dead, and at times of those tried again.
-    fn tell(&mut self, claimed: &Claimed, verdict: &Verdict) {
+    fn report_failure(&mut self, claimed: &Claimed, verdict: &Verdict) {
         let (id, stream) = (uuid_text(claimed.event.event_id()), &self.relay.options.stream);
         let event_id = std::str::from_utf8(&id).unwrap_or_default();
         if claimed.letter.is_none() {
@@ -345,15 +345,15 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
             Verdict::Dead { attempts, error } => {
                 let first = claimed.letter.is_none() && !claimed.replay;
                 self.halted |= self.relay.options.halts && first && self.draining.is_none();
-                let (aggregate, correlation_id) = names(&claimed.event);
+                let (aggregate, correlation_id) = log_fields(&claimed.event);
                 tracing::warn!(%stream, event_id, aggregate, correlation_id, attempts, %error, "an event is dead");
             }
             Verdict::Retry { error, .. } => {
                 self.retries += 1;
-                if self.retries_told.is_none_or(|at| at.elapsed() >= RETRIES_TOLD) {
-                    let (aggregate, correlation_id) = names(&claimed.event);
+                if self.retries_logged_at.is_none_or(|at| at.elapsed() >= RETRY_LOG_INTERVAL) {
+                    let (aggregate, correlation_id) = log_fields(&claimed.event);
                     tracing::warn!(%stream, retries = self.retries, event_id, aggregate, correlation_id, %error, "held, to be tried again");
-                    (self.retries, self.retries_told) = (0, Some(Instant::now()));
+                    (self.retries, self.retries_logged_at) = (0, Some(Instant::now()));
                 }
             }
             Verdict::Published | Verdict::Release => {}
@@ -396,12 +396,12 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
             renewed = ready(&mut self.renewing) => {
                 self.renewing = None;
                 match renewed {
-                    Ok(proven) => self.proven(Instant::now(), proven),
+                    Ok(valid_for) => self.set_deadlines(Instant::now(), valid_for),
                     // What was proven before still is; `send_until` ends the tenure if no other try succeeds.
                     Err(error) if error.kind == SourceErrorKind::Unavailable => {
                         tracing::warn!(stream = %self.relay.options.stream, %error, "the lease was not renewed: trying again");
                         self.relay.counters.failed(&error);
-                        self.renew_at = Instant::now() + RENEW_PAUSE;
+                        self.renew_at = Instant::now() + RENEW_BACKOFF;
                     }
                     Err(error) => return Err(error),
                 }
@@ -420,8 +420,8 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
                     self.drain();
                 }
             }
-            () = at(self.draining) => return Ok(Some(self.abandoned())),
-            () = at(self.paused_until) => self.paused_until = None,
+            () = sleep_until_some(self.draining) => return Ok(Some(self.abandoned())),
+            () = sleep_until_some(self.paused_until) => self.paused_until = None,
             claim = ready(&mut self.claiming) => {
                 self.claiming = None;
                 let claim = claim?;
@@ -434,12 +434,12 @@ impl<'a, S: Source, K: Sink> Tenure<'a, S, K> {
 }
 
 /// Its aggregate, and its correlation id where it has one.
-fn names(event: &Event) -> (String, Option<String>) {
+fn log_fields(event: &Event) -> (String, Option<String>) {
     (format!("{}/{}", event.aggregate_type(), event.aggregate_id()), correlation_id(event))
 }
 
 /// How many of them tell what became of an event that was sent.
-fn outcomes(settlements: &[Settlement]) -> usize {
+fn count_outcomes(settlements: &[Settlement]) -> usize {
     settlements.iter().filter(|s| s.verdict != Verdict::Release).count()
 }
 
@@ -449,15 +449,15 @@ fn is_outage(kind: SendErrorKind) -> bool {
 }
 
 async fn send_all<K: Sink>(sink: &K, messages: &[Message]) -> Vec<Result<(), SendError>> {
-    let all = |kind, told: SourceError| vec![Err(SendError::new(kind, told.message)); messages.len()];
-    if let Err(told) = failpoint::pass(Failpoint::Sending) {
-        return all(SendErrorKind::Unavailable, told);
+    let all = |kind, injected: SourceError| vec![Err(SendError::new(kind, injected.message)); messages.len()];
+    if let Err(injected) = failpoint::pass(Failpoint::Sending) {
+        return all(SendErrorKind::Unavailable, injected);
     }
     let results = sink.send(messages).await;
     assert_eq!(results.len(), messages.len(), "a sink returns one outcome per message");
     match failpoint::pass(Failpoint::Sent) {
         Ok(()) => results,
-        Err(told) => all(SendErrorKind::Unknown, told),
+        Err(injected) => all(SendErrorKind::Unknown, injected),
     }
 }
 
@@ -469,14 +469,14 @@ async fn ready<T, F: Future<Output = T> + Unpin>(running: &mut Option<F>) -> T {
     }
 }
 
-async fn at(time: Option<Instant>) {
+async fn sleep_until_some(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => pending().await,
     }
 }
 
-fn count(counters: &Counters, settlements: &[Settlement]) {
+fn count_verdicts(counters: &Counters, settlements: &[Settlement]) {
     let mut sums = [0; 4];
     for s in settlements {
         sums[match s.verdict {

@@ -1,12 +1,15 @@
 //! What a source measures while it works: what its polls cost, and how its database's clock stands to ours.
 
-use super::{Histogram, REFUSED_MAX};
 use crate::Event;
-use crate::sequence::Oddity;
+use crate::histogram::Histogram;
+use crate::sequence::Anomaly;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// So many keys tell a destination that refuses all from one poisoned key.
+pub(crate) const REFUSED_MAX: usize = 8;
 
 /// Written by a source, read with its relay's [`Counters`](super::Counters).
 #[derive(Debug, Default)]
@@ -23,13 +26,13 @@ pub struct SourceMeter {
     /// Numbers of events (`aggregate_seq`) before which some did not come.
     pub(crate) gaps: AtomicU64,
     /// Numbers that were not above one that came before.
-    pub(crate) backs: AtomicU64,
+    pub(crate) regressions: AtomicU64,
     /// When one of these was told.
-    told: Mutex<Option<Instant>>,
+    warned_at: Mutex<Option<Instant>>,
 }
 
 /// One line tells of many numbers.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What the database's clock said, and when by ours.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,7 +59,7 @@ impl SourceMeter {
     }
 
     /// New events of these keys wait behind a refused one.
-    pub(crate) fn refused_before(&self, keys: &[u64]) {
+    pub(crate) fn record_queued_keys(&self, keys: &[u64]) {
         if self.accepted.load(Relaxed) {
             return;
         }
@@ -73,12 +76,12 @@ impl SourceMeter {
     }
 
     /// Counts a number that does not follow the one before, and tells of one that goes back: consumers that ask by number would leave that event out.
-    pub(crate) fn number_was(&self, oddity: Oddity, event: &Event, seq: i64) {
-        let count = if oddity == Oddity::Gap { &self.gaps } else { &self.backs };
+    pub(crate) fn record_anomaly(&self, anomaly: Anomaly, event: &Event, seq: i64) {
+        let count = if anomaly == Anomaly::Gap { &self.gaps } else { &self.regressions };
         count.fetch_add(1, Relaxed);
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if oddity == Oddity::Back && told.is_none_or(|at| at.elapsed() > TOLD_EVERY) {
-            *told = Some(Instant::now());
+        let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if anomaly == Anomaly::Regression && warned_at.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
+            *warned_at = Some(Instant::now());
             let aggregate = format!("{}/{}", event.aggregate_type(), event.aggregate_id());
             tracing::warn!(
                 aggregate,
@@ -99,7 +102,7 @@ impl SourceMeter {
         let error = asked.elapsed() / 2;
         let new = Reading { at: asked + error, database_us, error };
         let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
-        *clock = Some(clock.map_or(new, |old| better(old, new)));
+        *clock = Some(clock.map_or(new, |old| more_precise(old, new)));
     }
 
     /// What the database's clock says now, in microseconds since 1970-01-01 UTC; `None` before it was asked.
@@ -116,7 +119,7 @@ impl Reading {
 }
 
 /// An answer that came quickly says more than a later one that was long under way, unless the clock was set since.
-fn better(old: Reading, new: Reading) -> Reading {
+fn more_precise(old: Reading, new: Reading) -> Reading {
     let error = old.error + new.at.saturating_duration_since(old.at) / DRIFT;
     let apart = old.database_us_at(new.at).abs_diff(new.database_us);
     let agree = apart <= micros(error + new.error).unsigned_abs();

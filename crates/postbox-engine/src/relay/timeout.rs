@@ -10,15 +10,15 @@ const DOUBLINGS_MAX: u32 = 4;
 /// send is given. It is all one time for what is quick beside what is slow, so it falls back only when nothing was slow
 /// for as long as the longest send may take.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct AdaptiveTimeout {
     send_timeout: Duration,
     doublings: u32,
     slow_at: Option<Instant>,
 }
 
-impl Patience {
+impl AdaptiveTimeout {
     pub(super) fn new(send_timeout: Duration) -> Self {
-        Patience { send_timeout, doublings: 0, slow_at: None }
+        AdaptiveTimeout { send_timeout, doublings: 0, slow_at: None }
     }
 
     /// What a send is given that begins now.
@@ -39,7 +39,7 @@ impl Patience {
         if took >= self.send_timeout / 2 {
             self.slow_at = Some(Instant::now());
         } else if self.slow_at.is_some_and(|at| at.elapsed() > self.send_timeout * (1 << DOUBLINGS_MAX)) {
-            *self = Patience::new(self.send_timeout);
+            *self = AdaptiveTimeout::new(self.send_timeout);
         }
     }
 }
@@ -53,33 +53,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_was_in_flight_together_doubles_it_once_and_it_never_passes_sixteen_times() {
-        let mut patience = Patience::new(30 * SECOND);
+        let mut adaptive = AdaptiveTimeout::new(30 * SECOND);
         for _ in 0..4 {
-            patience.timed_out(30 * SECOND);
+            adaptive.timed_out(30 * SECOND);
             sleep(SECOND).await;
         }
-        assert_eq!(patience.timeout(), 60 * SECOND);
+        assert_eq!(adaptive.timeout(), 60 * SECOND);
         for _ in 0..10 {
-            patience.timed_out(patience.timeout());
+            adaptive.timed_out(adaptive.timeout());
         }
-        assert_eq!(patience.timeout(), 480 * SECOND);
+        assert_eq!(adaptive.timeout(), 480 * SECOND);
     }
 
     #[tokio::test(start_paused = true)]
     async fn it_falls_back_when_nothing_was_slow_for_as_long_as_the_longest_send() {
-        let mut patience = Patience::new(30 * SECOND);
-        patience.timed_out(30 * SECOND);
+        let mut adaptive = AdaptiveTimeout::new(30 * SECOND);
+        adaptive.timed_out(30 * SECOND);
         for _ in 0..100 {
             sleep(10 * SECOND).await;
-            patience.answered(15 * SECOND);
+            adaptive.answered(15 * SECOND);
         }
-        patience.answered(SECOND);
-        assert_eq!(patience.timeout(), 60 * SECOND, "one is slow, others are quick");
+        adaptive.answered(SECOND);
+        assert_eq!(adaptive.timeout(), 60 * SECOND, "one is slow, others are quick");
         sleep(480 * SECOND).await;
-        patience.answered(SECOND);
-        assert_eq!(patience.timeout(), 60 * SECOND);
+        adaptive.answered(SECOND);
+        assert_eq!(adaptive.timeout(), 60 * SECOND);
         sleep(SECOND).await;
-        patience.answered(SECOND);
-        assert_eq!(patience.timeout(), 30 * SECOND);
+        adaptive.answered(SECOND);
+        assert_eq!(adaptive.timeout(), 30 * SECOND);
     }
 }

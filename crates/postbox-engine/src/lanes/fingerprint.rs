@@ -30,15 +30,15 @@ impl Hash for Lanes {
             (key, stuck).hash(h);
             let mut at = *head;
             while at != NONE {
-                let Slot { claimed, state, lane: _, next, round: _ } = &slots[at as usize];
+                let Slot { claimed, state, lane: _, next, generation: _ } = &slots[at as usize];
                 (claimed, state).hash(h);
                 at = *next;
             }
         }
         // Outdated entries are skipped for ever.
-        let current = ready.iter().filter(|(slot, round)| {
+        let current = ready.iter().filter(|(slot, generation)| {
             let slot = &slots[*slot as usize];
-            slot.round == *round && slot.state == State::Queued && !lanes[slot.lane as usize].stuck
+            slot.generation == *generation && slot.state == State::Queued && !lanes[slot.lane as usize].stuck
         });
         current.for_each(|(slot, _)| slots[*slot as usize].claimed.hash(h));
     }

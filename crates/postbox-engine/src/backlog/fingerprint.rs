@@ -1,0 +1,96 @@
+//! For the model check alone: backlogs hash alike when they will do the same from now on, whichever way they came there.
+//! Every field is named, so that a new one does not compile before it is decided whether it counts. Times do not.
+
+use super::Backlog;
+use super::keys::HeldKey;
+use super::page::{Entry, Page};
+use crate::held::{HeldChange, HeldEvent};
+use crate::log::Changes;
+use std::hash::{Hash, Hasher};
+
+impl<M: Hash> Hash for Backlog<M> {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let Backlog {
+            policy,
+            letters: _, // the same as long as it lives
+            pages,
+            next_ticket,
+            next_unseen,
+            released_tickets,
+            keys,
+            open_keys,
+            claimed_held,
+            claimed_letters,
+            settled_keys,
+            released_held,
+            newest_operation,
+            needs_reload,
+            reload_ticket,
+            changes,
+            delayed_starved: _, // only time makes it so, which the model has not
+            next_held_ticket: _,
+            claimed_in_pages: _, // counted in the pages
+            buffered: _,         // sizes bound memory, not what may go
+            being_written: _,
+            sent: _,
+            queued_keys: _, // for people
+        } = self;
+        (
+            *policy as u8,
+            pages,
+            next_ticket - next_unseen,
+            open_keys,
+            settled_keys,
+            released_held,
+            newest_operation,
+            needs_reload,
+            changes,
+            claimed_letters,
+        )
+            .hash(h);
+        // Tickets count from the begin of the tenure: what matters is how far from the last one read.
+        released_tickets.iter().for_each(|ticket| (next_ticket - ticket).hash(h));
+        let mut keys: Vec<_> = keys.iter().map(|(key, HeldKey { rows, blocked })| (key, rows, blocked)).collect();
+        keys.sort_unstable();
+        let mut held: Vec<_> =
+            claimed_held.iter().map(|(ticket, held)| (held.event.held_id(), ticket < reload_ticket, held)).collect();
+        held.sort_unstable_by_key(|(id, ..)| *id);
+        (keys, held).hash(h);
+    }
+}
+
+impl<M: Hash> Hash for Page<M> {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let Page { first: _, entries, undecided: _, woken: _, bytes: _, sent, mark, held, delayed, max_id: _ } = self;
+        (entries, sent.is_some(), mark, held).hash(h);
+        delayed.iter().for_each(|delayed| delayed.event.id().hash(h));
+    }
+}
+
+impl Hash for Entry {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let Entry { event, is_claimed, until: _ } = self; // time wakes them, which the model has not
+        (event.as_ref().map(crate::Event::id), is_claimed).hash(h);
+    }
+}
+
+impl<M: Hash> Hash for Changes<M> {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let Changes { mark, events, max_id, sent: _, held } = self;
+        (mark, events, max_id, held).hash(h);
+    }
+}
+
+impl Hash for HeldChange {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let HeldChange { event, state, attempts, failing: _, due: _, error: _, sent: _, act } = self;
+        (event.held_id(), state, attempts, act).hash(h);
+    }
+}
+
+impl Hash for HeldEvent {
+    fn hash<H: Hasher>(&self, h: &mut H) {
+        let HeldEvent { event, attempts, failing: _, letter: _, state, act } = self;
+        (event.held_id(), attempts, state, act).hash(h);
+    }
+}

@@ -1,0 +1,141 @@
+//! Reads held rows into the backlog: reloads the held keys, and claims held events that are ready.
+//!
+//! Both take two steps. The backlog builds a query, and the caller passes the result back. Verdicts can arrive in
+//! between, so each result is reconciled with the newer state in memory.
+
+use super::keys::HeldKey;
+use super::{Backlog, HELD_BIT};
+use crate::held::{DeadPolicy, HeldChange, HeldEvent, HeldPage, HeldQuery, HeldState, Loaded};
+use crate::planted::{self, Bug};
+use crate::{ClaimLimit, Claimed, Event, HeldId};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+impl<M: Clone> Backlog<M> {
+    /// The newest act of an operator on this stream: if it is news, the held rows are to be read anew.
+    pub fn acted(&mut self, newest: i64) {
+        self.needs_reload |= newest > self.newest_operation;
+    }
+
+    /// The answer to `load_query` did not come: the held rows are to be read anew all the same.
+    pub fn load_again(&mut self) {
+        self.needs_reload = true;
+    }
+
+    /// The held rows are to be read anew: after an operator's act, and again when an event that was in hand then has
+    /// come back unpublished.
+    pub fn must_load(&self) -> bool {
+        self.needs_reload
+    }
+
+    /// The rows to leave out when the held rows are read anew, since more is known of them here; `None`: there is no
+    /// need to read. To be called while nothing is being written.
+    pub fn load_query(&mut self) -> Option<Vec<HeldId>> {
+        if !std::mem::take(&mut self.needs_reload) {
+            return None;
+        }
+        // An act may come before what is not written yet, which then is no news.
+        self.needs_reload = !self.changes.is_empty();
+        self.released_held.clear();
+        self.reload_ticket = HELD_BIT | self.next_held_ticket;
+        let claimed = self.claimed_held.values().map(|held| &held.event);
+        Some(claimed.chain(self.changes.iter().map(|change| &change.event)).map(Event::held_id).collect())
+    }
+
+    /// Learns from the held rows which keys are in trouble: when a tenure begins, and at any time after `load_query`,
+    /// whatever verdicts came since. If nobody else has changed a row, nothing changes here.
+    pub fn load(&mut self, loaded: &Loaded) {
+        self.newest_operation = self.newest_operation.max(loaded.acts);
+        self.keys = loaded.keys.iter().map(|&(key, rows, blocked)| (key, HeldKey { rows, blocked })).collect();
+        let unwritten = self.pages.iter().flat_map(|page| &page.held).chain(&self.changes);
+        let in_memory =
+            unwritten.map(|change| (change.event.key(), change.state)).chain(self.released_held.iter().copied());
+        for (key, state) in in_memory {
+            let blocks = state == HeldState::Retry || (state == HeldState::Dead && self.policy == DeadPolicy::Block);
+            if blocks || state == HeldState::Waiting {
+                let key = self.keys.entry(key).or_default();
+                (key.rows, key.blocked) = (key.rows + 1, key.blocked | blocks);
+            }
+        }
+        for held in self.claimed_held.values().filter(|held| held.state == HeldState::Retry) {
+            self.keys.entry(held.event.key()).or_default().blocked = true;
+        }
+        self.open_keys = self.keys.iter().filter(|(_, key)| key.is_open()).map(|(key, _)| *key).collect();
+    }
+
+    /// What to ask the log's held rows for now.
+    pub fn held_query(&mut self, limit: ClaimLimit) -> HeldQuery {
+        self.settled_keys = self.changes.iter().map(|change| change.event.key()).collect();
+        self.released_held.clear();
+        let share = if std::mem::take(&mut self.delayed_starved) { 2 } else { 1 };
+        let (events_max, bytes_max) = (limit.events_max.div_ceil(share), limit.bytes_max / share);
+        HeldQuery {
+            limit: ClaimLimit { events_max, bytes_max },
+            open: self.open_keys.iter().copied().collect(),
+            skip: self.claimed_held.values().map(|h| h.event.held_id()).collect(),
+        }
+    }
+
+    /// Takes held events that may go now, in id order, and says when to ask for more. A key with verdicts since the question
+    /// was asked is left out, since the answer does not know them: its rows would go again, too early, or before those
+    /// released meanwhile. None is taken where an operator has put rows among them that no key counts yet. Behind them go
+    /// delayed events of the pages whose time has come. Nothing may be written between the question and this.
+    pub fn claim_held(&mut self, page: HeldPage, limit: ClaimLimit) -> (Vec<Claimed>, Option<Duration>) {
+        let HeldPage { events, next_due, due_until } = page;
+        let fetched = events.len();
+        let mut claimed = self.claim_rows(events);
+        if claimed.len() < fetched || !self.released_held.is_empty() || self.must_load() {
+            return (claimed, Some(Duration::ZERO));
+        }
+        let next = self.claim_due(&mut claimed, due_until, limit);
+        (claimed, next_due.into_iter().chain(next).min())
+    }
+
+    fn claim_rows(&mut self, events: Vec<HeldEvent>) -> Vec<Claimed> {
+        let newest = events.iter().filter(|held| held.state != HeldState::Replay).map(|held| held.act).max();
+        if newest.is_some_and(|act| act > self.newest_operation) {
+            self.acted(i64::MAX);
+            self.newest_operation = newest.unwrap_or_default();
+            return Vec::new();
+        }
+        let mut queued = BTreeSet::new();
+        events.into_iter().filter_map(|held| self.claim_row(held, &mut queued)).collect()
+    }
+
+    /// `queued`: keys with an event in this answer that waits from now on: none behind it goes before it.
+    fn claim_row(&mut self, held: HeldEvent, queued: &mut BTreeSet<u64>) -> Option<Claimed> {
+        let key = held.event.key();
+        if self.settled_keys.contains(&key) && !planted::is(Bug::HeldRowsStale) {
+            return None;
+        }
+        match held.state {
+            HeldState::Retry => self.row_claimed(key),
+            HeldState::Waiting if self.open_keys.contains(&key) && !queued.contains(&key) => self.row_claimed(key),
+            // Its time came while its key is in trouble: it queues up there.
+            HeldState::Delayed | HeldState::Replay if self.keys.contains_key(&key) => {
+                self.keys.entry(key).or_default().rows += 1;
+                queued.insert(key);
+                let waits = HeldChange::new(held.event, HeldState::Waiting);
+                self.queue_change(HeldChange {
+                    attempts: held.attempts,
+                    failing: held.failing,
+                    act: held.act,
+                    ..waits
+                });
+                return None;
+            }
+            HeldState::Delayed | HeldState::Replay => {}
+            HeldState::Waiting | HeldState::Dead | HeldState::Discarded | HeldState::Done => return None,
+        }
+        let ticket = HELD_BIT | self.next_held_ticket;
+        self.next_held_ticket += 1;
+        let (replay, delayed) = (held.event.replay() != 0, held.state == HeldState::Delayed);
+        let (event, attempts, failing, letter) = (held.event.clone(), held.attempts, held.failing, held.letter.clone());
+        let claimed = Claimed { ticket, event, attempts, failing, crashes: 0, letter, replay, delayed };
+        if held.event.dead_id().is_some() {
+            self.claimed_letters.insert(held.event.held_id(), false);
+        }
+        self.claimed_held.insert(ticket, held);
+        Some(claimed)
+    }
+}

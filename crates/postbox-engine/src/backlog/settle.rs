@@ -1,0 +1,127 @@
+//! Applies the relay's verdicts to the backlog, and queues the held rows and dead letters that result.
+
+use super::page::{entry, page};
+use super::{Backlog, HELD_BIT};
+use crate::held::{DeadPolicy, HeldChange, HeldEvent, HeldState};
+use crate::planted::{self, Bug};
+use crate::{Event, Settlement, Verdict};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl<M: Clone> Backlog<M> {
+    /// Takes verdicts on events that had been handed to the sink by `sent`, if they ever were. Unknown tickets are
+    /// ignored: a repetition changes nothing.
+    pub fn settle(&mut self, settlements: &[Settlement], sent: Instant) {
+        for s in settlements {
+            if s.ticket & HELD_BIT == 0 {
+                self.settle_in_page(s.ticket, &s.verdict, sent);
+            } else if let Some(held) = self.claimed_held.remove(&s.ticket) {
+                self.needs_reload |= s.ticket < self.reload_ticket && s.verdict != Verdict::Published;
+                self.settle_held(held, &s.verdict, sent);
+            }
+        }
+    }
+
+    fn settle_in_page(&mut self, ticket: u64, verdict: &Verdict, sent: Instant) {
+        let Some(entry) = entry(&mut self.pages, ticket).filter(|entry| entry.is_claimed) else { return };
+        if *verdict == Verdict::Release && !planted::is(Bug::ReleaseIsPublished) {
+            entry.is_claimed = false;
+            self.claimed_in_pages -= 1;
+            let until = entry.until;
+            if entry.event.as_ref().is_some_and(|event| self.keys.contains_key(&event.key())) {
+                self.hold_as_waiting(ticket);
+            } else if let Some(until) = until {
+                self.defer_again(ticket, until);
+            } else {
+                self.released_tickets.insert(ticket);
+            }
+            return;
+        }
+        let Some(event) = self.decide(ticket) else { return };
+        if let Some(page) = page(&mut self.pages, ticket) {
+            page.sent = page.sent.max(Some(sent));
+        }
+        if let Some(failed) = failure_row(event, verdict, sent, (0, Duration::ZERO)) {
+            let letter = self.dead_letter_row(&failed);
+            self.hold(ticket, failed);
+            letter.into_iter().for_each(|letter| self.hold(ticket, letter));
+        }
+    }
+
+    fn settle_held(&mut self, held: HeldEvent, verdict: &Verdict, sent: Instant) {
+        let HeldEvent { event, attempts, failing, letter: _, state, act } = held;
+        let key = event.key();
+        self.settled_keys.insert(key);
+        let died_again = self.claimed_letters.remove(&event.held_id()) == Some(true);
+        // Only the event that blocked its key frees it.
+        let was_blocking = state == HeldState::Retry;
+        match verdict {
+            // Its event's newer death is still to be told of, with all the attempts that a letter has.
+            Verdict::Published | Verdict::Dead { .. } if died_again => {
+                self.queue_change(HeldChange { sent: Some(sent), act, ..HeldChange::new(event, HeldState::Replay) });
+                self.unblock_if(key, was_blocking);
+            }
+            Verdict::Published => {
+                let done = HeldChange::new(event, HeldState::Done);
+                self.queue_change(HeldChange { attempts, failing, sent: Some(sent), act, ..done });
+                self.unblock_if(key, was_blocking);
+            }
+            Verdict::Retry { .. } | Verdict::Dead { .. } => {
+                match (verdict, self.policy) {
+                    (Verdict::Dead { .. }, DeadPolicy::Skip) => self.unblock_if(key, was_blocking),
+                    _ => self.block(key),
+                }
+                let failed = failure_row(event, verdict, sent, (attempts, failing)).expect("both say that it failed");
+                let letter = self.dead_letter_row(&failed);
+                self.queue_change(HeldChange { act, ..failed });
+                letter.into_iter().for_each(|letter| self.queue_change(letter));
+            }
+            // Its row stands as it was, and will be found again.
+            Verdict::Release => {
+                self.released_held.push((key, state));
+                if matches!(state, HeldState::Retry | HeldState::Waiting) {
+                    self.keys.entry(key).or_default().rows += 1;
+                    self.refresh_key(key);
+                }
+            }
+        }
+    }
+
+    /// In the same write as the dead row, so that none is forgotten.
+    fn dead_letter_row(&mut self, failed: &HeldChange) -> Option<HeldChange> {
+        if !self.letters || failed.state != HeldState::Dead || failed.event.dead_id().is_some() {
+            return None;
+        }
+        let letter = failed.event.letter();
+        if let Some(died_again) = self.claimed_letters.get_mut(&letter.held_id()) {
+            *died_again = true;
+            return None; // said when that one comes back
+        }
+        self.needs_reload |= self.keys.contains_key(&letter.key()); // an earlier one is dead, and is one no more
+        Some(HeldChange::new(letter, HeldState::Replay))
+    }
+
+    /// A letter that came back just before its event died again has two changes: the last one counts.
+    pub(super) fn dedup_letters(&mut self, held: &mut Vec<HeldChange>) {
+        let (mut seen, before) = (BTreeSet::new(), held.len());
+        held.reverse();
+        held.retain(|change| change.event.dead_id().is_none() || seen.insert(change.event.held_id()));
+        held.reverse();
+        self.needs_reload |= held.len() < before; // its key may be blocked for the sake of the first
+    }
+}
+
+/// The row of an event whose verdict is that it failed, after so many attempts and so long a time `before`. A pause that no
+/// answer about the event has caused is not its own.
+fn failure_row(event: Event, verdict: &Verdict, sent: Instant, before: (u32, Duration)) -> Option<HeldChange> {
+    let (state, due, attempts, error) = match verdict {
+        Verdict::Retry { after, attempts, error } => (HeldState::Retry, *after, *attempts, error),
+        Verdict::Dead { attempts, error } => (HeldState::Dead, Duration::ZERO, *attempts, error),
+        Verdict::Published | Verdict::Release => return None,
+    };
+    // One that has no route was never handed over.
+    let sent = (attempts > 0).then_some(sent);
+    let failing = if attempts > before.0 { before.1.saturating_add(due) } else { before.1 };
+    Some(HeldChange { event, state, attempts, failing, due, error: Some(error.clone()), sent, act: 0 })
+}

@@ -1,0 +1,337 @@
+//! [`LogSource`] keeps an in-memory [`Backlog`] in sync with a [`Log`] in a database.
+//!
+//! The backlog makes the ordering decisions and the log runs the queries. This file handles the lease and writes.
+//! `claim` waits for new and held events, and `isolation` restricts claims after crashes.
+
+mod claim;
+mod isolation;
+
+use crate::backlog::Backlog;
+use crate::failpoint::{self, Failpoint};
+use crate::held::{DeadPolicy, HeldChange, HeldState};
+use crate::log::{Changes, Log};
+use crate::planted::{self, Bug};
+use crate::poison::{Hands, Isolation, NO_SUSPECT, Permit};
+use crate::relay::STAND_BY_POLL;
+use crate::sequence::Sequences;
+use crate::{Claim, ClaimLimit, RelayOptions, Settlement, Source, SourceError, SourceErrorKind, SourceMeter, Verdict};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+/// A [`Source`] over a [`Log`].
+pub struct LogSource<L: Log> {
+    log: Arc<L>,
+    policy: DeadPolicy,
+    letters: bool,
+    /// What its relay has in hand at most.
+    window: ClaimLimit,
+    /// Of all sources in this process.
+    permits: Arc<Hands>,
+    /// Locked for moments only, never across an await.
+    inner: Mutex<Inner<L::Mark>>,
+    /// One write at a time.
+    writing: tokio::sync::Mutex<Writing<L::Mark>>,
+    /// The attempt at the lease that is on its way. It may succeed after its caller was dropped.
+    attempt: tokio::sync::Mutex<Option<AcquireAttempt>>,
+    /// Something changed that a waiting claim should look at.
+    changed: Notify,
+    /// The log has answered once: what it refuses from then on is an outage, see `judged`.
+    has_worked: AtomicBool,
+}
+
+/// What is being written, kept so that a dropped caller loses nothing.
+struct Writing<M> {
+    changes: Option<Changes<M>>,
+    /// A write failed. It may still take effect, over a newer one of the same epoch: no other until the next epoch.
+    failed: bool,
+}
+
+type AcquireAttempt = Pin<Box<dyn Future<Output = Result<Result<Duration, Duration>, SourceError>> + Send>>;
+type WriteGuard<'a, M> = tokio::sync::MutexGuard<'a, Writing<M>>;
+
+struct Inner<M> {
+    backlog: Backlog<M>,
+    /// When to ask for held events next.
+    held_query_at: Option<Instant>,
+    /// The last claim was of held events, which may be very many and always due: what is new has its turn.
+    last_claim_was_held: bool,
+    /// Relays before this one have crashed.
+    isolation: Option<Isolation>,
+    /// As long as the relay has events.
+    permit: Option<Permit>,
+    /// Of what was read since the lease was taken: what comes again after a crash is not odd.
+    sequences: Sequences,
+    /// The destination is out: what is in hand was answered, and may stay there for long.
+    outage_reported: bool,
+    /// It is still so.
+    sink_unavailable: bool,
+}
+
+impl<M: Clone> Inner<M> {
+    fn new(policy: DeadPolicy, letters: bool) -> Inner<M> {
+        Inner {
+            backlog: Backlog::new(policy).with_letters(letters),
+            held_query_at: None,
+            last_claim_was_held: false,
+            isolation: None,
+            permit: None,
+            sequences: Sequences::default(),
+            outage_reported: false,
+            sink_unavailable: false,
+        }
+    }
+
+    fn query_held_by(&mut self, at: Instant) {
+        self.held_query_at = Some(self.held_query_at.map_or(at, |old| old.min(at)));
+    }
+}
+
+impl<L: Log> LogSource<L> {
+    /// A source that has read nothing yet, for a relay with the default options (see [`LogSource::for_hand`]); `policy`
+    /// says what a dead event does to those behind it.
+    pub fn new(log: L, policy: DeadPolicy) -> LogSource<L> {
+        let inner = Mutex::new(Inner::new(policy, false));
+        LogSource {
+            log: Arc::new(log),
+            policy,
+            letters: false,
+            window: RelayOptions::default().hand(),
+            permits: Arc::default(),
+            inner,
+            writing: tokio::sync::Mutex::new(Writing { changes: None, failed: false }),
+            attempt: tokio::sync::Mutex::new(None),
+            changed: Notify::new(),
+            has_worked: AtomicBool::new(false),
+        }
+    }
+    /// For a relay that has at most this in hand; a page of the log should not be larger. Memory and what a crash can
+    /// repeat are bounded by it: see [`repeated_max`].
+    pub fn for_hand(self, hand: ClaimLimit) -> LogSource<L> {
+        LogSource { window: hand, ..self }
+    }
+
+    /// Each event that becomes dead is claimed once more, with a [`Letter`]: its relay has a topic for them.
+    pub fn with_letters(self, letters: bool) -> LogSource<L> {
+        LogSource { letters, ..self }
+    }
+
+    /// For a process with other sources, all of which are given the same.
+    pub fn beside(self, hands: Arc<Hands>) -> LogSource<L> {
+        LogSource { permits: hands, ..self }
+    }
+
+    /// The log beneath.
+    pub fn log(&self) -> &L {
+        &self.log
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner<L::Mark>> {
+        self.inner.lock().expect("no panic while it was locked")
+    }
+
+    /// What an operator must mend at the start may be a passing state later: a standby being promoted, a password being
+    /// changed, a migration under way, a file that is being put back.
+    fn classify<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
+        result.map_err(|mut error| {
+            if error.kind == SourceErrorKind::Refused && self.has_worked.load(Relaxed) {
+                error.kind = SourceErrorKind::Unavailable;
+            }
+            error
+        })
+    }
+
+    /// Writes what is to be written; nothing else is written while the caller keeps what it gets. Safe to drop: the
+    /// next call writes it again, which is harmless.
+    async fn write(&self) -> Result<WriteGuard<'_, L::Mark>, SourceError> {
+        let mut writing = self.writing.lock().await;
+        loop {
+            if writing.failed && !planted::is(Bug::WritesAfterFailure) {
+                return Err(SourceError::new(SourceErrorKind::Unavailable, "an earlier write of this tenure failed"));
+            }
+            if writing.changes.is_none() {
+                writing.changes = self.inner().backlog.changes();
+            }
+            let Some(changes) = &writing.changes else { return Ok(writing) };
+            let recorded = self.log.record(changes).await.and_then(|()| failpoint::pass(Failpoint::Settled));
+            if let Err(error) = self.classify(recorded) {
+                writing.failed = true;
+                return Err(error);
+            }
+            let now = Instant::now();
+            let due = |c: &HeldChange| match c.state {
+                HeldState::Retry | HeldState::Replay => Some(now + c.due),
+                // The log knows its time, and its page may have been here for hours.
+                HeldState::Delayed => Some(now),
+                _ => None,
+            };
+            let mut inner = self.inner();
+            if let Some(due) = changes.held.iter().filter_map(due).min() {
+                inner.query_held_by(due);
+            }
+            if inner.backlog.has_open() {
+                inner.query_held_by(now);
+            }
+            drop(inner);
+            writing.changes = None;
+            self.changed.notify_waiters();
+        }
+    }
+
+    fn note_admin_operation(&self, newest: i64) {
+        let mut inner = self.inner();
+        inner.backlog.acted(newest);
+        if inner.backlog.must_load() {
+            inner.query_held_by(Instant::now());
+            drop(inner);
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Tries once to take the lease.
+    async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        let (log, mut attempt) = (self.log.clone(), self.attempt.lock().await);
+        let acquired = attempt.insert(Box::pin(async move { log.acquire().await })).await;
+        *attempt = None;
+        acquired
+    }
+}
+
+impl<L: Log> Source for LogSource<L> {
+    async fn acquire(&self) -> Result<Duration, SourceError> {
+        // What an earlier tenure left must not be written under a new epoch, also if this call is dropped halfway.
+        *self.writing.lock().await = Writing { changes: None, failed: false };
+        *self.inner() = Inner::new(self.policy, self.letters);
+        let (mut requested, mut ttl) = loop {
+            let requested = Instant::now();
+            let acquired = self.classify(self.try_acquire().await)?;
+            self.has_worked.store(true, Relaxed);
+            match acquired {
+                Ok(ttl) => break (requested, ttl),
+                Err(remaining) => tokio::time::sleep(remaining.clamp(STAND_BY_POLL / 10, STAND_BY_POLL)).await,
+            }
+        };
+        failpoint::pass(Failpoint::Leased)?;
+        let mut writing = self.writing.lock().await;
+        *writing = Writing { changes: None, failed: false };
+        // There may be millions of held rows: the lease is kept while they are read.
+        let mut loading = Box::pin(self.log.load(&[]));
+        let loaded = loop {
+            tokio::select! {
+                biased; // what is there needs no renewal
+                loaded = &mut loading => break self.classify(loaded)?,
+                () = sleep_until(requested + ttl / 3) => {
+                    requested = Instant::now();
+                    (ttl, _) = self.classify(self.log.renew().await)?;
+                }
+            }
+        };
+        let mut inner = Inner::new(self.policy, self.letters);
+        inner.backlog.load(&loaded);
+        let crashes = self.log.crashes();
+        inner.isolation = Isolation::after(crashes, self.window);
+        if crashes.hand_max() < self.window.events_max {
+            tracing::warn!(
+                crashes = crashes.relays,
+                "relays end without a word: few events at a time, until it is known why"
+            );
+        }
+        let now = Instant::now();
+        inner.held_query_at = loaded.next_due.map(|due| now + due);
+        if inner.backlog.has_open() {
+            inner.held_query_at = Some(now);
+        }
+        *self.inner() = inner;
+        Ok(ttl.saturating_sub(requested.elapsed()))
+    }
+
+    async fn renew(&self) -> Result<Duration, SourceError> {
+        let requested = Instant::now();
+        let (ttl, acts) = self.classify(self.log.renew().await)?;
+        let permit = {
+            let mut inner = self.inner();
+            std::mem::take(&mut inner.outage_reported).then(|| inner.permit.take()).flatten()
+        };
+        if permit.as_ref().is_some_and(Permit::is_exclusive) {
+            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source has something in hand
+        }
+        drop(permit);
+        if !planted::is(Bug::ActsIgnored) {
+            self.note_admin_operation(acts);
+        }
+        Ok(ttl.saturating_sub(requested.elapsed()))
+    }
+
+    fn trouble(&self, what: Option<&str>) {
+        {
+            let mut inner = self.inner();
+            inner.sink_unavailable = what.is_some();
+            inner.outage_reported |= inner.sink_unavailable;
+        }
+        self.log.trouble(what);
+    }
+
+    fn meter(&self) -> Arc<SourceMeter> {
+        self.log.meter()
+    }
+
+    async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
+        loop {
+            let Some(isolation) = self.next_isolation_step().await? else {
+                let (events, permit) = self.claim_ready(limit).await?;
+                return Ok(self.finish_claim(events, permit));
+            };
+            let reduced = ClaimLimit { events_max: limit.events_max.min(isolation.crashes.hand_max()), ..limit };
+            match tokio::time::timeout_at(isolation.idle_deadline(), self.claim_ready(reduced)).await {
+                Ok(taken) => {
+                    let (events, permit) = taken?;
+                    return self.finish_isolated_claim(events, permit, isolation).await;
+                }
+                Err(_) if self.inner().backlog.in_hand() == 0 => self.end_isolation().await?,
+                Err(_) => {} // what ends relays may be in hand
+            }
+        }
+    }
+
+    async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
+        let exclusive = {
+            let mut inner = self.inner();
+            inner.backlog.settle(settlements, sent);
+            let released = settlements.iter().any(|s| s.verdict == Verdict::Release);
+            if inner.backlog.has_open()
+                || inner.backlog.must_load()
+                || (released && !planted::is(Bug::ReleasedHeldForgotten))
+            {
+                inner.query_held_by(Instant::now());
+            }
+            if inner.backlog.in_hand() == 0 { inner.permit.take().filter(Permit::is_exclusive) } else { None }
+        };
+        self.changed.notify_waiters();
+        drop(self.write().await?);
+        if exclusive.is_some() {
+            // Before an event of another source is alone: what that does is not the fault of this one.
+            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
+        }
+        Ok(())
+    }
+
+    async fn write_down(&self) -> Result<(), SourceError> {
+        self.inner().backlog.hand_over();
+        self.write().await.map(drop)
+    }
+
+    async fn release(&self) -> Result<(), SourceError> {
+        if let Some(attempt) = self.attempt.lock().await.take() {
+            let _ = attempt.await; // what it got is given back below
+        }
+        // Without it (the lease is lost, the database is away) some events are sent twice: no reason to keep the lease.
+        let _ = self.write_down().await;
+        self.inner().permit = None;
+        failpoint::pass(Failpoint::Leaving)?;
+        self.log.release().await
+    }
+}

@@ -1,0 +1,145 @@
+//! The read path of a log source: waits for ready events, alternating between held rows and new pages of the log.
+
+use super::LogSource;
+use crate::failpoint::{self, Failpoint};
+use crate::log::{Log, LogPage};
+use crate::planted::{self, Bug};
+use crate::poison::Permit;
+use crate::read_ahead::UNRECORDED_WINDOWS;
+use crate::{ClaimLimit, Claimed, SourceError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long held events wait for new ones, after each claim of theirs.
+const LOG_TURN: Duration = Duration::from_millis(10);
+
+impl<L: Log> LogSource<L> {
+    /// Waits for ready events and takes them, whatever earlier relays met.
+    pub(super) async fn claim_ready(&self, limit: ClaimLimit) -> Result<(Vec<Claimed>, Permit), SourceError> {
+        // After held events it is the log's turn, until it gave a page, or none at once.
+        let (mut log_first, mut page_read) = (self.inner().last_claim_was_held, false);
+        loop {
+            let changed = self.changed.notified();
+            // Before they are taken: what waited then would not learn that an event before it has failed.
+            let permit = self.permits.enter().await;
+            let held_query_at = self.inner().held_query_at;
+            if !log_first && held_query_at.is_some_and(|at| at <= Instant::now()) {
+                let events = self.claim_held(limit).await?;
+                if !events.is_empty() {
+                    self.inner().last_claim_was_held = true;
+                    return Ok((events, permit));
+                }
+            }
+            let (events, full) = {
+                let mut inner = self.inner();
+                let events = inner.backlog.claim(limit);
+                let behind = inner.backlog.put_behind();
+                if !behind.is_empty() {
+                    self.log.meter().record_queued_keys(&behind);
+                }
+                let (unrecorded, bytes) = inner.backlog.unrecorded();
+                let full = unrecorded >= UNRECORDED_WINDOWS.saturating_mul(self.window.events_max)
+                    || bytes >= UNRECORDED_WINDOWS.saturating_mul(self.window.bytes_max);
+                (events, full)
+            };
+            if !events.is_empty() {
+                self.inner().last_claim_was_held = false;
+                return Ok((events, permit));
+            }
+            if log_first && (page_read || full) {
+                log_first = false;
+                continue;
+            }
+            drop(permit);
+            // Pages that need no relay (all delayed, or waiting behind a key) are passed here.
+            drop(self.write().await?);
+            let held_query_at = self.inner().held_query_at;
+            let held_due = async {
+                match held_query_at {
+                    _ if log_first => tokio::time::sleep(LOG_TURN).await,
+                    Some(at) => tokio::time::sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased; // held events are older than what is still to be read
+                () = held_due => log_first = false,
+                () = changed, if !log_first => {} // most often that held events were settled, of which there may be very many
+                page = self.log.read(limit), if !full => {
+                    let page = self.classify(page)?;
+                    failpoint::pass(Failpoint::Read)?;
+                    self.push(page);
+                    page_read = true;
+                }
+            }
+        }
+    }
+
+    fn push(&self, page: LogPage<L::Mark>) {
+        let mut inner = self.inner();
+        if let Some(until) = page.delays.iter().map(|delay| delay.1).min() {
+            // An estimate: the answer to the question has the database's own time.
+            let now = self.log.meter().database_us().unwrap_or(until);
+            let wait = until.saturating_sub(now).max(0).unsigned_abs();
+            inner.query_held_by(Instant::now() + Duration::from_micros(wait));
+        }
+        for event in &page.events {
+            let Some(seq) = event.aggregate_seq() else { continue };
+            if let Some(anomaly) = inner.sequences.next(event.key(), seq) {
+                self.log.meter().record_anomaly(anomaly, event, seq);
+            }
+        }
+        inner.backlog.push(page);
+    }
+
+    async fn claim_held(&self, limit: ClaimLimit) -> Result<Vec<Claimed>, SourceError> {
+        // A row with an unwritten verdict would be read as it stood before: tried again too early, or once more.
+        let written = if planted::is(Bug::HeldRowsStale) { None } else { Some(self.write().await?) };
+        let mut requery = RequeryGuard { source: self, armed: true, loading: false };
+        let known = self.inner().backlog.load_query();
+        if let Some(known) = known {
+            requery.loading = true;
+            let loaded = self.classify(self.log.load(&known).await)?;
+            self.inner().backlog.load(&loaded);
+            requery.loading = false;
+        }
+        let query = {
+            let mut inner = self.inner();
+            inner.held_query_at = None;
+            inner.backlog.held_query(limit)
+        };
+        let page = self.classify(self.log.held(&query).await)?;
+        if !page.events.is_empty() {
+            failpoint::pass(Failpoint::Retrying)?;
+        }
+        requery.armed = false;
+        let mut inner = self.inner();
+        let (claimed, next) = inner.backlog.claim_held(page, limit);
+        if let Some(next) = next {
+            inner.query_held_by(Instant::now() + next);
+        }
+        drop(inner);
+        drop(written);
+        Ok(claimed)
+    }
+}
+
+/// A question for held events that got no answer, by an error or because the claim was dropped, is asked again.
+struct RequeryGuard<'a, L: Log> {
+    source: &'a LogSource<L>,
+    armed: bool,
+    /// The held rows were being read anew.
+    loading: bool,
+}
+
+impl<L: Log> Drop for RequeryGuard<'_, L> {
+    fn drop(&mut self) {
+        if self.armed {
+            let mut inner = self.source.inner();
+            inner.query_held_by(Instant::now());
+            if self.loading {
+                inner.backlog.load_again();
+            }
+        }
+    }
+}
