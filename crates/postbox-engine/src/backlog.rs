@@ -1,5 +1,9 @@
-//! The outbox in memory, pure: the buffer of the log sources, the reference model of the tests, and the fake
-//! database of the simulator. It alone decides which event may go next and when the cursor may pass.
+//! The in-memory state of one shard's outbox. It decides which event may be claimed next and when the cursor advances.
+//!
+//! The backlog does no I/O. [`LogSource`](crate::LogSource) feeds it pages and held rows and persists its [`Changes`];
+//! the tests and the simulator use the same code as their model. This file holds the main path: `push`, `claim`,
+//! `changes`. The submodules apply verdicts (`settle`), track which keys must wait (`keys`), claim events from held
+//! rows (`held_rows`) and claim delayed events that become due in memory (`delayed`).
 
 mod delayed;
 #[cfg(feature = "planted")]
@@ -21,66 +25,72 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Events between the log and the relay. `M` is a position in the log.
+/// The events that were read from the log and that the cursor has not passed yet. `M` is a position in the log.
+///
+/// A *ticket* identifies an event within one lease term. An event is *decided* once it is published or destined for a
+/// held row, and the cursor passes a page when all its events are decided. A *held key* is an ordering key whose new
+/// events must queue behind its held rows.
 #[derive(Clone, Debug)]
 pub struct Backlog<M> {
     policy: DeadPolicy,
-    /// Each event that becomes dead is to be told of.
+    /// Whether each dead event produces a dead letter.
     letters: bool,
-    /// Read and not passed yet, oldest first.
+    /// Pages that the cursor has not passed, oldest first.
     pages: VecDeque<Page<M>>,
     /// Ticket of the next event read.
     next_ticket: u64,
-    /// Ticket of the first event that no claim has looked at.
+    /// Ticket of the first event that no claim has examined.
     next_unseen: u64,
-    /// Claimed once and released: they go before fresh ones.
+    /// Events that were claimed and then released. They are claimed before unseen events.
     released_tickets: BTreeSet<u64>,
-    /// Keys in trouble.
+    /// The held keys.
     keys: HashMap<u64, HeldKey, KeyIsHash>,
-    /// Keys whose waiting rows may go.
+    /// Held keys whose waiting rows may be claimed.
     open_keys: BTreeSet<u64>,
-    /// Held events in the relay's hands, by ticket.
+    /// Held events that are currently claimed, by ticket.
     claimed_held: BTreeMap<u64, HeldEvent>,
-    /// The letters among them, and whether their events have died again meanwhile: that is to be told, too.
+    /// The dead letters in `claimed_held`. The flag is set if the event died again meanwhile and needs another letter.
     claimed_letters: BTreeMap<HeldId, bool>,
     next_held_ticket: u64,
-    /// Events of the pages that are in the relay's hands.
+    /// Number of events in `pages` that are currently claimed.
     claimed_in_pages: usize,
-    /// Keys with verdicts on held events since held events were asked for.
+    /// Keys with a verdict on a held event that the result of the last held query may not reflect.
     settled_keys: BTreeSet<u64>,
-    /// Held events that were released since the rows were asked for: key, and state of the row.
+    /// Key and row state of each held event released since the held rows were last queried.
     released_held: Vec<(u64, HeldState)>,
-    /// Delayed events of the pages found no room beside the rows that were due.
+    /// Delayed events in `pages` were due but did not fit into the last claim. The next held query leaves room for
+    /// them.
     delayed_starved: bool,
-    /// The newest act of an operator that the keys in trouble know of.
+    /// The newest admin operation that `keys` reflects.
     newest_operation: i64,
-    /// An operator may have changed rows that are not read anew yet.
+    /// An admin operation may have changed held rows since they were loaded.
     needs_reload: bool,
-    /// Held events with a smaller ticket were in hand when the rows were read anew: theirs may have been changed.
+    /// Held events with a lower ticket were claimed during the last reload, so the reload skipped their rows.
     reload_ticket: u64,
-    /// Changes of rows that are held already.
+    /// Unwritten changes that do not depend on a cursor move.
     changes: Vec<HeldChange>,
-    /// Of the pages here, and of those that the last changes passed.
+    /// Size of `pages`.
     buffered: Size,
+    /// Size of the pages that the last call to `changes` removed.
     being_written: Size,
-    /// By when all that was sent of the pages passed had been handed over.
+    /// An upper bound on the send times of all pages that the cursor has passed.
     sent: Option<Instant>,
-    /// Keys whose new events were put behind a refused one, few of them; for people.
+    /// A bounded sample of keys whose new events had to queue. Used only for telemetry.
     queued_keys: Vec<u64>,
 }
 
-/// Events and their bytes.
+/// A number of events and their size in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Size {
     events: usize,
     bytes: usize,
 }
 
-/// Tickets of held events have this bit.
+/// Distinguishes tickets of held events from tickets of events in pages.
 const HELD_BIT: u64 = 1 << 63;
 
 impl<M: Clone> Backlog<M> {
-    /// Nothing read yet, nothing held.
+    /// Creates an empty backlog.
     pub fn new(policy: DeadPolicy) -> Backlog<M> {
         Backlog {
             policy,
@@ -109,28 +119,28 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// With each event that becomes dead, a held row is made that tells of it.
+    /// Enables dead letters: each event that becomes dead gets a second held row, which tracks its dead letter.
     pub fn with_letters(self, letters: bool) -> Backlog<M> {
         Backlog { letters, ..self }
     }
 
-    /// Events read and not passed by the cursor.
+    /// Number of events that were read and that the cursor has not passed.
     pub fn events(&self) -> usize {
         self.buffered.events
     }
 
-    /// Events read and not known to be recorded, and their bytes: those that the last `changes` passed count until the
-    /// next call, since they are being written.
+    /// Number and bytes of the events whose outcome may not be persisted yet. Pages removed by the last call to
+    /// [`Backlog::changes`] count until the next call, because they are still being written.
     pub fn unrecorded(&self) -> (usize, usize) {
         (self.buffered.events + self.being_written.events, self.buffered.bytes + self.being_written.bytes)
     }
 
-    /// Events in the relay's hands.
+    /// Number of events that are claimed and not yet settled.
     pub fn in_hand(&self) -> usize {
         self.claimed_in_pages + self.claimed_held.len()
     }
 
-    /// A page of the log, after all earlier ones.
+    /// Appends the next page of the log.
     pub fn push(&mut self, page: LogPage<M>) {
         let LogPage { events, delays, mark } = page;
         let (first, undecided) = (self.next_ticket, events.len());
@@ -149,7 +159,7 @@ impl<M: Clone> Backlog<M> {
         self.pages.push_back(page);
     }
 
-    /// Takes ready events: a prefix of each key's. Those of a key in trouble are put behind it instead.
+    /// Claims ready events from the pages, in order within each key. Events of a held key become waiting rows instead.
     pub fn claim(&mut self, limit: ClaimLimit) -> Vec<Claimed> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while taken.len() < limit.events_max {
@@ -188,8 +198,8 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// Before the lease is given away: what is undecided beside or before a sent event waits as a held row, so that the
-    /// cursor passes what was sent, and the next relay does not send it again.
+    /// Prepares for releasing the lease. All undecided events up to the last page with a sent event become waiting
+    /// rows. The cursor can then pass the sent events, so the next relay does not send them again.
     pub fn hand_over(&mut self) {
         let Some(last) = self.pages.iter().rposition(|p| p.sent.is_some()) else { return };
         let end = self.pages[last].first + self.pages[last].entries.len() as u64;
@@ -198,8 +208,8 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// What is to be written now, if anything: call `settle` or `push` first, then write it, all or none. What the call
-    /// before returned is written by now.
+    /// Takes the changes that earlier calls such as `settle` and `push` produced, if any. The caller must persist them
+    /// atomically before calling this method again.
     pub fn changes(&mut self) -> Option<Changes<M>> {
         let held = std::mem::take(&mut self.changes);
         let mut changes = Changes { mark: None, events: 0, max_id: 0, sent: None, held };
@@ -226,7 +236,7 @@ impl<M: Clone> Backlog<M> {
         (changes.mark.is_some() || !changes.held.is_empty()).then_some(changes)
     }
 
-    /// Marks an event as decided and hands it out; `None` when it was before.
+    /// Marks an event as decided and returns it, or `None` if it was already decided.
     fn decide(&mut self, ticket: u64) -> Option<Event> {
         let page = page(&mut self.pages, ticket)?;
         let entry = page.entry(ticket)?;
@@ -238,7 +248,7 @@ impl<M: Clone> Backlog<M> {
         Some(event)
     }
 
-    /// Puts an unclaimed event behind its key, which is in trouble.
+    /// Turns an undecided event into a waiting row of its key.
     fn hold_as_waiting(&mut self, ticket: u64) {
         if let Some(event) = self.decide(ticket) {
             if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&event.key()) {
@@ -248,12 +258,12 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// Some keys whose new events were put behind a refused one since this was asked last.
+    /// Takes a bounded sample of the keys whose new events had to queue since the last call. Used for telemetry.
     pub fn put_behind(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.queued_keys)
     }
 
-    /// A new held row, written when the cursor passes the event's page.
+    /// Adds a held row, which is written when the cursor passes the event's page.
     fn hold(&mut self, ticket: u64, change: HeldChange) {
         let key = change.event.key();
         match change.state {
@@ -272,7 +282,7 @@ impl<M: Clone> Backlog<M> {
     }
 }
 
-/// An event that was never tried.
+/// The claim of an event with no earlier attempts.
 fn first_claim(ticket: u64, event: &Event, delayed: bool) -> Claimed {
     let (event, failing) = (event.clone(), Duration::ZERO);
     Claimed { ticket, event, attempts: 0, failing, crashes: 0, letter: None, replay: false, delayed }

@@ -1,12 +1,14 @@
-//! An event as the application committed it: opaque bytes from the INSERT to the broker.
+//! An event as the application committed it. The payload stays opaque from the INSERT to the broker.
 //!
-//! Events of one page share its buffers, so that reading a page costs a few allocations, not eight an event.
+//! The events of a page share its buffers, so reading costs a few allocations per page instead of eight per event.
 
 use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The ordering key of an aggregate: a stable 64-bit hash (XXH3) of its id, with that of its type for a seed. It is stored beside held
-/// events, so it never changes. Two aggregates that collide are serialised with each other, which is harmless.
+/// The ordering key of an aggregate: the 64-bit XXH3 hash of its id, seeded with the hash of its type.
+///
+/// Held rows store the key, so this function must never change. A collision is harmless: the two aggregates are ordered
+/// as if they were one.
 ///
 /// ```
 /// use postbox_engine::key_of;
@@ -17,9 +19,10 @@ pub fn key_of(aggregate_type: &str, aggregate_id: &str) -> u64 {
     xxh3_64_with_seed(aggregate_id.as_bytes(), xxh3_64(aggregate_type.as_bytes()))
 }
 
-/// The key of an event that an operator's request `replay` has sent again: each request's run of an aggregate is ordered
-/// in itself, and waits neither for the aggregate's new events nor for another request. `0` is no request. As stable as
-/// [`key_of`].
+/// The ordering key of an event in replay request `replay`, where `0` means the original delivery.
+///
+/// Each request replays an aggregate in order, independently of new events and of other requests. Like [`key_of`], this
+/// function must never change.
 ///
 /// ```
 /// use postbox_engine::{key_of, replay_key_of};
@@ -31,12 +34,12 @@ pub fn replay_key_of(aggregate_type: &str, aggregate_id: &str, replay: i64) -> u
     if replay == 0 { key } else { xxh3_64_with_seed(&replay.to_le_bytes(), key) }
 }
 
-/// What a source knows of one event, borrowed from where it was read. `Event` is the owned form.
+/// The fields of an event, borrowed from the row that a source has read. [`Event`] is the owned form.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EventParts<'a> {
-    /// The source's own number of the event (`outbox.id`); for people and for held rows, never for order across pages.
+    /// The row id (`outbox.id`), used for display and in held rows. It does not define the order across pages.
     pub id: i64,
-    /// Made when the event was written; never changes.
+    /// The UUID assigned when the event was written. It never changes.
     pub event_id: [u8; 16],
     pub aggregate_type: &'a str,
     pub aggregate_id: &'a str,
@@ -46,44 +49,43 @@ pub struct EventParts<'a> {
     /// `None` is a tombstone; an empty payload is not.
     pub payload: Option<&'a [u8]>,
     pub content_type: &'a str,
-    /// A JSON object of strings, as it stands in the row. Parsed when the event is routed, so that a bad one parks
-    /// that event only.
+    /// A JSON object of strings, unparsed. Routing parses it, so invalid headers make only this event dead.
     pub headers: &'a str,
     /// Overrides the configured route.
     pub destination: Option<&'a str>,
     /// Microseconds since 1970-01-01 UTC.
     pub created_at: i64,
-    /// What of the row cannot be read, for people: a column that is no UTF-8. Such an event is parked when it is routed,
-    /// with this for an error, and its headers are lost.
+    /// Why the row could not be read, for example a column that is not UTF-8. Routing makes such an event dead with
+    /// this error. Its headers are dropped.
     pub unreadable: Option<&'a str>,
-    /// Which request of an operator sends it again; 0: none, this is its first delivery.
+    /// The number of the replay request: 0 for the original delivery, negative for a dead letter.
     pub replay: i64,
 }
 
-/// A held row: the event's id, and the request that sends it again.
+/// Identifies a held row: ([`Event::id`], [`Event::replay`]).
 pub type HeldId = (i64, i64);
 
-/// An event, owned: a place in a page. A clone costs one reference count, wherever it is moved sixteen bytes.
+/// An owned event: a 16-byte handle into a shared page. Cloning only increments a reference count.
 #[derive(Clone)]
 pub struct Event {
     page: Arc<Page>,
     index: u32,
 }
 
-/// The events of a page: their texts and their payloads, one after another.
+/// The concatenated strings and payloads of a page's events.
 #[derive(Default)]
 struct Page {
     texts: String,
     payloads: Vec<u8>,
     events: Vec<Record>,
-    /// See [`PageBuilder::invisible_at`]; 0: not known.
+    /// See [`PageBuilder::invisible_at`]. Zero if unknown.
     invisible_at: i64,
 }
 
-/// What is an event's own: where its parts lie in the page, and what is no text.
+/// An event's fixed-size fields and its offsets into the page's buffers.
 struct Record {
     texts: usize,
-    /// Where each text ends, from `texts` on.
+    /// End offset of each string, relative to `texts`.
     ends: [u32; TEXTS],
     payload: usize,
     payload_len: u32,
@@ -101,11 +103,11 @@ const TEXTS: usize = 6;
 const HAS_PAYLOAD: u8 = 1;
 const HAS_DESTINATION: u8 = 2;
 const HAS_SEQ: u8 = 4;
-/// The reason stands in the place of the headers.
+/// The headers field holds the reason why the row is unreadable.
 const UNREADABLE: u8 = 8;
 
 impl Event {
-    /// One event with a buffer of its own. Sources that read pages use [`PageBuilder`].
+    /// Creates an event with its own buffer. Sources that read pages use [`PageBuilder`].
     ///
     /// ```
     /// use postbox_engine::{Event, EventParts};
@@ -133,12 +135,12 @@ impl Event {
     pub fn id(&self) -> i64 {
         self.record().id
     }
-    /// Which request of an operator sends it again; 0: none, this is its first delivery.
+    /// The number of the replay request: 0 for the original delivery, negative for a dead letter.
     #[inline]
     pub fn replay(&self) -> i64 {
         self.record().replay
     }
-    /// The same, to tell elsewhere that it is dead: a run of its own, as a replay is, with a number below zero.
+    /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
     pub fn letter(&self) -> Event {
         Event::new(&EventParts {
             id: self.id(),
@@ -157,11 +159,11 @@ impl Event {
             replay: -1 - self.replay(),
         })
     }
-    /// Of a dead letter: the held row of the event that is dead.
+    /// For a dead letter, the id of the dead event's held row. `None` for any other event.
     pub fn dead_id(&self) -> Option<HeldId> {
         (self.replay() < 0).then(|| (self.id(), -1 - self.replay()))
     }
-    /// What names its held row within the stream.
+    /// The id of this event's held row, unique within the stream.
     #[inline]
     pub fn held_id(&self) -> HeldId {
         (self.id(), self.replay())
@@ -190,7 +192,7 @@ impl Event {
     pub fn headers(&self) -> &str {
         if self.unreadable().is_some() { "{}" } else { self.text(4) }
     }
-    /// Why the event cannot be published: its row could not be read.
+    /// Why the event's row could not be read, if so. Such an event cannot be published.
     pub fn unreadable(&self) -> Option<&str> {
         (self.record().flags & UNREADABLE != 0).then(|| self.text(4))
     }
@@ -213,11 +215,11 @@ impl Event {
     pub fn created_at(&self) -> i64 {
         self.record().created_at
     }
-    /// Not before then it was committed, in microseconds since 1970-01-01 UTC, as nearly as its source knows.
+    /// The source's best lower bound on the commit time, in microseconds since 1970-01-01 UTC.
     pub fn committed_at(&self) -> i64 {
         self.created_at().max(self.page.invisible_at)
     }
-    /// What the event holds in memory, in bytes: the unit of every `bytes_max`.
+    /// The event's size in memory, in bytes. Every `bytes_max` limit uses this measure.
     pub fn bytes(&self) -> usize {
         let record = self.record();
         record.ends[TEXTS - 1] as usize + record.payload_len as usize + size_of::<Record>() + size_of::<Event>()
@@ -225,7 +227,7 @@ impl Event {
 }
 
 impl std::fmt::Debug for Event {
-    /// Never the payload: it may be secret, and logs carry ids only.
+    /// Omits the payload, which may be secret and must not reach logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Event({} {}/{} {})", self.id(), self.aggregate_type(), self.aggregate_id(), self.event_type())
     }
@@ -236,7 +238,7 @@ impl std::fmt::Debug for Event {
 pub struct PageBuilder(Page);
 
 impl PageBuilder {
-    /// Bytes collected so far, to close a page by size.
+    /// Bytes collected so far, for limiting the page size.
     pub fn bytes(&self) -> usize {
         self.0.texts.len() + self.0.payloads.len()
     }
@@ -247,12 +249,12 @@ impl PageBuilder {
         self.0.events.is_empty()
     }
 
-    /// Nobody saw these events at `us` yet, microseconds since 1970-01-01 UTC: their transactions were open.
+    /// Records that these events were still uncommitted at `us`, in microseconds since 1970-01-01 UTC.
     pub fn invisible_at(&mut self, us: i64) {
         self.0.invisible_at = us;
     }
 
-    /// Copies one event in.
+    /// Copies an event into the page.
     pub fn push(&mut self, e: &EventParts<'_>) {
         let Page { texts, payloads, events, .. } = &mut self.0;
         let length = |bytes: usize| u32::try_from(bytes).expect("an event is smaller than 4 GiB");
@@ -278,7 +280,7 @@ impl PageBuilder {
             flags,
             schema_version: e.schema_version,
             id: e.id,
-            // What tells of dead events waits for nothing, and nothing for it.
+            // A dead letter has its own key, so it neither blocks nor waits for other events.
             key: match e.replay {
                 ..0 => xxh3_64_with_seed(&e.id.to_le_bytes(), e.replay.cast_unsigned()),
                 _ => replay_key_of(e.aggregate_type, e.aggregate_id, e.replay),
@@ -298,7 +300,7 @@ impl PageBuilder {
         }
     }
 
-    /// The events, in the order of `push`. The builder is empty afterwards, with room for a page of the same size.
+    /// Returns the events in `push` order. The builder is left empty, with capacity for a page of the same size.
     pub fn finish(&mut self) -> Vec<Event> {
         let next = Page {
             texts: String::with_capacity(self.0.texts.len()),

@@ -1,72 +1,74 @@
-//! Places where a crash hurts most. In a debug build with the feature `failpoints`, the variable FAILPOINT has one of them do
-//! something when it is passed for the n-th time: `sent:3=abort`, `sent:3=error`, `sent:3=hang 2500` (milliseconds). In every
-//! other build [`pass`] is empty. `cargo x crash --matrix` crashes a relay at each of them.
+//! Fault injection at the points where a crash is most dangerous. `cargo x crash --matrix` crashes a relay at each.
+//!
+//! In a debug build with the `failpoints` feature, the environment variable `FAILPOINT` triggers an action the n-th
+//! time a point is reached: `sent:3=abort`, `sent:3=error` or `sent:3=hang 2500` (milliseconds). In other builds,
+//! [`pass`] does nothing.
 
 use crate::SourceError;
 
-/// One list for all that need it, so that none can be forgotten.
+/// Generates the enum and `ALL` from one list, so that they cannot diverge.
 macro_rules! failpoints {
     ($($(#[$what:meta])+ $name:ident,)+) => {
-        /// A place where a process can be told to end, to fail or to hang.
+        /// A point where a test can make the process abort, fail or hang.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Failpoint { $($(#[$what])+ $name,)+ }
 
         impl Failpoint {
-            /// All there are.
+            /// Every failpoint.
             pub const ALL: &[Failpoint] = &[$(Failpoint::$name),+];
         }
     };
 }
 
 failpoints! {
-    /// The lease is taken, and nothing done with it.
+    /// The lease was acquired but not used yet.
     Leased,
-    /// A page of the log is read, and its events are in nobody's hands.
+    /// A page of the log was read, but its events are not claimed yet.
     Read,
-    /// A batch is about to go to the sink.
+    /// A batch is about to be sent.
     Sending,
-    /// The sink has answered, and no verdict is recorded.
+    /// The sink has responded, but no verdict is recorded yet.
     Sent,
-    /// Verdicts are about to be recorded; on SQLite they are written, and not committed.
+    /// Verdicts are about to be recorded. On SQLite they are written but not committed.
     Settling,
-    /// Verdicts are recorded, and the relay does not know it.
+    /// Verdicts are recorded, but the relay has not seen the confirmation.
     Settled,
-    /// Held events are read, to be tried again.
+    /// Held events were read for a retry.
     Retrying,
-    /// All in hand is given back, the lease is not.
+    /// All claimed events are settled, but the lease is not released yet.
     Leaving,
-    /// Old events are in the archive, and still in the outbox.
+    /// Old events were archived but are still in the outbox.
     Archiving,
-    /// Old events are gone; what tells of them is not.
+    /// Old events were removed, but their bookkeeping rows remain.
     Emptying,
-    /// An operator's act on events is done, and not committed.
+    /// An admin operation on events is applied but not committed.
     Acting,
-    /// A stream is divided anew, and that is not committed.
+    /// A reshard is applied but not committed.
     Resharding,
-    /// A mistrusted cursor is mended, and that is not committed.
+    /// The rebase of an untrusted cursor is applied but not committed.
     Rebasing,
 }
 
 impl Failpoint {
-    /// As FAILPOINT has it.
+    /// The name used in `FAILPOINT`.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
-/// Does what FAILPOINT says of this place.
+/// Runs the action that `FAILPOINT` configures for this point, if any.
 ///
 /// # Errors
-/// It says so.
+/// Returns `Unavailable` if the `error` action triggers.
 #[cfg(all(feature = "failpoints", debug_assertions))]
 pub fn pass(point: Failpoint) -> Result<(), SourceError> {
     on::pass(point)
 }
 
-/// Nothing: this build has no failpoints.
+/// Does nothing, because this build has no failpoints.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 #[cfg(not(all(feature = "failpoints", debug_assertions)))]
 #[inline(always)]
 pub const fn pass(_: Failpoint) -> Result<(), SourceError> {
@@ -88,7 +90,7 @@ mod on {
         Hang(Duration),
     }
 
-    /// What, where, and at which pass.
+    /// The action, the failpoint, and the hit count that triggers it.
     type Plan = (Action, Failpoint, u64);
 
     fn plan(text: &str) -> Option<Plan> {
@@ -124,7 +126,7 @@ mod on {
             Action::Abort => std::process::abort(),
             Action::Error => Err(SourceError::new(SourceErrorKind::Unavailable, label.as_str())),
             Action::Hang(time) => {
-                std::thread::sleep(*time); // with all that its thread does, as on a machine that stands still
+                std::thread::sleep(*time); // blocks the whole thread, like a suspended machine
                 Ok(())
             }
         }

@@ -9,37 +9,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What a dead event does to the events of its key behind it.
+/// How a dead event affects later events with the same key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeadPolicy {
-    /// They go on.
+    /// Later events are still delivered.
     #[default]
     Skip,
-    /// They wait for an operator.
+    /// Later events wait until an operator retries or discards the dead event.
     Block,
 }
 
-/// The state of an event that the cursor has passed but that was not published then.
+/// The state of a held event, that is, an event behind the cursor that has its own row to track delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HeldState {
-    /// Failed; tried again when due.
+    /// Delivery failed and is retried when due.
     Retry,
-    /// Behind a failed event of its key.
+    /// Queued behind an earlier event with the same key, usually one that failed.
     Waiting,
-    /// Not available before it is due.
+    /// Scheduled for later delivery.
     Delayed,
-    /// Never again without an operator.
+    /// Delivery failed permanently. Only an operator can have the event sent again.
     Dead,
-    /// Published before, and asked for again by an operator; not before it is due.
+    /// An additional delivery, sent when due: a replay that an operator requested, or a dead letter.
     Replay,
-    /// Given up by an operator: never sent.
+    /// Discarded by an operator and never sent again.
     Discarded,
-    /// Published after all.
+    /// Published after being held.
     Done,
 }
 
 impl HeldState {
-    /// As it stands in held rows, whatever the database.
+    /// The value stored in held rows. It is the same for every database.
     pub fn name(self) -> &'static str {
         match self {
             HeldState::Retry => "retry",
@@ -53,8 +53,8 @@ impl HeldState {
     }
 }
 
-/// From its [`name`](HeldState::name) in a held row. A word that is none of ours is refused, whatever the database: taken
-/// for another state, the event could go out of turn or never.
+/// Parses the [`name`](HeldState::name) stored in a held row. An unknown name is a `Refused` error, because guessing
+/// the state could deliver the event out of order or never.
 impl std::str::FromStr for HeldState {
     type Err = SourceError;
     fn from_str(name: &str) -> Result<HeldState, SourceError> {
@@ -68,30 +68,30 @@ impl std::str::FromStr for HeldState {
     }
 }
 
-/// A held row to write: inserted, or updated when the event is held already.
+/// A held row to insert, or to update if the event is already held.
 #[derive(Clone, Debug)]
 pub struct HeldChange {
-    /// The event that the row is about.
+    /// The held event.
     pub event: Event,
-    /// What the row says from now on.
+    /// The row's new state.
     pub state: HeldState,
-    /// Answers about the event so far; what is never tried or got no answer is not counted.
+    /// Failed attempts so far. Only a sink response about this specific event counts as an attempt.
     pub attempts: u32,
-    /// The pauses that it was given between them.
+    /// Total backoff between those attempts.
     pub failing: Duration,
-    /// From the database's now; zero where it does not matter.
+    /// Time until the row is due, from the database's current time. Zero if the state needs none.
     pub due: Duration,
-    /// What the destination said last, for people.
+    /// The most recent error message.
     pub error: Option<Arc<str>>,
-    /// By when the relay had handed the event to the sink; `None` when that is not known, or has not changed.
+    /// An upper bound on when the event was passed to the sink. `None` if unknown or unchanged.
     pub sent: Option<Instant>,
-    /// The operator's act that the row knew when the event was taken from it. Where another one has changed the row
-    /// since, that stands, and this change is left out; but what was published is so.
+    /// The admin operation number that the row had when the event was claimed. If a newer operation has changed the
+    /// row, the log must skip this change, unless the change records that the event was published.
     pub act: i64,
 }
 
 impl HeldChange {
-    /// An event in a state, of which nothing else is to be said.
+    /// Creates a change with no attempts, delay or error.
     pub fn new(event: Event, state: HeldState) -> HeldChange {
         HeldChange {
             event,
@@ -106,63 +106,65 @@ impl HeldChange {
     }
 }
 
-/// What the held rows say.
+/// A summary of a shard's held rows, returned by [`Log::load`](crate::Log::load).
 #[derive(Clone, Debug, Default)]
 pub struct Loaded {
-    /// Per key with rows that hold later events of the key up (retry, waiting, and dead under policy block): how
-    /// many such rows, and whether any of them must wait for its time or for an operator (retry, dead). Not the first
-    /// alone: an event whose time came late waits with a smaller id behind one that failed.
+    /// `(key, rows, blocked)` for each key whose later events must wait.
+    ///
+    /// `rows` counts the key's retry and waiting rows, plus its dead rows under [`DeadPolicy::Block`]. `blocked` is
+    /// true if any counted row is retry or dead. Checking only the first row is not enough, because a delayed event can
+    /// wait behind a failed event with a higher id.
     pub keys: Vec<(u64, u32, bool)>,
-    /// Until the first of retry, delayed and replay is due; zero when one is.
+    /// Time until the first retry, delayed or replay row is due. Zero if one is already due.
     pub next_due: Option<Duration>,
-    /// The newest act of an operator on this stream, as it was no later than the rows were read: each has a greater number
-    /// than those before it.
+    /// The number of the stream's newest admin operation, read no later than the rows. Each operation has a higher
+    /// number than the one before.
     pub acts: i64,
 }
 
 /// Which held events to fetch.
 #[derive(Clone, Debug)]
 pub struct HeldQuery {
-    /// How many at most.
+    /// Maximum size of the result.
     pub limit: ClaimLimit,
-    /// Keys whose waiting events may go.
+    /// Keys whose waiting events may be sent.
     pub open: Vec<u64>,
-    /// Those in the relay's hands already.
+    /// Rows to skip because they are already claimed.
     pub skip: Vec<HeldId>,
 }
 
-/// Held events that may go now.
+/// Held events that are ready to be sent, returned by [`Log::held`](crate::Log::held).
 #[derive(Clone, Debug, Default)]
 pub struct HeldPage {
-    /// As [`HeldEvent::in_turn`] has them.
+    /// The events, sorted by [`HeldEvent::in_turn`].
     pub events: Vec<HeldEvent>,
-    /// Until the next of retry, delayed and replay is due, these here left out; zero when more are due now.
+    /// Time until the next retry, delayed or replay row outside this page is due. Zero if more are already due.
     pub next_due: Option<Duration>,
-    /// All rows that were due by then are here or in the relay's hands: now by the database's clock, or just before the first
-    /// of more. In microseconds since 1970-01-01 UTC.
+    /// Every row due by this time is in this page or already claimed. This is the database's current time or, if more
+    /// rows are due, the moment just before the first of them. In microseconds since the Unix epoch.
     pub due_until: i64,
 }
 
-/// A held event with what its row says.
+/// An event together with the contents of its held row.
 #[derive(Clone, Debug)]
 pub struct HeldEvent {
-    /// The event itself, as it stands in the outbox.
+    /// The event as stored in the outbox.
     pub event: Event,
-    /// Answers about the event before now.
+    /// Failed attempts so far.
     pub attempts: u32,
-    /// See [`Claimed::failing`].
+    /// See [`Claimed::failing`](crate::Claimed::failing).
     pub failing: Duration,
-    /// Of a dead letter: what the row of its event says, see [`Event::dead_id`].
+    /// For a dead letter, the details from the dead event's row; see [`Event::dead_id`].
     pub letter: Option<Letter>,
-    /// Why it is held.
+    /// Why the event is held.
     pub state: HeldState,
-    /// The operator's act that changed the row last: comes back in [`HeldChange::act`].
+    /// The number of the last admin operation that changed the row. Passed back in [`HeldChange::act`].
     pub act: i64,
 }
 
 impl HeldEvent {
-    /// Events that may go now, each with the time since when, in the order in which they go: delayed ones in that of their times,
-    /// and before all others; the others as they come, in that of their ids.
+    /// Sorts `(due time, event)` pairs, given in id order, into delivery order. Delayed events come first, by due time.
+    /// The others keep their order.
     pub fn in_turn(mut held: Vec<(i64, HeldEvent)>) -> Vec<HeldEvent> {
         held.sort_by_key(|(due, held)| if held.state == HeldState::Delayed { (0, *due) } else { (1, 0) });
         held.into_iter().map(|(_, held)| held).collect()

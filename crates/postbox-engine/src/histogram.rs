@@ -1,15 +1,15 @@
-//! Durations, counted by how long they were: a few atomic additions for a whole batch.
+//! A lock-free latency histogram for metrics. Recording a whole batch takes a few atomic additions.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// How many durations were at most so long, in buckets that all histograms share.
+/// A histogram of durations. All histograms use the same buckets.
 #[derive(Debug, Default)]
 pub struct Histogram {
     buckets: [AtomicU64; BUCKETS],
     micros: AtomicU64,
 }
 
-/// The upper bounds of the buckets but the last, which has none: from a poll on the same machine to a bad day.
+/// Upper bounds of the buckets, from a local poll to a long outage. The last bucket is unbounded.
 const BOUNDS_US: [u64; BUCKETS - 1] = [
     500,
     1_000,
@@ -33,7 +33,7 @@ const BOUNDS_US: [u64; BUCKETS - 1] = [
 const BUCKETS: usize = 19;
 
 impl Histogram {
-    /// Counts durations in microseconds: into buckets of its own first, so that a batch costs what one duration does.
+    /// Records durations in microseconds. They are summed locally first, so each shared bucket is updated at most once.
     pub fn observe(&self, durations_us: impl IntoIterator<Item = u64>) {
         let (mut buckets, mut sum) = ([0; BUCKETS], 0u64);
         for us in durations_us {
@@ -46,7 +46,7 @@ impl Histogram {
         self.micros.fetch_add(sum, Relaxed);
     }
 
-    /// Each bucket's upper bound in seconds, infinite for the last, and how many durations fell into it alone.
+    /// Each bucket's upper bound in seconds (infinite for the last) and its count. Counts are not cumulative.
     pub fn buckets(&self) -> [(f64, u64); BUCKETS] {
         let bound = |n: usize| BOUNDS_US.get(n).map_or(f64::INFINITY, |us| *us as f64 / 1e6);
         std::array::from_fn(|n| (bound(n), self.buckets[n].load(Relaxed)))

@@ -1,7 +1,7 @@
-//! Which claimed event may be sent now, and what its outcome means for the events of its key behind it.
-//! Pure: no clock, no I/O, no async. Between `Source::claim` and `Sink::send`, and back.
+//! Per-key ordering between `Source::claim` and `Sink::send`, as a state machine with no clock or I/O.
 //!
-//! A lane is the run of one key's events in hand. It goes on after success only; anything else ends it.
+//! A lane is the queue of one key's claimed events. It advances only on success. After a failure the rest of the lane
+//! is released to the source, and after an outage the lane is sent again from its head.
 
 #[cfg(feature = "planted")]
 mod fingerprint;
@@ -11,7 +11,7 @@ use crate::{Claimed, Settlement, Verdict};
 use std::collections::VecDeque;
 use std::collections::hash_map::{Entry, HashMap};
 
-/// The events in hand, by key.
+/// The claimed events, queued by key. Decides which may be sent and turns send outcomes into verdicts.
 #[derive(Clone, Debug)]
 pub struct Lanes {
     slots: Vec<Slot>,
@@ -19,10 +19,10 @@ pub struct Lanes {
     lanes: Vec<Lane>,
     free_lanes: Vec<u32>,
     by_key: HashMap<u64, u32, KeyIsHash>,
-    /// Slots that could be sent, oldest first, each with the round it was put here for; outdated ones are skipped.
+    /// Sendable slots, oldest first, as (slot, generation). Entries with an outdated generation are skipped.
     ready: VecDeque<(u32, u32)>,
     settled: Vec<Settlement>,
-    /// Lanes touched by the running call, resolved at its end.
+    /// Lanes changed by the current call, which resolves them before it returns.
     touched: Vec<u32>,
     events: usize,
     bytes: usize,
@@ -31,16 +31,16 @@ pub struct Lanes {
     draining: bool,
 }
 
-/// Events to send together; comes back in [`Lanes::complete`].
+/// Events to send together. Return the batch with [`Lanes::complete`].
 #[derive(Clone, Debug)]
 pub struct Batch {
     slots: Vec<u32>,
-    /// In the order in which they are to be sent; an outcome is told for each.
+    /// The events in send order. Each needs an outcome.
     pub events: Vec<Claimed>,
 }
 
 impl Batch {
-    /// Takes the events at `indices` (ascending) out, into a batch of their own.
+    /// Moves the events at `indices`, which must be ascending, into a new batch.
     pub fn split_off(&mut self, indices: &[usize]) -> Batch {
         let (mut taken, mut indices) = (Batch { slots: Vec::new(), events: Vec::new() }, indices.iter().peekable());
         let all = std::mem::take(&mut self.slots).into_iter().zip(std::mem::take(&mut self.events));
@@ -53,14 +53,14 @@ impl Batch {
     }
 }
 
-/// What became of one event of a batch.
+/// The result of sending one event of a batch.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Acknowledged.
+    /// The sink acknowledged the event.
     Published,
-    /// `Retry` or `Dead`: an answer about this event.
+    /// The event failed, with a `Retry` or `Dead` verdict.
     Verdict(Verdict),
-    /// No answer about this event (outage, unknown): to be sent again.
+    /// The event must be sent again, for example after an outage or an unknown result.
     Again,
 }
 
@@ -85,18 +85,19 @@ enum State {
 #[derive(Clone, Debug)]
 struct Lane {
     key: u64,
-    /// `NONE`: the lane is free.
+    /// `NONE` if the lane is unused.
     head: u32,
     tail: u32,
     in_flight: u32,
-    /// Something came back that was not a success: nothing more is sent until the lane is resolved.
+    /// A send did not succeed. Nothing more is sent until the lane is resolved.
     stuck: bool,
 }
 
 const NONE: u32 = u32::MAX;
 
 impl Lanes {
-    /// `pipelined`: the sink keeps the order of a key across calls, so a key may have several events in flight.
+    /// Creates empty lanes. Set `pipelined` if the sink preserves a key's order across calls, which allows several
+    /// events of a key in flight.
     pub fn new(pipelined: bool) -> Lanes {
         Lanes {
             slots: Vec::new(),
@@ -115,20 +116,20 @@ impl Lanes {
         }
     }
 
-    /// Events in hand.
+    /// Number of events that are queued or in flight.
     pub fn events(&self) -> usize {
         self.events
     }
-    /// Bytes in hand.
+    /// Total size of those events, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
-    /// Events in flight.
+    /// Number of events in batches that have not completed.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
-    /// Takes claimed events in, each behind those of its key.
+    /// Appends each claimed event to its key's lane.
     pub fn admit(&mut self, events: Vec<Claimed>) {
         for claimed in events {
             self.events += 1;
@@ -152,7 +153,7 @@ impl Lanes {
         self.resolve_touched();
     }
 
-    /// The lane of a key; one without a head where the key has none yet.
+    /// Returns the key's lane, creating an empty one if necessary.
     fn lane(&mut self, key: u64) -> u32 {
         let entry = match self.by_key.entry(key) {
             Entry::Occupied(lane) => return *lane.get(),
@@ -168,7 +169,7 @@ impl Lanes {
         allocate(&mut self.slots, &mut self.free, new)
     }
 
-    /// The next batch: at most `events_max` events and, unless it is a single one, `bytes_max` bytes.
+    /// Takes the next batch of at most `events_max` events and `bytes_max` bytes. A larger event forms its own batch.
     pub fn next_batch(&mut self, events_max: usize, bytes_max: usize) -> Option<Batch> {
         let mut batch = Batch { slots: Vec::new(), events: Vec::new() };
         let mut bytes = 0;
@@ -198,7 +199,10 @@ impl Lanes {
         (!batch.slots.is_empty()).then_some(batch)
     }
 
-    /// Takes a batch back with one outcome per event, in its order.
+    /// Completes a batch with one outcome per event, in batch order.
+    ///
+    /// # Panics
+    /// Panics if the number of outcomes differs from the number of events.
     pub fn complete(&mut self, batch: &Batch, outcomes: Vec<Outcome>) {
         assert_eq!(batch.slots.len(), outcomes.len(), "one outcome per message");
         self.in_flight -= batch.slots.len();
@@ -218,7 +222,7 @@ impl Lanes {
         self.resolve_touched();
     }
 
-    /// Sends nothing more: what is not in flight is released now, the rest as it comes back.
+    /// Stops sending. Idle lanes are released immediately, and the others when their batches complete.
     pub fn drain(&mut self) {
         self.draining = true;
         self.ready.clear();
@@ -226,7 +230,7 @@ impl Lanes {
         self.resolve_touched();
     }
 
-    /// The verdicts since the last call. Those of one lane that belong together are never split over two calls.
+    /// Takes the verdicts since the last call. A failure and the releases it causes are always returned together.
     pub fn settled(&mut self) -> Vec<Settlement> {
         std::mem::take(&mut self.settled)
     }
@@ -236,10 +240,10 @@ impl Lanes {
         for lane in touched.drain(..) {
             self.resolve(lane);
         }
-        self.touched = touched; // keeps its memory
+        self.touched = touched; // reuses the allocation
     }
 
-    /// Settles the lane's head as far as it is decided.
+    /// Settles events from the head of the lane for as long as their outcome is final.
     fn resolve(&mut self, lane: u32) {
         while let Some((head, idle)) = self.head(lane) {
             match self.slots[head as usize].state {
@@ -263,9 +267,10 @@ impl Lanes {
         }
     }
 
-    /// The head gets `verdict`. Right behind a dead event, what was acknowledged stays so and what is dead too stays
-    /// dead, since nothing will be sent before them any more; from the first that is neither, all are released, to be
-    /// sent after it.
+    /// Settles the head with `verdict` and releases the rest of the lane, to be sent after it.
+    ///
+    /// Acknowledged and dead events that directly follow a dead head keep their outcome, because nothing will be sent
+    /// ahead of them any more.
     fn end(&mut self, lane: u32, verdict: Verdict) {
         let mut decided = matches!(verdict, Verdict::Dead { .. });
         self.pop(lane, verdict);
@@ -283,8 +288,8 @@ impl Lanes {
         }
     }
 
-    /// Everything in the lane is sent again, in order: also what was acknowledged behind the head, since the head
-    /// goes again too and the consumer shall not see it last.
+    /// Queues the whole lane again, in order. This includes events acknowledged after the head, so that the consumer
+    /// does not see the resent head last.
     fn restart(&mut self, lane: u32) {
         let lane = &mut self.lanes[lane as usize];
         lane.stuck = false;
@@ -300,7 +305,7 @@ impl Lanes {
         }
     }
 
-    /// The head of a lane, and whether nothing of the lane is in flight; none where the lane is free by now.
+    /// The lane's head slot and whether the lane has nothing in flight. `None` if the lane is empty.
     fn head(&self, lane: u32) -> Option<(u32, bool)> {
         let lane = &self.lanes[lane as usize];
         (lane.head != NONE).then_some((lane.head, lane.in_flight == 0))
@@ -324,7 +329,7 @@ impl Lanes {
     }
 }
 
-/// Puts it where something was before, or at the end.
+/// Stores `new` at a free index, or appends it. Returns the index.
 fn allocate<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
     if let Some(index) = free.pop() {
         all[index as usize] = new;
@@ -334,7 +339,7 @@ fn allocate<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
     u32::try_from(all.len() - 1).expect("fewer than 2^32 events in hand")
 }
 
-/// Keys are hashes already.
+/// Skips hashing in maps, because ordering keys are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct KeyIsHash;
 

@@ -1,8 +1,10 @@
-//! The relay's engine. It knows where events come from ([`Source`]), where they go ([`Sink`]), in which order
-//! they may be sent ([`Lanes`]) and what to do when that fails ([`Retry`]); [`Relay`] is the loop that joins them.
+//! The relay's engine. [`Relay`] claims events from a [`Source`], orders them by key in [`Lanes`], turns them into
+//! messages with a [`Route`], sends them to a [`Sink`], and settles each with a [`Verdict`]. [`Retry`] handles
+//! failures. [`Stream`] runs one relay per shard. A database implements [`Log`], which [`LogSource`] turns into a
+//! source.
 //!
-//! No database, no broker and no wall clock: durations come from tokio's timer, which the simulator drives in
-//! virtual time, and randomness comes from a seed. The engine that is simulated is the engine that runs.
+//! The engine depends on no database, broker or wall clock. Time comes from tokio's timer and randomness from a seed,
+//! so the simulator runs the production code deterministically in virtual time.
 
 mod backlog;
 #[allow(missing_docs, reason = "a getter says what its field in EventParts says")]

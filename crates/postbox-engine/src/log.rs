@@ -1,5 +1,7 @@
-//! The log source, whatever the database: a [`Backlog`] in memory, kept in step with a [`Log`] in a database.
-//! It decides nothing about order or held events (the backlog does) and nothing about SQL (the log does).
+//! The [`Log`] trait: the storage interface that a database implements to become a source.
+//!
+//! A log runs the queries and makes no delivery decisions. [`LogSource`](crate::LogSource) calls it and turns it into a
+//! [`Source`](crate::Source). The types for held rows are in [`crate::held`].
 
 use crate::event::{Event, HeldId};
 use crate::held::{HeldChange, HeldPage, HeldQuery, Loaded};
@@ -12,69 +14,73 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// An insert-only log of events in a database, with its cursor, its lease and its held rows.
+/// An append-only log of events in a database, with the cursor, lease and held rows of one shard.
 pub trait Log: Send + Sync + 'static {
-    /// A position in the log: all before it is published or held. Opaque to the engine.
+    /// A position in the log (checkpoint). Every event before it is published or held. Opaque to the engine.
     type Mark: Clone + Debug + Send + Sync + 'static;
 
-    /// Tries once to take the lease, or to prolong our own under a new epoch; checks that the cursor may be trusted;
-    /// and begins reading anew from the stored cursor. `Err(remaining)` inside: another relay holds it that long.
+    /// Tries once to acquire the lease, or to extend this relay's lease under a new epoch. On success, validates the
+    /// stored cursor and restarts reading from it.
+    ///
+    /// The inner result is `Ok(duration)` of the acquired lease, or `Err(remaining)` if another relay holds it.
     fn acquire(&self) -> impl Future<Output = Result<Result<Duration, Duration>, SourceError>> + Send;
-    /// See [`Source::renew`]; with the newest act of an operator on this stream, see [`Loaded::acts`].
+    /// Renews the lease like [`Source::renew`](crate::Source::renew). Also returns the number of the stream's newest
+    /// admin operation; see [`Loaded::acts`].
     fn renew(&self) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send;
-    /// See [`Source::trouble`].
+    /// Sets or clears the error shown on the lease; see [`Source::trouble`](crate::Source::trouble).
     fn trouble(&self, _: Option<&str>) {}
-    /// See [`Source::meter`].
+    /// See [`Source::meter`](crate::Source::meter).
     fn meter(&self) -> Arc<SourceMeter> {
         Arc::default()
     }
-    /// What the lease's row told of earlier relays when it was taken. Each must then count an end in silence, and blame it on
-    /// the last suspect unless the destination was out.
+    /// The crash history found when the lease was acquired. To support this, `acquire` must count a crash if the
+    /// previous holder did not release the lease, and attribute it to the last suspect unless the sink was unavailable.
     fn crashes(&self) -> Crashes {
         Crashes::default()
     }
-    /// Writes down that this event is about to be alone in hand; or, with `None`, that earlier crashes are past.
+    /// Persists that this event is about to be the only one in flight. `None` clears the crash history.
     fn suspect(&self, _: Option<HeldId>) -> impl Future<Output = Result<(), SourceError>> + Send {
         std::future::ready(Ok(()))
     }
-    /// See [`Source::release`].
+    /// See [`Source::release`](crate::Source::release).
     fn release(&self) -> impl Future<Output = Result<(), SourceError>> + Send;
-    /// The keys in trouble, as the held rows tell it, those of `known` left out; called after `acquire`, and when an
-    /// operator has changed held rows.
+    /// Summarises the held rows by key, skipping the rows in `known`. Called after `acquire` and after an admin
+    /// operation.
     fn load(&self, known: &[HeldId]) -> impl Future<Output = Result<Loaded, SourceError>> + Send;
-    /// The page after the one returned last, waiting until there is one (adaptive polling, a wake-up, ..). May
-    /// return an empty page that only moves the mark. Safe to drop: what was read is returned by the next call.
+    /// Waits for the next page, for example by polling or for a notification. An empty page only advances the
+    /// checkpoint. Must be cancel-safe: the next call returns whatever a dropped call had read.
     fn read(&self, limit: ClaimLimit) -> impl Future<Output = Result<LogPage<Self::Mark>, SourceError>> + Send;
-    /// Held events that may be sent now: those whose time has come by the database's clock, and those waiting under
-    /// an open key; in id order.
+    /// Fetches the held events that may be sent: those that are due by the database's clock, and the waiting events of
+    /// open keys. See [`HeldPage::events`] for their order.
     fn held(&self, query: &HeldQuery) -> impl Future<Output = Result<HeldPage, SourceError>> + Send;
-    /// Writes the changes in one statement or transaction, fenced by the lease's epoch. Calls that did not fail take
-    /// effect in their order, those whose future was dropped too.
+    /// Persists the changes in one statement or transaction, fenced by the lease's epoch. Calls that do not fail must
+    /// take effect in call order, even if their future is dropped.
     fn record(&self, changes: &Changes<Self::Mark>) -> impl Future<Output = Result<(), SourceError>> + Send;
 }
 
-/// Consecutive events of the log, in its order.
+/// A run of consecutive events from the log.
 #[derive(Clone, Debug)]
 pub struct LogPage<M> {
-    /// Oldest first; none when only the mark moves.
+    /// The events, oldest first. Empty if only the checkpoint advances.
     pub events: Vec<Event>,
-    /// Those that are not available yet: index in `events`, ascending, and until when, by the clock of [`HeldPage::due_until`].
+    /// The events that are not due yet, as (index in `events`, due time), sorted by index. Times use the same clock and
+    /// unit as [`HeldPage::due_until`].
     pub delays: Vec<(u32, i64)>,
-    /// Where the log stands once all of them are passed.
+    /// The cursor position after these events.
     pub mark: M,
 }
 
-/// What settling changes in the database, all or none.
+/// A cursor move and changes to held rows, which the log must persist atomically.
 #[derive(Clone, Debug)]
 pub struct Changes<M> {
-    /// The cursor's new position, if it moves.
+    /// The new cursor position (checkpoint), or `None` if the cursor does not move.
     pub mark: Option<M>,
-    /// Events that the cursor passes by this move.
+    /// Number of events that the cursor passes in this move.
     pub events: u32,
-    /// The greatest event id among them; zero without any.
+    /// The highest id among those events, or zero if there are none.
     pub max_id: i64,
-    /// By when the relay had handed all of them to the sink that it has handed over; grows from move to move. `None` as
-    /// long as nothing was sent.
+    /// An upper bound on when those events were passed to the sink. It never decreases between moves, and is `None`
+    /// until the first send.
     pub sent: Option<Instant>,
     /// Held rows to insert or to update.
     pub held: Vec<HeldChange>,

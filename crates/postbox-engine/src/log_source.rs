@@ -23,52 +23,55 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-/// A [`Source`] over a [`Log`].
+/// Implements [`Source`] for any [`Log`].
 pub struct LogSource<L: Log> {
     log: Arc<L>,
     policy: DeadPolicy,
     letters: bool,
-    /// What its relay has in hand at most.
+    /// The most that the relay claims at a time.
     window: ClaimLimit,
-    /// Of all sources in this process.
+    /// Shared by all sources in this process.
     permits: Arc<Hands>,
-    /// Locked for moments only, never across an await.
+    /// Locked briefly, never across an await.
     inner: Mutex<Inner<L::Mark>>,
-    /// One write at a time.
+    /// Serialises writes.
     writing: tokio::sync::Mutex<Writing<L::Mark>>,
-    /// The attempt at the lease that is on its way. It may succeed after its caller was dropped.
+    /// The running attempt to acquire the lease. It is kept here because it may succeed after its caller is dropped.
     attempt: tokio::sync::Mutex<Option<AcquireAttempt>>,
-    /// Something changed that a waiting claim should look at.
+    /// Wakes a waiting claim when the state changes.
     changed: Notify,
-    /// The log has answered once: what it refuses from then on is an outage, see `judged`.
+    /// Whether the log has ever answered `acquire` without an error; see `classify`.
     has_worked: AtomicBool,
 }
 
-/// What is being written, kept so that a dropped caller loses nothing.
+/// The write in progress, kept here so that cancelling the caller loses nothing.
 struct Writing<M> {
     changes: Option<Changes<M>>,
-    /// A write failed. It may still take effect, over a newer one of the same epoch: no other until the next epoch.
+    /// A write failed. It could still take effect and overwrite a newer write of the same epoch, so no more writes are
+    /// allowed until the next epoch.
     failed: bool,
 }
 
 type AcquireAttempt = Pin<Box<dyn Future<Output = Result<Result<Duration, Duration>, SourceError>> + Send>>;
 type WriteGuard<'a, M> = tokio::sync::MutexGuard<'a, Writing<M>>;
 
+/// The state of one lease term.
 struct Inner<M> {
     backlog: Backlog<M>,
-    /// When to ask for held events next.
+    /// When to query held events next.
     held_query_at: Option<Instant>,
-    /// The last claim was of held events, which may be very many and always due: what is new has its turn.
+    /// The last claim returned held events. New events get the next turn, so that many due rows cannot starve them.
     last_claim_was_held: bool,
-    /// Relays before this one have crashed.
+    /// Set while recovering from crashes of earlier relays.
     isolation: Option<Isolation>,
-    /// As long as the relay has events.
+    /// Held while the relay has claimed events.
     permit: Option<Permit>,
-    /// Of what was read since the lease was taken: what comes again after a crash is not odd.
+    /// Covers only this lease term, so that events read again after a crash are not reported as anomalies.
     sequences: Sequences,
-    /// The destination is out: what is in hand was answered, and may stay there for long.
+    /// An outage was reported since the last renewal. The claimed events may then stay unsettled for a long time, so
+    /// the next renewal gives up `permit`.
     outage_reported: bool,
-    /// It is still so.
+    /// The sink is currently unavailable.
     sink_unavailable: bool,
 }
 
@@ -86,14 +89,15 @@ impl<M: Clone> Inner<M> {
         }
     }
 
+    /// Schedules the next held query for `at` or earlier.
     fn query_held_by(&mut self, at: Instant) {
         self.held_query_at = Some(self.held_query_at.map_or(at, |old| old.min(at)));
     }
 }
 
 impl<L: Log> LogSource<L> {
-    /// A source that has read nothing yet, for a relay with the default options (see [`LogSource::for_hand`]); `policy`
-    /// says what a dead event does to those behind it.
+    /// Creates a source for a relay with the default limits; see [`LogSource::for_hand`]. `policy` sets how a dead
+    /// event affects later events with the same key.
     pub fn new(log: L, policy: DeadPolicy) -> LogSource<L> {
         let inner = Mutex::new(Inner::new(policy, false));
         LogSource {
@@ -109,23 +113,24 @@ impl<L: Log> LogSource<L> {
             has_worked: AtomicBool::new(false),
         }
     }
-    /// For a relay that has at most this in hand; a page of the log should not be larger. Memory and what a crash can
-    /// repeat are bounded by it: see [`repeated_max`].
+    /// Sets the most that the relay claims at a time. A page of the log should not be larger. The limit bounds memory
+    /// use and the duplicates after a crash; see [`repeated_max`](crate::repeated_max).
     pub fn for_hand(self, hand: ClaimLimit) -> LogSource<L> {
         LogSource { window: hand, ..self }
     }
 
-    /// Each event that becomes dead is claimed once more, with a [`Letter`]: its relay has a topic for them.
+    /// Enables dead letters: each event that becomes dead is claimed once more, with a [`Letter`](crate::Letter). Use
+    /// this if the relay has a dead-letter topic.
     pub fn with_letters(self, letters: bool) -> LogSource<L> {
         LogSource { letters, ..self }
     }
 
-    /// For a process with other sources, all of which are given the same.
+    /// Coordinates poison isolation with the other sources in this process. Pass the same value to all of them.
     pub fn beside(self, hands: Arc<Hands>) -> LogSource<L> {
         LogSource { permits: hands, ..self }
     }
 
-    /// The log beneath.
+    /// The underlying log.
     pub fn log(&self) -> &L {
         &self.log
     }
@@ -134,8 +139,8 @@ impl<L: Log> LogSource<L> {
         self.inner.lock().expect("no panic while it was locked")
     }
 
-    /// What an operator must mend at the start may be a passing state later: a standby being promoted, a password being
-    /// changed, a migration under way, a file that is being put back.
+    /// Turns `Refused` into `Unavailable` once the log has worked. An error that needs an operator at startup may be
+    /// transient later: a standby promotion, a password change, a running migration or a file being restored.
     fn classify<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
         result.map_err(|mut error| {
             if error.kind == SourceErrorKind::Refused && self.has_worked.load(Relaxed) {
@@ -145,8 +150,8 @@ impl<L: Log> LogSource<L> {
         })
     }
 
-    /// Writes what is to be written; nothing else is written while the caller keeps what it gets. Safe to drop: the
-    /// next call writes it again, which is harmless.
+    /// Persists all pending changes. The returned guard blocks other writes. Cancel-safe: the next call repeats the
+    /// write, which is idempotent.
     async fn write(&self) -> Result<WriteGuard<'_, L::Mark>, SourceError> {
         let mut writing = self.writing.lock().await;
         loop {
@@ -165,7 +170,7 @@ impl<L: Log> LogSource<L> {
             let now = Instant::now();
             let due = |c: &HeldChange| match c.state {
                 HeldState::Retry | HeldState::Replay => Some(now + c.due),
-                // The log knows its time, and its page may have been here for hours.
+                // Only the log knows the remaining delay: the page may have been in memory for hours.
                 HeldState::Delayed => Some(now),
                 _ => None,
             };
@@ -192,7 +197,7 @@ impl<L: Log> LogSource<L> {
         }
     }
 
-    /// Tries once to take the lease.
+    /// Tries once to acquire the lease.
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let (log, mut attempt) = (self.log.clone(), self.attempt.lock().await);
         let acquired = attempt.insert(Box::pin(async move { log.acquire().await })).await;
@@ -203,7 +208,7 @@ impl<L: Log> LogSource<L> {
 
 impl<L: Log> Source for LogSource<L> {
     async fn acquire(&self) -> Result<Duration, SourceError> {
-        // What an earlier tenure left must not be written under a new epoch, also if this call is dropped halfway.
+        // State from an earlier lease term must never be written under a new epoch, even if this call is cancelled.
         *self.writing.lock().await = Writing { changes: None, failed: false };
         *self.inner() = Inner::new(self.policy, self.letters);
         let (mut requested, mut ttl) = loop {
@@ -218,11 +223,11 @@ impl<L: Log> Source for LogSource<L> {
         failpoint::pass(Failpoint::Leased)?;
         let mut writing = self.writing.lock().await;
         *writing = Writing { changes: None, failed: false };
-        // There may be millions of held rows: the lease is kept while they are read.
+        // There may be millions of held rows, so keep renewing the lease while they load.
         let mut loading = Box::pin(self.log.load(&[]));
         let loaded = loop {
             tokio::select! {
-                biased; // what is there needs no renewal
+                biased; // a finished load needs no renewal
                 loaded = &mut loading => break self.classify(loaded)?,
                 () = sleep_until(requested + ttl / 3) => {
                     requested = Instant::now();
@@ -257,7 +262,7 @@ impl<L: Log> Source for LogSource<L> {
             std::mem::take(&mut inner.outage_reported).then(|| inner.permit.take()).flatten()
         };
         if permit.as_ref().is_some_and(Permit::is_exclusive) {
-            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source has something in hand
+            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source can claim
         }
         drop(permit);
         if !planted::is(Bug::ActsIgnored) {
@@ -292,7 +297,7 @@ impl<L: Log> Source for LogSource<L> {
                     return self.finish_isolated_claim(events, permit, isolation).await;
                 }
                 Err(_) if self.inner().backlog.in_hand() == 0 => self.end_isolation().await?,
-                Err(_) => {} // what ends relays may be in hand
+                Err(_) => {} // the poison event may still be in flight
             }
         }
     }
@@ -313,7 +318,7 @@ impl<L: Log> Source for LogSource<L> {
         self.changed.notify_waiters();
         drop(self.write().await?);
         if exclusive.is_some() {
-            // Before an event of another source is alone: what that does is not the fault of this one.
+            // Clear the suspect before dropping the permit, so that it is not blamed for another source's crash.
             self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
         }
         Ok(())
@@ -326,9 +331,9 @@ impl<L: Log> Source for LogSource<L> {
 
     async fn release(&self) -> Result<(), SourceError> {
         if let Some(attempt) = self.attempt.lock().await.take() {
-            let _ = attempt.await; // what it got is given back below
+            let _ = attempt.await; // if it succeeds, the lease is released below
         }
-        // Without it (the lease is lost, the database is away) some events are sent twice: no reason to keep the lease.
+        // If this fails (lease lost, database unavailable), some events are sent twice. Release the lease anyway.
         let _ = self.write_down().await;
         self.inner().permit = None;
         failpoint::pass(Failpoint::Leaving)?;

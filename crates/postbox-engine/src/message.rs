@@ -1,19 +1,19 @@
-//! A message: an event with its destination, headers and body decided, ready for a sink.
+//! A routed event with its destination, headers and body, ready for a sink.
 
 use crate::Event;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// What a sink sends. The id is `event.event_id()`, the ordering key `event.aggregate_id()`.
+/// A message for a sink to send. Its id is `event.event_id()` and its ordering key is `event.aggregate_id()`.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// Where the message comes from: id, key and, unless there is a `body`, the payload.
+    /// The event, which supplies the id, the key and, unless `body` is set, the payload.
     pub event: Event,
     /// Topic, exchange, subject or URL.
     pub destination: Arc<str>,
-    /// Those of the envelope first, then those of the row.
+    /// The envelope's headers, followed by those from the outbox row.
     pub headers: Headers,
-    /// `None`: the event's own payload, byte for byte. `Some`: an envelope built around it.
+    /// A replacement for the payload, such as an envelope around it. With `None`, the payload is sent unchanged.
     pub body: Option<Bytes>,
 }
 
@@ -26,7 +26,7 @@ impl Message {
     pub fn body(&self) -> Option<&[u8]> {
         self.body.as_deref().or_else(|| self.event.payload())
     }
-    /// What the message takes on the way, roughly: the unit of `bytes_max`.
+    /// The approximate size on the wire, in bytes.
     pub fn bytes(&self) -> usize {
         self.body().map_or(0, <[u8]>::len) + self.headers.bytes() + self.event.aggregate_id().len() + 64
     }
@@ -59,8 +59,8 @@ pub(crate) fn uuid_text(id: [u8; 16]) -> [u8; 36] {
 pub struct Headers(Vec<u8>);
 
 impl Headers {
-    /// Names that postbox writes itself, over HTTP with dashes. A row that brought its own would say two things about one
-    /// event.
+    /// Reserved header names, which postbox writes itself (with dashes over HTTP). An outbox row may not use them,
+    /// because its values could contradict postbox's.
     pub const OWN: [&str; 18] = [
         "event_id",
         "event_type",
@@ -82,7 +82,7 @@ impl Headers {
         "ce_replay",
     ];
 
-    /// Whether a name is one of [`Headers::OWN`], in any case of letters and with dashes for underscores too.
+    /// Whether the name is reserved ([`Headers::OWN`]). Ignores case and treats dashes as underscores.
     ///
     /// ```
     /// use postbox_engine::Headers;
@@ -93,21 +93,21 @@ impl Headers {
         Headers::OWN.iter().any(|own| own.len() == name.len() && name.bytes().map(plain).eq(own.bytes()))
     }
 
-    /// Those that postbox has written.
+    /// A copy with only the reserved headers.
     pub(crate) fn only_reserved(&self) -> Headers {
         let mut own = Headers::with_capacity(self.0.len());
         self.iter().filter(|(name, _)| Headers::is_own(name)).for_each(|(name, value)| own.push(name, value));
         own
     }
 
-    /// None yet, in a buffer of `bytes` bytes: a header takes its name, its value and 8 bytes.
+    /// Creates an empty buffer with a capacity of `bytes`. Each header needs 8 bytes plus its name and value.
     pub fn with_capacity(bytes: usize) -> Headers {
         Headers(Vec::with_capacity(bytes))
     }
-    /// Adds a header at the end.
+    /// Appends a header.
     ///
     /// # Panics
-    /// Name or value of 4 GiB or more.
+    /// Panics if the name or value is 4 GiB or larger.
     pub fn push(&mut self, name: &str, value: &[u8]) {
         for part in [name.as_bytes(), value] {
             let length = u32::try_from(part.len()).expect("a header is smaller than 4 GiB");
@@ -115,21 +115,21 @@ impl Headers {
             self.0.extend_from_slice(part);
         }
     }
-    /// Name and value of each, in their order.
+    /// Iterates over names and values in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let text = |name| std::str::from_utf8(name).expect("names are made from str");
         self.raw().map(move |(name, value)| (text(name), value))
     }
-    /// As `iter`, for who needs no text.
+    /// Like [`Headers::iter`], but returns names as bytes, which skips UTF-8 validation.
     pub fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || Some((take(&mut rest)?, take(&mut rest).expect("a value follows each name"))))
     }
-    /// The first value of this name, which is compared byte for byte.
+    /// The first value with exactly this name (case-sensitive).
     pub fn get(&self, name: &str) -> Option<&[u8]> {
         self.iter().find(|(n, _)| *n == name).map(|(_, v)| v)
     }
-    /// What all of them take, in bytes.
+    /// The encoded size of all headers, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len()
     }

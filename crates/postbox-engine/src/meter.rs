@@ -1,4 +1,5 @@
-//! What a source measures while it works: what its polls cost, and how its database's clock stands to ours.
+//! Measurements that a source reports for metrics: poll latency, retention errors, sequence anomalies and the offset of
+//! the database's clock.
 
 use crate::Event;
 use crate::histogram::Histogram;
@@ -8,57 +9,57 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// So many keys tell a destination that refuses all from one poisoned key.
+/// Size of the sample of failing keys. It is enough to distinguish a sink that rejects everything from one bad key.
 pub(crate) const REFUSED_MAX: usize = 8;
 
-/// Written by a source, read with its relay's [`Counters`](super::Counters).
+/// A source's measurements, available through its relay's [`Counters`](crate::Counters).
 #[derive(Debug, Default)]
 pub struct SourceMeter {
-    /// How long the database took for each look whether there is something new.
+    /// Duration of each database poll for new events.
     pub polls: Histogram,
-    /// What keeps retention from its work, for people.
+    /// The error that currently blocks retention.
     retention: Mutex<Option<String>>,
-    /// Keys whose new events were put behind a refused one, few of them; it may have been refused before this relay began.
+    /// A bounded sample of keys whose new events queued behind a failure, which may predate this relay.
     refused: Mutex<Vec<u64>>,
-    /// The destination has accepted something: what it refuses since then, the relay knows by itself.
+    /// The sink has acknowledged an event. From then on, the relay's own counters track failing keys.
     accepted: AtomicBool,
     clock: Mutex<Option<Reading>>,
-    /// Numbers of events (`aggregate_seq`) before which some did not come.
+    /// Events whose `aggregate_seq` skipped at least one number.
     pub(crate) gaps: AtomicU64,
-    /// Numbers that were not above one that came before.
+    /// Events whose `aggregate_seq` was not greater than an earlier one.
     pub(crate) regressions: AtomicU64,
-    /// When one of these was told.
+    /// When a regression was last logged.
     warned_at: Mutex<Option<Instant>>,
 }
 
-/// One line tells of many numbers.
+/// Minimum interval between warnings about sequence regressions.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the database's clock said, and when by ours.
+/// A reading of the database's clock, paired with the local time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Reading {
     at: Instant,
     /// Microseconds since 1970-01-01 UTC.
     database_us: i64,
-    /// The clock may have been read this much earlier or later: half of the way there and back.
+    /// The uncertainty in either direction: half the round trip.
     error: Duration,
 }
 
-/// Two clocks part by less than a ten-thousandth, or somebody sets one of them.
+/// Two clocks are assumed to drift apart by less than one part in this many, unless one is reset.
 const DRIFT: u32 = 10_000;
 
 impl SourceMeter {
-    /// What keeps retention from its work now, if anything does; returns what did before.
+    /// Sets or clears the error that blocks retention, and returns the previous one.
     pub fn retention_is(&self, trouble: Option<String>) -> Option<String> {
         std::mem::replace(&mut *self.retention.lock().unwrap_or_else(PoisonError::into_inner), trouble)
     }
 
-    /// What keeps retention from its work.
+    /// The error that currently blocks retention, if any.
     pub fn retention_trouble(&self) -> Option<String> {
         self.retention.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// New events of these keys wait behind a refused one.
+    /// Records that new events of these keys queued behind a failure.
     pub(crate) fn record_queued_keys(&self, keys: &[u64]) {
         if self.accepted.load(Relaxed) {
             return;
@@ -75,7 +76,8 @@ impl SourceMeter {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Counts a number that does not follow the one before, and tells of one that goes back: consumers that ask by number would leave that event out.
+    /// Counts a sequence anomaly. Also logs a regression, because consumers that deduplicate by sequence number would
+    /// skip that event.
     pub(crate) fn record_anomaly(&self, anomaly: Anomaly, event: &Event, seq: i64) {
         let count = if anomaly == Anomaly::Gap { &self.gaps } else { &self.regressions };
         count.fetch_add(1, Relaxed);
@@ -91,13 +93,14 @@ impl SourceMeter {
         }
     }
 
-    /// The destination has accepted something.
+    /// Records that the sink acknowledged an event.
     pub(crate) fn accepted(&self) {
         self.accepted.store(true, Relaxed);
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// The database's clock said `database_us` (microseconds since 1970-01-01 UTC) between `asked` and now.
+    /// Records that the database's clock read `database_us` (microseconds since 1970-01-01 UTC) at some point between
+    /// `asked` and this call.
     pub fn clock_was(&self, asked: Instant, database_us: i64) {
         let error = asked.elapsed() / 2;
         let new = Reading { at: asked + error, database_us, error };
@@ -105,7 +108,7 @@ impl SourceMeter {
         *clock = Some(clock.map_or(new, |old| more_precise(old, new)));
     }
 
-    /// What the database's clock says now, in microseconds since 1970-01-01 UTC; `None` before it was asked.
+    /// Estimates the database's current time, in microseconds since 1970-01-01 UTC. `None` before the first reading.
     pub fn database_us(&self) -> Option<i64> {
         let reading = (*self.clock.lock().unwrap_or_else(PoisonError::into_inner))?;
         Some(reading.database_us_at(Instant::now()))
@@ -118,7 +121,7 @@ impl Reading {
     }
 }
 
-/// An answer that came quickly says more than a later one that was long under way, unless the clock was set since.
+/// Prefers an older reading with a short round trip to a newer one with a long one, unless a clock was reset.
 fn more_precise(old: Reading, new: Reading) -> Reading {
     let error = old.error + new.at.saturating_duration_since(old.at) / DRIFT;
     let apart = old.database_us_at(new.at).abs_diff(new.database_us);
@@ -126,7 +129,7 @@ fn more_precise(old: Reading, new: Reading) -> Reading {
     if agree && error < new.error { old } else { new }
 }
 
-/// Whole microseconds; a duration here is no longer than a process runs.
+/// Whole microseconds. Durations here never exceed the process's uptime, so they fit.
 fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
@@ -142,7 +145,7 @@ mod tests {
     async fn the_quick_answer_is_kept_until_it_is_old_or_the_clock_was_set() {
         let meter = SourceMeter::default();
         assert_eq!(meter.database_us(), None);
-        // The database is 1,000 s ahead; each answer is `rtt` under way, and its clock read at the begin of that.
+        // The database is `ahead_s` seconds ahead. Each query takes `rtt` and reads the clock at its start.
         let begun = Instant::now();
         let read = async |rtt: Duration, ahead_s: i64| {
             let asked = Instant::now();

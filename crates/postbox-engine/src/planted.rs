@@ -1,8 +1,9 @@
-//! Bugs that are planted on purpose, so that tests show that the simulator would find their like. Only with the
-//! feature `planted`, which the simulator alone asks for: without it [`is`] is `false` at compile time, and the
-//! binary holds none of this. A bug is planted for one thread, since each simulated run is one thread.
+//! Deliberate bugs that tests enable to prove that the simulator and the model checker detect such faults.
+//!
+//! Only the simulator enables the `planted` feature. Without it, [`is`] is `false` at compile time and the bugs are not
+//! in the binary. A bug is enabled per thread, because each simulated run uses one thread.
 
-/// What can be planted; each name says what goes wrong.
+/// A bug that can be planted. The one-line descriptions are copied into docs/model.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(
     not(feature = "planted"),
@@ -76,11 +77,11 @@ mod on {
         static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
     }
 
-    /// This bug is planted in this thread.
+    /// Whether this bug is enabled on the current thread.
     pub fn is(bug: Bug) -> bool {
         PLANTED.get() == Some(bug)
     }
-    /// Plants a bug in this thread, or none.
+    /// Enables a bug on the current thread. `None` disables it.
     pub fn plant(bug: Option<Bug>) {
         PLANTED.set(bug);
     }
@@ -88,7 +89,7 @@ mod on {
 #[cfg(feature = "planted")]
 pub use on::{is, plant};
 
-/// Never: nothing is planted.
+/// Always false: this build has no planted bugs.
 #[cfg(not(feature = "planted"))]
 pub(crate) const fn is(_: Bug) -> bool {
     false

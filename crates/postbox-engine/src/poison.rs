@@ -1,6 +1,8 @@
-//! An event whose handling ends the process leaves no word: it is found by what was in hand when relays ended in silence.
-//! After the second such end in a row they have less in hand, at last one event at a time, and write down which. Nothing
-//! is written before a send as long as relays live, or end cleanly.
+//! Poison isolation: finds an event that crashes the process and therefore leaves no error behind.
+//!
+//! The lease counts consecutive crashes. After the second, the relay claims fewer events at a time. After the third, it
+//! sends one at a time and persists that event's id first. An event that is blamed repeatedly becomes dead. Without
+//! crashes, nothing is written before a send. [`LogSource`](crate::LogSource) applies these rules to its claims.
 
 use crate::read_ahead::repeated_max;
 use crate::{ClaimLimit, HeldId};
@@ -9,43 +11,47 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// So many relays in a row must have ended while an event was alone in hand: a kill can hit an innocent one once, hardly twice.
+/// An event becomes dead after this many consecutive crashes while it was the only one in flight. An unrelated kill can
+/// hit a harmless event once, but hardly twice.
 pub(crate) const POISON_CRASHES: u32 = 3;
 /// What is said of such an event begins so.
 pub(crate) const ENDED: &str = "the relay ended";
-/// What is in hand after the second end in silence: the root of a usual hand, so that two more ends find one event among thousands.
+/// The claim limit after the second crash. It is about the square root of the usual limit, so two more crashes narrow
+/// thousands of events down to one.
 const REDUCED_EVENTS_MAX: usize = 64;
-/// No event has this id.
+/// Clears the suspect but keeps the crash history. No event has this id.
 pub(crate) const NO_SUSPECT: HeldId = (0, 0);
-/// What was in hand at a crash comes first. After so long, more than any question to a database takes, it is behind us ..
+/// Idleness ends isolation only after this long. The events in flight at the crash are claimed first, and no database
+/// query takes longer than this.
 const ISOLATION_MIN: Duration = Duration::from_secs(90);
-/// .. once there has been nothing to do for this long.
+/// How long the source must be idle for isolation to end.
 const IDLE_MIN: Duration = Duration::from_secs(5);
-/// So long an event waits to be alone in the process. Sends of others that take longer keep it from being blamed, not from going.
+/// How long an event waits for other sources to finish their sends. After that it is sent anyway, but cannot be blamed.
 const EXCLUSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a shard's lease tells of relays that ended without giving it back.
+/// The crash history on a shard's lease. A crash is a relay that exited without releasing the lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Crashes {
-    /// So many in a row, none of which got past what the one before had in hand.
+    /// Consecutive crashes in which no relay got past the events that its predecessor had in flight.
     pub relays: u32,
-    /// The event that was alone in hand at the last of them at which one was.
+    /// The most recent event that was the only one in flight during a crash.
     pub suspect: Option<HeldId>,
-    /// At so many of these in a row.
+    /// Consecutive crashes attributed to `suspect`.
     pub alone: u32,
 }
 
 impl Crashes {
-    /// How many events may be in hand; also the size of a page of the log, since the cursor passes whole pages.
+    /// The maximum number of events in flight. It also limits the log's page size, because the cursor passes whole
+    /// pages.
     pub fn hand_max(&self) -> usize {
         match self.relays {
-            0 | 1 => usize::MAX, // a kill, a power cut: it happens
+            0 | 1 => usize::MAX, // a single crash is usually a kill or a power cut
             2 => REDUCED_EVENTS_MAX,
             _ => 1,
         }
     }
 
-    /// When so many events have gone out and the next are asked for, all that was in hand at the last end has gone.
+    /// How many events must be processed to cover all that could have been in flight at the last crash.
     fn suspect_events(&self, window: ClaimLimit) -> usize {
         match self.relays {
             0..=2 => repeated_max(window.events_max).saturating_add(window.events_max),
@@ -54,14 +60,14 @@ impl Crashes {
     }
 }
 
-/// A tenure after a crash.
+/// The progress of poison isolation in a lease term that follows a crash.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Isolation {
     pub(crate) crashes: Crashes,
-    /// Events still to go until it is over.
+    /// Events left to claim before isolation ends.
     pub(crate) events_left: usize,
     since: Instant,
-    /// Other sources of the process were asked to let go of theirs, and did not; or the destination was out.
+    /// Exclusive access was given up because other sources did not finish in time or the sink was unavailable.
     pub(crate) shared_only: bool,
 }
 
@@ -75,19 +81,21 @@ impl Isolation {
         })
     }
 
-    /// With nothing to do until then it is over.
+    /// When isolation ends if no event arrives first.
     pub(crate) fn idle_deadline(&self) -> Instant {
         (self.since + ISOLATION_MIN).max(Instant::now() + IDLE_MIN)
     }
 
-    /// How often relays have ended over this event.
+    /// Number of crashes attributed to this event.
     pub(crate) fn crashes_blamed_on(&self, event: HeldId) -> u32 {
         if self.crashes.suspect == Some(event) { self.crashes.alone } else { 0 }
     }
 }
 
-/// What the sources of one process have in hand beside each other, so that an event can be alone in it: whatever ends the
-/// process ends all of them.
+/// Tracks which sources in a process have events in flight, like a read-write lock.
+///
+/// A crash takes down every source, so it can be attributed to an event only if that event was the only one in flight
+/// in the whole process. See [`LogSource::beside`](crate::LogSource::beside).
 #[derive(Debug, Default)]
 pub struct Hands {
     state: Mutex<State>,
@@ -100,7 +108,7 @@ struct State {
     exclusive: bool,
 }
 
-/// A source has something in hand, until this is dropped.
+/// Allows a source to have events in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
     hands: Arc<Hands>,
@@ -112,7 +120,7 @@ impl Hands {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` while an event of another source is alone, or waits to be.
+    /// Returns a shared permit, or `None` while a source holds or awaits the exclusive permit.
     pub(crate) fn try_enter(self: &Arc<Self>) -> Option<Permit> {
         let mut state = self.state();
         state.shared += usize::from(!state.exclusive);
@@ -129,7 +137,7 @@ impl Hands {
         }
     }
 
-    /// Waits until nobody else has anything in hand; `None` when that takes too long.
+    /// Waits until no other source has events in flight. Returns `None` on timeout.
     pub(crate) async fn exclusive(self: &Arc<Self>) -> Option<Permit> {
         let exclusive = loop {
             let changed = self.changed.notified();

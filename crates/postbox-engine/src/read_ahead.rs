@@ -2,14 +2,15 @@
 //!
 //! The unit is a window: the most that a relay claims at a time (`events_max` and `bytes_max`).
 
-/// How many events can go out once more after a crash, by what a relay has in hand at most: the promise of SEMANTICS.
+/// The maximum number of events that are sent again after a crash, for a relay that claims at most `events_max` at a
+/// time. SEMANTICS.md guarantees this bound.
 pub const fn repeated_max(events_max: usize) -> usize {
     REPEATED_WINDOWS.saturating_mul(events_max)
 }
 
-/// One is of held events. The others are of new ones, where the cursor cannot pass what is undecided: all that is read
-/// behind that may be published and yet unrecorded.
+/// One window is for held events. The others are for new events: the cursor cannot pass an undecided event, so
+/// everything read after it may be published but not yet recorded.
 const REPEATED_WINDOWS: usize = 4;
-/// With so many unrecorded nothing more is read. A page is one hand at most. In the ordinary case there is one in hand,
-/// and a part of a page published before it.
+/// Reading stops at this many unrecorded windows. The last page read can add one more. Normally one window is claimed,
+/// and part of a page before it is published.
 pub(crate) const UNRECORDED_WINDOWS: usize = REPEATED_WINDOWS - 2;

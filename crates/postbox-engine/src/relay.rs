@@ -1,5 +1,7 @@
-//! The one loop: claim, lanes, send, settle. It holds the lease as long as it sends, and not a moment shorter.
-//! [`Relay::run`] is the outer loop, one [`Tenure`] per lease the inner one.
+//! The relay of one shard. It moves events from a source to a sink, and sends only while it holds the lease.
+//!
+//! [`Relay::run`] is the outer loop, which acquires the lease and backs off after errors. [`LeaseTerm`] is the inner
+//! loop, which claims, sends and settles.
 
 mod lease_term;
 mod timeout;
@@ -15,27 +17,27 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How a relay runs.
+/// Limits, timeouts and failure policies of a relay.
 #[derive(Clone, Debug)]
 pub struct RelayOptions {
     /// The stream's name, for logs.
     pub stream: Arc<str>,
-    /// Events in hand at once.
+    /// Maximum number of events that are claimed and not yet settled.
     pub events_max: usize,
-    /// Bytes in hand at once.
+    /// Maximum total size of those events, in bytes.
     pub bytes_max: usize,
-    /// When a failed event is tried again; its pauses are also those of an outage, up to 5 seconds.
+    /// The retry policy for failed events. Outages use the same backoff, capped at 5 seconds.
     pub retry: Retry,
-    /// A dead event ends the relay once that is written down: whoever runs it says when to go on.
+    /// Whether the relay stops after it has persisted a dead event. The caller decides when to start it again.
     pub halts: bool,
-    /// Where dead letters go; `None`: nowhere.
+    /// The topic for dead letters. `None` disables them.
     pub dead_topic: Option<Arc<str>>,
-    /// After this long without an outcome a send is given up as unknown. Each time doubles it for the sends after that, up to
-    /// 16 times as long, until nothing was slow for that while.
+    /// How long a send may take before it is cancelled with an unknown outcome. Each timeout doubles the limit, up to
+    /// 16 times this value. The limit resets once no send has been slow for that maximum time.
     pub send_timeout: Duration,
-    /// After a stop signal, how long sends in flight may take before they are given up.
+    /// How long sends in flight may continue after a stop signal before they are cancelled.
     pub drain_timeout: Duration,
-    /// Seed of the jitter.
+    /// Seed for the backoff jitter.
     pub seed: u64,
 }
 
@@ -43,8 +45,8 @@ impl Default for RelayOptions {
     fn default() -> RelayOptions {
         RelayOptions {
             stream: "main".into(),
-            events_max: 8_192, // four batches of 2,000: more add memory and no speed, fewer leave cores idle when draining
-            bytes_max: 8 << 20, // in hand; the sink's own queue comes on top
+            events_max: 8_192, // four batches of 2,000: more only costs memory, fewer leaves cores idle on a backlog
+            bytes_max: 8 << 20, // excludes the sink's own queue
             retry: Retry::default(),
             halts: false,
             dead_topic: None,
@@ -56,31 +58,31 @@ impl Default for RelayOptions {
 }
 
 impl RelayOptions {
-    /// What is in hand at most.
+    /// `events_max` and `bytes_max` as one limit: the most that the relay claims at a time.
     pub fn hand(&self) -> ClaimLimit {
         ClaimLimit { events_max: self.events_max, bytes_max: self.bytes_max }
     }
 }
 
-/// A relay of one stream's shard: joins one source to one sink.
+/// Delivers the events of one shard from a source to a sink.
 pub struct Relay<S, K> {
     source: Arc<S>,
     sink: Arc<K>,
     route: Route,
     options: RelayOptions,
     pub(crate) counters: Arc<Counters>,
-    /// It begins where others have worked before: what the source refuses may pass by itself, and is an outage.
+    /// Treat `Refused` as an outage. Set if the stream has already worked, so that the error may be transient.
     pub(crate) retry_refused: bool,
 }
 
-/// How a relay ended without an error.
+/// The result of stopping a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stopped {
-    /// All that was in hand is settled and the lease is handed over.
+    /// All claimed events were settled and the lease was released.
     Clean,
-    /// The source did not take the lease back: another relay waits for its end.
+    /// The lease could not be released. The next relay must wait for it to expire.
     LeaseKept,
-    /// The drain deadline passed; what was in flight will be sent again, with the same ids.
+    /// The drain did not finish. The events in flight will be sent again with the same ids.
     Abandoned {
         /// Events without an outcome, or whose outcome the source did not record in time.
         in_flight: usize,
@@ -88,7 +90,7 @@ pub enum Stopped {
 }
 
 impl Stopped {
-    /// How two relays ended, as one.
+    /// Combines the results of two relays into the worse one, adding up abandoned events.
     pub fn and(self, other: Stopped) -> Stopped {
         match (self, other) {
             (Stopped::Abandoned { in_flight: n }, Stopped::Abandoned { in_flight: m }) => {
@@ -101,27 +103,26 @@ impl Stopped {
     }
 }
 
-/// How often a relay that stands by looks whether there is something for it to do.
+/// How often a standby relay polls for a free lease or shard.
 pub(crate) const STAND_BY_POLL: Duration = Duration::from_millis(250);
-/// How long a source that does not answer may keep a relay from ending: once for what is to be settled, once for the lease.
+/// How long an unresponsive source may delay each shutdown step: the last settles, and releasing the lease.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl<S: Source, K: Sink> Relay<S, K> {
-    /// Joins them; nothing happens before [`Relay::run`].
+    /// Creates a relay. It does nothing until [`Relay::run`] is called.
     pub fn new(source: Arc<S>, sink: Arc<K>, route: Route, options: RelayOptions) -> Relay<S, K> {
         Relay { source, sink, route, options, counters: Arc::default(), retry_refused: false }
     }
 
-    /// The counters; they live on after the relay.
+    /// The relay's counters, which remain readable after it stops.
     pub fn counters(&self) -> Arc<Counters> {
         self.counters.clone()
     }
 
-    /// Runs until `stop` resolves, then drains and hands the lease over. Outages of database and destination are
-    /// waited out.
+    /// Runs until `stop` resolves, then drains and releases the lease. Retries through source and sink outages.
     ///
     /// # Errors
-    /// A source error of kind `Refused`: an operator must act.
+    /// Returns a source error of kind `Refused`, which an operator must fix.
     pub async fn run(self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         let mut stop: Pin<&mut (dyn Future<Output = ()> + Send)> = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
@@ -144,7 +145,8 @@ impl<S: Source, K: Sink> Relay<S, K> {
             self.counters.paused.store(false, Relaxed);
             let error = match end {
                 End::Stopped(stopped) => return Ok(self.release_lease(stopped).await),
-                // Where it cannot be written down, this very source must go on: a new one would have the event sent again at once.
+                // If the dead event cannot be persisted, back off and keep this source. A new one would resend the
+                // event immediately.
                 End::Halted => match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await {
                     Ok(Ok(())) => return Ok(self.release_lease(Stopped::Clean).await),
                     Ok(Err(error)) => error,
@@ -168,7 +170,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             tokio::select! {
                 biased; // stop first, as above
                 () = &mut stop => {
-                    // The source was out, so the lease may still be ours.
+                    // The source was unavailable, so this relay may still hold the lease.
                     if planted::is(Bug::StopKeepsLease) {
                         return Ok(Stopped::Clean);
                     }
@@ -179,7 +181,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
         }
     }
 
-    /// Failing to hand over costs the next relay a wait for the lease's end, nothing else.
+    /// Releases the lease. On failure, the next relay only has to wait for it to expire.
     async fn release_lease(&self, stopped: Stopped) -> Stopped {
         let error = match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.release()).await {
             Ok(Ok(())) => return stopped,

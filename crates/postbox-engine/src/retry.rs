@@ -1,4 +1,5 @@
-//! When to try again: exponential, with full jitter, capped, and not for ever.
+//! The retry policy: turns a send error into a `Retry` or `Dead` verdict, using capped exponential backoff with full
+//! jitter.
 
 use crate::{SendError, SendErrorKind, Verdict};
 use std::time::Duration;
@@ -6,19 +7,19 @@ use std::time::Duration;
 /// The retry policy of a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Retry {
-    /// The ceiling of the first pause.
+    /// Upper bound of the first backoff.
     pub base: Duration,
-    /// The ceiling of every pause.
+    /// Upper bound of every backoff.
     pub pause_max: Duration,
-    /// Answers about the event, the first included, before it is dead; at least one.
+    /// Number of failed attempts, including the first, after which an event is dead. At least one.
     pub attempts_max: u32,
-    /// An event that fails after so long a time of failing is dead; `None`: only `attempts_max` ends it. The pauses between its
-    /// answers are counted, not the clock: an outage, or a relay that is away, must kill nothing that had failed before.
+    /// An event is dead if it fails after this much total backoff. With `None`, only `attempts_max` applies. Backoff is
+    /// counted instead of wall time, so that an outage or a stopped relay does not use up the limit.
     pub failing_max: Option<Duration>,
 }
 
 impl Default for Retry {
-    /// Seventeen attempts in a quarter of an hour on average: most outages of a consumer end, or are noticed, by then.
+    /// 17 attempts over about 15 minutes on average. Most consumer outages end or are noticed within that time.
     fn default() -> Retry {
         Retry {
             base: Duration::from_millis(200),
@@ -30,23 +31,24 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// The longest pause during an outage of the database or the destination: both are back for us within seconds.
+    /// The longest backoff during a source or sink outage, so that delivery resumes within seconds of recovery.
     pub(crate) const OUTAGE_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-    /// A pause of an outage that has failed so often: as [`Retry::pause`], under a ceiling of seconds.
+    /// The backoff during an outage: [`Retry::pause`] capped at `OUTAGE_PAUSE_MAX`.
     pub(crate) fn outage_pause(&self, failures: u32, rng: &mut Rng) -> Duration {
         let pause_max = self.pause_max.min(Retry::OUTAGE_PAUSE_MAX);
         Retry { pause_max, ..self.clone() }.pause(failures, rng)
     }
 
-    /// A pause after `failures` failures in a row (one or more): uniform in zero to min(pause_max, base * 2^(n-1)).
-    /// "Full jitter" of Marc Brooker, Exponential Backoff And Jitter, 2015.
+    /// The backoff after `failures` consecutive failures (at least one), uniform between zero and
+    /// `min(pause_max, base * 2^(failures - 1))`. This is "full jitter" from Marc Brooker, Exponential Backoff And
+    /// Jitter, 2015.
     pub fn pause(&self, failures: u32, rng: &mut Rng) -> Duration {
         let ceiling = self.base.saturating_mul(1 << failures.saturating_sub(1).min(24)).min(self.pause_max);
         ceiling.mul_f64(rng.unit())
     }
 
-    /// The verdict on an event after this error, `before` answers about it before and `failing` between them.
+    /// The verdict for an event that failed with `error`, after `before` earlier attempts and `failing` total backoff.
     pub fn verdict(&self, before: u32, failing: Duration, error: &SendError, rng: &mut Rng) -> Verdict {
         let text = error.message.as_str().into();
         let blameless = matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
@@ -58,22 +60,23 @@ impl Retry {
             let error = format!("{text} (given up: it has failed for {max:?}, which is retry.failing_max)").into();
             return Verdict::Dead { attempts, error };
         }
-        // All that waits for one place would be due together: up to twice the pause spreads it.
+        // Events waiting for one destination would all be due at once, so spread them over up to twice the delay.
         let spread = if blameless { 1.0 + rng.unit() } else { 1.0 };
         let after = self.pause(attempts, rng).max(error.retry_after.unwrap_or_default().mul_f64(spread));
         Verdict::Retry { after, attempts, error: text }
     }
 }
 
-/// How a dead letter is tried: as its event would have gone, and at last without its payload, which may be what is refused.
+/// Retries of dead letters. A letter is first sent in full, then without its payload, which may be what the sink
+/// rejects.
 impl Retry {
-    /// After so many answers it goes without its payload.
+    /// Number of attempts after which a dead letter is sent without its payload.
     pub(crate) fn bare_after(&self) -> u32 {
         self.attempts_max.max(2) - 1
     }
 
-    /// As [`Retry::verdict`], but no letter is given up that has not gone without its payload, for which it has as many
-    /// attempts again.
+    /// Like [`Retry::verdict`], but a dead letter is always tried without its payload before it is given up. That form
+    /// gets another `attempts_max` attempts.
     pub(crate) fn dead_letter_verdict(
         &self,
         before: u32,
@@ -92,7 +95,7 @@ impl Retry {
     }
 }
 
-/// A small seeded generator (SplitMix64, Steele et al. 2014): the engine has no randomness but what is passed in.
+/// A small seeded random generator (SplitMix64, Steele et al. 2014). It is the engine's only source of randomness.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -148,7 +151,7 @@ mod tests {
         }
     }
 
-    /// Relays that lost their destination together must not come back together.
+    /// Relays that lose their sink at the same time must not all retry at the same time.
     #[test]
     fn pauses_are_jittered_up_to_the_ceiling_also_in_a_long_outage() {
         let (retry, mut rng) = (Retry::default(), Rng::new(7));

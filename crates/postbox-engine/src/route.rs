@@ -1,6 +1,7 @@
-//! Where an event goes and in what form: topic, headers, envelope. Pure; a bad event is an error of that event only.
-//! Sits between lanes and sink. Runs once per event on the drain's hot path, so everything that can be is decided
-//! when the route is made; it must never parse a payload on that path, but where a check was asked for.
+//! Routing: turns an event into a message with a topic, headers and an envelope, between the lanes and the sink.
+//!
+//! Routing does no I/O, and an invalid event fails only itself. This is the hot path, so rules are compiled in advance.
+//! Only a configured check and the structured CloudEvents envelope may parse a payload.
 
 mod envelope;
 
@@ -13,11 +14,11 @@ use serde::Deserialize;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Characters of a reason in a header: many servers refuse heads of more than 8 KB.
+/// Maximum characters in the `dead-reason` header. Many servers reject more than 8 KB of headers.
 const REASON_MAX: usize = 1_000;
 
-/// The routes of a stream: the first rule that matches wins. An event's own destination wins over its rule's topic, unless
-/// the rule says what becomes of it.
+/// The routing rules of a stream. The first matching rule applies. An event's own destination overrides the rule's
+/// topic, except as described at [`Rule::topic`].
 #[derive(Clone, Debug)]
 pub struct Route {
     rules: Vec<CompiledRule>,
@@ -36,51 +37,51 @@ impl std::fmt::Debug for Check {
     }
 }
 
-/// One rule. An absent pattern matches all.
+/// A routing rule. An omitted pattern matches every event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
-    /// Matches the aggregate type: exact, or with `*` for any run of characters.
+    /// Pattern for the aggregate type. `*` matches any run of characters, and everything else matches exactly.
     #[serde(default)]
     pub aggregate_type: Option<String>,
-    /// Matches the event type, likewise.
+    /// Pattern for the event type, with the same syntax.
     #[serde(default)]
     pub event_type: Option<String>,
-    /// Matches the event's own destination, likewise; an event without one is not matched.
+    /// Pattern for the event's own destination, with the same syntax. Never matches an event without a destination.
     #[serde(default)]
     pub destination: Option<String>,
-    /// Topic, with `{aggregate_type}`, `{event_type}` and `{destination}` filled in. An event's own destination
-    /// replaces the whole topic, unless the rule matched it or the topic says with `{destination}` where it goes.
+    /// The topic, which may contain `{aggregate_type}`, `{event_type}` and `{destination}`. An event's own destination
+    /// replaces the whole topic, unless the rule has a `destination` pattern or the topic contains `{destination}`.
     #[serde(default)]
     pub topic: String,
-    /// Instead of a topic: the stream leaves these events out, also those with a destination of their own.
+    /// Skips matching events, even those with their own destination. Cannot be combined with `topic`.
     #[serde(default)]
     pub ignore: bool,
-    /// The form of the message.
+    /// The message format.
     #[serde(default)]
     pub envelope: Envelope,
 }
 
-/// The form of the message. CloudEvents attributes stand in [`crate::Headers`] as `ce_*`, the media type as
-/// `content-type`; a sink whose protocol spells them differently (HTTP: `ce-*`) maps them.
+/// The message format. In [`crate::Headers`], CloudEvents attributes are named `ce_*` and the media type
+/// `content-type`. A sink translates these names if its protocol differs (HTTP uses `ce-*`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum Envelope {
-    /// The payload as it is; the event's other fields as headers.
+    /// The unchanged payload, with the event's metadata in headers.
     #[default]
     #[serde(rename = "plain")]
     Plain,
-    /// As `Plain`, and the event's id in the header `id` too: what consumers of Debezium's outbox event router read.
+    /// Like `Plain`, plus the event id in the `id` header, as consumers of Debezium's outbox event router expect.
     #[serde(rename = "debezium")]
     Debezium,
-    /// CloudEvents 1.0, binary mode: the payload as it is, `ce_*` headers.
+    /// CloudEvents 1.0, binary mode: the unchanged payload with `ce_*` headers.
     #[serde(rename = "cloudevents-binary")]
     CloudEventsBinary,
-    /// CloudEvents 1.0, structured mode: one JSON document around the payload.
+    /// CloudEvents 1.0, structured mode: a JSON document that contains the payload.
     #[serde(rename = "cloudevents-structured")]
     CloudEventsStructured,
 }
 
-/// Why an event cannot be routed, or a rule not be used.
+/// An event cannot be routed, or a rule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RouteError {
@@ -89,39 +90,41 @@ pub enum RouteError {
         "no route for aggregate type {aggregate_type:?}, event type {event_type:?}; add a rule to the stream's routes"
     )]
     NoRule {
-        /// Of the event.
+        /// The event's aggregate type.
         aggregate_type: String,
-        /// Of the event.
+        /// The event's type.
         event_type: String,
     },
-    /// The rule's topic asks for a destination that the event does not have.
+    /// The topic contains `{destination}`, but the event has no destination.
     #[error("topic {topic:?} needs the event's destination, and it has none; set `destination` when writing it")]
     NoDestination {
-        /// As the rule has it.
+        /// The rule's topic template.
         topic: String,
     },
     /// The source could not read the row.
     #[error("{0}")]
     Unreadable(String),
-    /// The check of this route does not let it go.
+    /// The event failed the check set with [`Route::checked`].
     #[error("{0}")]
     Unfit(String),
-    /// The row's headers are no JSON object of strings, or a name cannot be used.
+    /// The row's headers are not a JSON object of strings, or a name is invalid or reserved.
     #[error("headers are not usable: {0}")]
     BadHeaders(String),
-    /// A rule's topic cannot be read. Found when the route is made, never by an event.
+    /// A rule's topic is invalid. Only [`Route::new`] returns this error.
     #[error("topic {topic:?}: {reason}; known are {{aggregate_type}}, {{event_type}} and {{destination}}")]
     BadTopic {
-        /// As the rule has it.
+        /// The rule's topic template.
         topic: String,
-        /// What is wrong with it.
+        /// Why the topic is invalid.
         reason: String,
     },
 }
 
 impl Route {
+    /// Compiles the rules.
+    ///
     /// # Errors
-    /// `BadTopic` names the rule that cannot be used.
+    /// Returns `BadTopic` for the first rule with an invalid topic.
     ///
     /// ```
     /// use postbox_engine::{Event, EventParts, Route, Rule};
@@ -136,10 +139,11 @@ impl Route {
         Ok(Route { rules, names: Arc::default(), check: None })
     }
 
-    /// The message for an event; none if the stream leaves it out.
+    /// Builds the message for an event, or returns `None` if a rule ignores the event. `replay` marks the message as a
+    /// replay.
     ///
     /// # Errors
-    /// Each is about this event alone.
+    /// Fails if this event cannot be routed or fails the check. Other events are not affected.
     pub fn message(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let message = self.unchecked(event, replay)?;
         if let (Some(_), Some(Check(check))) = (&message, &self.check) {
@@ -148,7 +152,8 @@ impl Route {
         Ok(message)
     }
 
-    /// Lets only events go that `check` finds fit; the others are dead with its reason, which must hold no part of a payload.
+    /// Validates each routed event with `check`. An event that fails becomes dead with the returned reason, which must
+    /// not contain any part of the payload.
     pub fn checked(self, check: impl Fn(&Event) -> Result<(), String> + Send + Sync + 'static) -> Route {
         Route { check: Some(Check(Arc::new(check))), ..self }
     }
@@ -183,9 +188,10 @@ impl Route {
         Ok(Some(Message { event: event.clone(), destination, headers, body }))
     }
 
-    /// An event that is dead, for the topic of such: as it would have gone, and what became of it. One that cannot be routed
-    /// goes with its payload alone, and one that ends relays without even that. `bare`: without its
-    /// payload and the row's own headers, which may be refused there as well.
+    /// Builds a dead letter: the event's normal message plus `dead-*` headers, addressed to `topic`.
+    ///
+    /// An unroutable event keeps only its id and payload. A poison event keeps only its id, because its contents could
+    /// crash the relay again. `bare` omits the payload and the row's headers, which `topic` may reject too.
     pub(crate) fn dead_letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
         let poison = letter.reason.starts_with(ENDED);
         let routed = if poison { None } else { self.unchecked(event, false).ok().flatten() };
@@ -202,9 +208,9 @@ impl Route {
         };
         if bare {
             message.body = Some(Bytes::new());
-            message.headers = message.headers.only_reserved(); // a name that the sink refuses was in the row
+            message.headers = message.headers.only_reserved(); // the row may have a header that the sink rejects
         }
-        // Some sinks carry no line break in a header.
+        // Some sinks do not allow line breaks in a header.
         let reason: String =
             letter.reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_MAX).collect();
         message.headers.push("dead-reason", reason.as_bytes());
@@ -215,7 +221,7 @@ impl Route {
         Message { destination: topic, ..message }
     }
 
-    /// The topics that do not depend on the event, for checks before anything is sent.
+    /// The topics without placeholders, which can be checked before anything is sent.
     pub fn fixed_topics(&self) -> impl Iterator<Item = &str> {
         self.rules.iter().filter_map(|rule| match &rule.topic {
             Topic::Fixed(topic) => Some(&**topic),
@@ -223,7 +229,7 @@ impl Route {
         })
     }
 
-    /// What each topic that depends on the event has in any case: its text without the placeholders. For the same checks.
+    /// The literal text of each topic template with its placeholders removed, for checks before anything is sent.
     pub fn topic_texts(&self) -> impl Iterator<Item = String> {
         self.rules.iter().filter_map(|rule| match &rule.topic {
             Topic::Fixed(_) | Topic::Ignored => None,
@@ -231,7 +237,7 @@ impl Route {
         })
     }
 
-    /// Some topics do depend on the event.
+    /// Whether any topic contains a placeholder.
     pub fn has_templates(&self) -> bool {
         self.rules.iter().any(|rule| matches!(rule.topic, Topic::Template { .. }))
     }
@@ -257,14 +263,14 @@ impl Route {
     }
 }
 
-/// A rule, ready for use.
+/// A rule with its patterns and topic parsed.
 #[derive(Clone, Debug)]
 struct CompiledRule {
     aggregate_type: Pattern,
     event_type: Pattern,
-    /// `None`: no matter whether the event has one.
+    /// `None` matches events with or without a destination.
     destination: Option<Pattern>,
-    /// The rule says where events go that have a destination of their own.
+    /// Whether the topic also applies to events that have their own destination.
     maps_destinations: bool,
     topic: Topic,
     envelope: Envelope,
@@ -294,7 +300,7 @@ impl CompiledRule {
 enum Pattern {
     Any,
     Exact(String),
-    /// The text before the first `*`, those between two, and the text after the last.
+    /// The literal text before the first `*`, between the wildcards, and after the last.
     Glob {
         first: String,
         middle: Vec<String>,
@@ -321,7 +327,7 @@ impl Pattern {
             Pattern::Exact(exact) => exact == text,
             Pattern::Glob { first, middle, last } => {
                 let rest = text.strip_prefix(first.as_str()).and_then(|rest| rest.strip_suffix(last.as_str()));
-                // The leftmost place of each piece leaves the most room for the next.
+                // Taking the leftmost match of each piece leaves the most room for the next.
                 let skip = |rest: &'_ str, piece: &String| rest.find(piece.as_str()).map(|at| at + piece.len());
                 rest.is_some_and(|mut rest| {
                     middle.iter().all(|piece| skip(rest, piece).map(|end| rest = &rest[end..]).is_some())
@@ -401,14 +407,14 @@ impl Topic {
     }
 }
 
-/// Destinations seen lately, so that events of one destination share one string.
+/// Interns recent destinations, so that events with the same destination share one string.
 #[derive(Debug, Default)]
 struct NameCache {
     buffer: String,
     known: HashSet<Arc<str>>,
 }
 
-/// More destinations than most streams have; at Kafka's 249 characters a name the cache stays below 300 kB.
+/// More destinations than most streams use. At Kafka's limit of 249 characters per name, the cache stays below 300 kB.
 const NAMES_MAX: usize = 1024;
 
 impl NameCache {
@@ -419,7 +425,7 @@ impl NameCache {
             return name.clone();
         }
         if self.known.len() >= NAMES_MAX {
-            self.known.clear(); // correct in any case: it is only a cache
+            self.known.clear(); // safe, because this is only a cache
         }
         let name: Arc<str> = self.buffer.as_str().into();
         self.known.insert(name.clone());

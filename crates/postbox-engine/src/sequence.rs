@@ -1,23 +1,24 @@
-//! The numbers that a service gives an aggregate's events, as they come from the log: one that counts wrongly is told.
+//! Detects gaps and regressions in `aggregate_seq` as events are read from the log. The results feed metrics and a
+//! warning, and never affect delivery.
 
-/// Aggregates whose last number is known; another may take one's place.
+/// Number of aggregates tracked. An aggregate evicts another that maps to the same slot.
 const SLOTS: usize = 1 << 14;
 
-/// What is odd about a number.
+/// How a sequence number differs from the expected one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Anomaly {
-    /// Some before it did not come.
+    /// At least one number was skipped.
     Gap,
-    /// It is not above one that came before.
+    /// The number is not greater than an earlier one.
     Regression,
 }
 
-/// By key, each with its last number; empty until there is one.
+/// A fixed-size cache of each key's highest sequence number, allocated on first use.
 #[derive(Debug, Default)]
 pub(crate) struct Sequences(Vec<(u64, i64)>);
 
 impl Sequences {
-    /// The next event of this key has this number.
+    /// Records the key's next sequence number and returns its anomaly, if any.
     pub(crate) fn next(&mut self, key: u64, seq: i64) -> Option<Anomaly> {
         if self.0.is_empty() {
             self.0.resize(SLOTS, (0, 0));

@@ -1,43 +1,44 @@
-//! Which of a stream's shards a relay serves. Pure: every relay of the stream looks at the same rows and comes to an answer
-//! that fits the others'. Where two looked at different moments it does not yet; the leases keep them apart meanwhile.
+//! Assigns a stream's shards to relays without a coordinator.
+//!
+//! Every relay computes its share from the same rows, so the shares do not overlap. Relays that polled at different
+//! times can disagree briefly, and the leases then keep them from serving the same shard.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A stream's shards and the relays that work for it, by the database's clock.
+/// A snapshot of a stream's shards and live relays. Liveness is judged by the database's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// For each shard the relay that holds its lease, as an index into all of them; `None` when none that lives does.
-    /// Empty while nobody may serve the stream.
+    /// For each shard, the index of the live relay that holds its lease, if any. Empty while the stream is closed.
     pub owners: Vec<Option<usize>>,
-    /// Why not, then.
+    /// Why the stream is closed, if it is.
     pub closed: Option<Closed>,
-    /// How many relays live, this one included. All of them count in the same order.
+    /// Number of live relays, including this one. All relays index them in the same order.
     pub relays: usize,
-    /// Which of them this one is.
+    /// This relay's index.
     pub me: usize,
-    /// How long this relay counts as living without another look.
+    /// How long this relay's heartbeat remains valid.
     pub lives: Duration,
 }
 
-/// Why nobody may serve a stream.
+/// Why no relay may serve a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// Its keys are being divided among other shards.
+    /// The stream is being resharded.
     Dividing,
-    /// An event is dead, and the stream's policy is to halt until an operator has seen to it.
+    /// An event is dead, and the stream's policy is to halt until an operator retries or discards it.
     Halted,
 }
 
 impl View {
-    /// Of a stream that nobody shares: its one shard is for whoever gets the lease.
+    /// The view of a stream without group membership: one shard, served by whichever relay acquires the lease.
     pub fn alone() -> View {
         View { owners: vec![None], relays: 1, lives: Duration::from_secs(86_400), ..View::default() }
     }
 
-    /// The shards that this relay should serve: its fair share, and as many as possible of those that it has. A shard
-    /// that a relay has too many of is free once that one has let it go, and goes to who has too few.
+    /// The shards that this relay should serve: an even share that keeps as many of its current shards as possible. A
+    /// surplus shard is reassigned only after its owner has released it.
     ///
     /// ```
     /// # use postbox_engine::View;
@@ -54,7 +55,7 @@ impl View {
             }
         }
         let mut order: Vec<usize> = (0..self.relays).collect();
-        order.sort_by_key(|&relay| (Reverse(shares[relay].len()), relay)); // who has more keeps more: little moves
+        order.sort_by_key(|&relay| (Reverse(shares[relay].len()), relay)); // largest first, to minimise moves
         let (fair, rest) = (self.owners.len() / self.relays.max(1), self.owners.len() % self.relays.max(1));
         for (place, relay) in order.into_iter().enumerate() {
             let fair = fair + usize::from(place < rest);
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// What all relays do after they have looked at the same moment; how many shards moved.
+    /// Applies one simultaneous poll by all relays. Returns how many shards moved.
     fn look(owners: &mut Vec<Option<usize>>, relays: usize) -> usize {
         let views = (0..relays).map(|me| View { owners: owners.clone(), relays, me, ..View::default() });
         let mut after = vec![None; owners.len()];
@@ -86,7 +87,7 @@ mod tests {
     }
 
     proptest! {
-        /// From any state, with relays that came and went.
+        /// Starts from any assignment, including relays that have just joined or left.
         #[test]
         fn two_looks_give_each_relay_its_fair_share_and_nothing_moves_needlessly(
             relays in 1..7usize,

@@ -1,39 +1,42 @@
-//! Where events go. A sink reports one outcome per message, and an outcome it does not know is never success.
+//! The [`Sink`] trait: the last step of the flow, which delivers messages to a broker or endpoint.
+//!
+//! A sink reports one outcome per message and never reports an unknown outcome as success.
 
 use crate::Message;
 use std::future::Future;
 use std::time::Duration;
 
-/// Where events go. See the suite in `postbox-testkit` for the rules that each sink must pass.
+/// Delivers messages to a broker or endpoint. Every sink must pass the conformance suite in `postbox-testkit`.
 pub trait Sink: Send + Sync + 'static {
-    /// What the relay must keep to; the same at every call.
+    /// The limits that the relay must respect. Must return the same value on every call.
     fn limits(&self) -> Limits;
 
-    /// Connects ahead of the first send, in the background. Returns at once and tells nothing: what goes wrong is for
-    /// `send` to say. A relay calls it before it asks for its lease, so that one that stands by is connected too.
+    /// Starts connecting in the background and returns immediately. Errors are left for `send` to report. The relay
+    /// calls this before it acquires the lease, so that a standby is connected too.
     fn prepare(&self) {}
 
-    /// Sends a batch; one outcome per message, in the same order. The relay calls it again while earlier calls
-    /// still run, up to `in_flight_max`. Dropping the future gives the batch up: what was not sent yet is not sent
-    /// any more, and nothing counts as acknowledged.
+    /// Sends a batch and returns one outcome per message, in the same order. Up to `in_flight_max` calls run
+    /// concurrently. Dropping the future cancels the batch: unsent messages must stay unsent, and none counts as
+    /// acknowledged.
     fn send(&self, batch: &[Message]) -> impl Future<Output = Vec<Result<(), SendError>>> + Send;
 
-    /// Connects and checks rights, and sends no event.
+    /// Checks the connection and permissions without sending an event.
     fn check(&self) -> impl Future<Output = Result<(), SendError>> + Send;
 }
 
-/// What a sink can take.
+/// A sink's capacity and ordering guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Messages in one batch.
+    /// Maximum messages per batch.
     pub batch_max: usize,
-    /// Bytes in one batch, as [`crate::Event::bytes`] counts them: envelopes come on top. A single greater event goes alone.
+    /// Maximum bytes per batch, measured by [`crate::Event::bytes`], which excludes envelopes. A larger event is sent
+    /// in its own batch.
     pub bytes_max: usize,
-    /// Batches at the same time.
+    /// Maximum concurrent batches.
     pub in_flight_max: usize,
-    /// Messages of one key reach the broker in the order of the calls, also across batches in flight, and when one
-    /// is not accepted for a reason of the destination none behind it in its key is. Otherwise at most one message
-    /// of a key is in flight.
+    /// Whether messages of one key reach the broker in call order, even across concurrent batches. If one fails through
+    /// a fault of the destination, all later messages of its key must fail too. If false, the relay keeps at most one
+    /// message per key in flight.
     pub keeps_key_order: bool,
 }
 
@@ -41,38 +44,40 @@ pub struct Limits {
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct SendError {
-    /// What the relay does about it.
+    /// Determines how the relay reacts.
     pub kind: SendErrorKind,
-    /// What the destination said; never the payload, never a secret.
+    /// The error message. Must not contain the payload or a secret.
     pub message: String,
-    /// The least pause: what the destination asked for (`Retry-After`), or what the sink knows of it.
+    /// The minimum backoff, requested by the destination (`Retry-After`) or chosen by the sink.
     pub retry_after: Option<Duration>,
 }
 
-/// Whose fault it is, which decides what happens next.
+/// Whether the message or the sink is at fault, which determines how the relay reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SendErrorKind {
-    /// This message will never be accepted: dead at once.
+    /// The message will never be accepted. The event becomes dead immediately.
     Rejected,
-    /// An answer about this message; a later try may succeed. Costs an attempt.
+    /// This message failed, but a retry may succeed. Costs an attempt.
     Failed,
-    /// The destination cannot take anything now: the stream pauses, no attempt is spent.
+    /// The whole sink is unavailable. The stream pauses. Costs no attempt.
     Unavailable,
-    /// The place that this message names cannot take anything now, others may: it is tried again after `retry_after`, the
-    /// stream goes on, no attempt is spent.
+    /// This message's destination (such as its topic) is unavailable, but others may work. The event is retried after
+    /// `retry_after` while the stream continues. Costs no attempt.
     PlaceUnavailable,
-    /// An answer that may be the destination's own trouble, or this message's: it is held to be tried again, so that nobody waits
-    /// for it but its key, and the stream pauses. No attempt is spent.
+    /// Either the sink or the message may be at fault. The stream pauses, and the event is held for a retry so that it
+    /// blocks only its own key. Costs no attempt.
     Doubtful,
-    /// No answer. It may have been accepted: sent again with the same id; the stream pauses, no attempt is spent.
+    /// There was no response, so the message may have been accepted. The stream pauses and sends it again with the same
+    /// id. Costs no attempt.
     Unknown,
-    /// Left out, since an earlier message of its key was refused: it goes where that one's verdict sends it.
+    /// The message was skipped because an earlier message of its key failed. That message's verdict determines when
+    /// this one is sent.
     Behind,
 }
 
 impl SendError {
-    /// An error after which the sink asks for no pause of its own.
+    /// Creates an error without `retry_after`.
     pub fn new(kind: SendErrorKind, message: impl Into<String>) -> SendError {
         SendError { kind, message: message.into(), retry_after: None }
     }

@@ -1,4 +1,6 @@
-//! Where events come from, and where their fate is recorded. A source owns one stream's shard by a fenced lease.
+//! The [`Source`] trait: the relay claims events from a source and settles them there with a verdict.
+//!
+//! A source owns one shard of a stream through a fenced lease.
 
 use crate::{Event, SourceMeter};
 use std::future::Future;
@@ -6,171 +8,177 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Where events come from. One value serves one shard of one stream for one relay; the relay calls `acquire`
-/// first, and again after every error. See the suite in `postbox-testkit` for the rules that each source must pass.
+/// Supplies the events of one shard to one relay and records their outcomes.
+///
+/// The relay calls `acquire` first, and again after every error that ends the lease term. Every source must pass the
+/// conformance suite in `postbox-testkit`.
 pub trait Source: Send + Sync + 'static {
-    /// Waits until the lease is ours, as long as another relay holds it; then reads all state anew. Returns for how
-    /// long from now the lease is proven (what the request itself took is left out). Safe to drop.
+    /// Waits until it can acquire the lease, then reloads all state. Returns how long the lease remains valid, after
+    /// subtracting the time that the request took. Must be cancel-safe.
     fn acquire(&self) -> impl Future<Output = Result<Duration, SourceError>> + Send;
 
-    /// Proves the lease again and prolongs it; returns as `acquire` does.
+    /// Verifies and extends the lease. Returns the remaining time, like `acquire`.
     ///
     /// # Errors
-    /// `LeaseLost` when another relay has it; `Unavailable` when another try may succeed.
+    /// `LeaseLost` if another relay holds the lease, or `Unavailable` if a retry may succeed.
     fn renew(&self) -> impl Future<Output = Result<Duration, SourceError>> + Send;
 
-    /// Waits for ready events and takes them: a prefix of each key's unsettled events. Never empty. Safe to drop: a
-    /// dropped claim has taken nothing.
+    /// Waits for ready events and claims at least one. For each key, the claim is a prefix of its unsettled events.
+    /// Must be cancel-safe: a dropped call claims nothing.
     fn claim(&self, limit: ClaimLimit) -> impl Future<Output = Result<Claim, SourceError>> + Send;
 
-    /// Records verdicts, all or none, fenced by the lease's epoch. Repeating is harmless. They bind every claim that
-    /// is answered after the first poll, long before they are written: nothing overtakes a failed event meanwhile.
-    /// By `sent` the events had been handed to the sink, if they ever were: for people who ask what became of one.
+    /// Records verdicts atomically and idempotently, fenced by the lease's epoch.
+    ///
+    /// The verdicts must apply to every claim that completes after this future is first polled, even before they are
+    /// persisted, so that nothing overtakes a failed event. `sent` is an upper bound on when the events were passed to
+    /// the sink, and is used for tracing events.
     ///
     /// # Errors
-    /// `LeaseLost`: nothing was recorded.
+    /// `LeaseLost` means that nothing was recorded.
     fn settle(&self, settlements: &[Settlement], sent: Instant)
     -> impl Future<Output = Result<(), SourceError>> + Send;
 
-    /// What keeps this relay from sending, `None` when nothing does: for people who look at the source. The next `renew`
-    /// writes it down.
+    /// Sets or clears the error that keeps this relay from sending. The next `renew` persists it for operators to see.
     fn trouble(&self, _: Option<&str>) {}
 
-    /// What it measures while it works; the same each time. One that measures nothing leaves it out.
+    /// The source's measurements. An implementation returns the same meter on every call. The default measures nothing.
     fn meter(&self) -> Arc<SourceMeter> {
         Arc::default()
     }
 
-    /// Writes down all that is decided, and holds what is undecided before it, as [`release`](Source::release) does; but that gives the
-    /// lease back also where nothing can be written.
+    /// Persists all verdicts and turns the undecided events before them into held rows. [`release`](Source::release)
+    /// does the same, but then releases the lease even if the write failed.
     fn write_down(&self) -> impl Future<Output = Result<(), SourceError>> + Send {
         async { Ok(()) }
     }
 
-    /// Gives the lease back, so that another relay takes over at once. Harmless without a lease.
+    /// Releases the lease, so that another relay can take over immediately. Safe to call without a lease.
     fn release(&self) -> impl Future<Output = Result<(), SourceError>> + Send;
 }
 
-/// How much a relay is ready to take.
+/// The maximum size of a claim.
 #[derive(Clone, Copy, Debug)]
 pub struct ClaimLimit {
-    /// Events at most.
+    /// Maximum number of events.
     pub events_max: usize,
-    /// Bytes of these events at most; a single greater event comes alone.
+    /// Maximum total bytes. A larger event is claimed on its own.
     pub bytes_max: usize,
 }
 
-/// Events taken from a source, oldest first within each key.
+/// Events claimed from a source, oldest first within each key.
 #[derive(Clone, Debug, Default)]
 pub struct Claim {
-    /// At least one.
+    /// The claimed events. Never empty.
     pub events: Vec<Claimed>,
 }
 
-/// One event in a relay's hands.
+/// An event that a relay has claimed and not yet settled.
 #[derive(Clone, Debug)]
 pub struct Claimed {
-    /// The source's handle, unique within one tenure of the lease; comes back in its [`Settlement`].
+    /// The source's handle for the event, unique within a lease term. Passed back in the [`Settlement`].
     pub ticket: u64,
-    /// What was written.
+    /// The event as the application wrote it.
     pub event: Event,
-    /// Sends that ended with an answer about this event, before this claim.
+    /// Failed attempts before this claim. Only a sink response about this specific event counts as an attempt.
     pub attempts: u32,
-    /// How long it has waited between them, see [`Retry::failing_max`](crate::Retry::failing_max).
+    /// Total backoff between those attempts; see [`Retry::failing_max`](crate::Retry::failing_max).
     pub failing: Duration,
-    /// So many relays in a row have ended while this event, alone in hand, was sent.
+    /// Consecutive relay crashes while this event was the only one in flight.
     pub crashes: u32,
-    /// It is dead, and this is to tell of it.
+    /// Set if the event is dead and this claim is for its dead letter.
     pub letter: Option<Letter>,
-    /// Published before and asked for again by an operator: marked in its headers.
+    /// Whether this is an additional delivery, such as a replay requested by an operator. A replay is marked in the
+    /// message.
     pub replay: bool,
-    /// It was not to go before a time of its own: its age says nothing of how quickly it went.
+    /// Whether the event was scheduled for later, so that its age does not measure delivery latency.
     pub delayed: bool,
 }
 
-/// What a dead letter says of its event.
+/// The failure details that a dead letter carries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Letter {
-    /// Why it is dead.
+    /// The error stored for the dead event.
     pub reason: Arc<str>,
-    /// Answers about it.
+    /// The dead event's failed attempts.
     pub attempts: u32,
 }
 
 /// A verdict on one claimed event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settlement {
-    /// Of the claimed event.
+    /// The event's [`Claimed::ticket`].
     pub ticket: u64,
-    /// What became of it.
+    /// The outcome to record.
     pub verdict: Verdict,
 }
 
-/// What became of a claimed event.
+/// The outcome of a claimed event.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
-    /// The sink acknowledged it.
+    /// The sink acknowledged the event, or a route ignored it.
     Published,
-    /// The sink's answer was about this event: try again, not before `after`.
+    /// The event failed and is to be retried.
     Retry {
-        /// From now, by the database's clock.
+        /// The backoff, counted from the database's current time.
         after: Duration,
-        /// Answers about the event, this one included.
+        /// Failed attempts, including this failure if it costs one.
         attempts: u32,
-        /// What the sink said.
+        /// The sink's error message.
         error: Arc<str>,
     },
-    /// Never again without an operator.
+    /// The event failed permanently. Only an operator can have it sent again.
     Dead {
-        /// Answers about the event; one that cannot be routed had none.
+        /// Failed attempts. A routing error does not count as one.
         attempts: u32,
-        /// What the sink said, or why the event has no route.
+        /// The sink's error message, or why the event could not be sent.
         error: Arc<str>,
     },
-    /// Not tried, or tried with no answer about it: the next claim takes it again. Costs no attempt.
+    /// The event was not sent or got no result, and can be claimed again. Costs no attempt.
     Release,
 }
 
-/// Why a source could not do it.
+/// A failed source operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 #[non_exhaustive]
 pub struct SourceError {
-    /// What the relay does about it.
+    /// Determines how the relay reacts.
     pub kind: SourceErrorKind,
-    /// What happened, what it happened to, and what mends it.
+    /// The problem, the affected object and how to fix it.
     pub message: String,
-    /// The error of the driver, if it was one.
+    /// The underlying driver error, if any.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// What the relay does about it.
+/// The class of a source error, which determines how the relay reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SourceErrorKind {
-    /// Another relay owns the shard now. Stop sending, then stand by.
+    /// Another relay owns the shard. The relay stops sending and stands by.
     LeaseLost,
-    /// The database cannot be reached, or the outcome is unknown. Back off and acquire anew; a renewal is tried again
-    /// first, while the lease lasts.
+    /// The database is unreachable or the outcome is unknown. The relay backs off and acquires the lease again. A
+    /// failed renewal is first retried while the lease is valid.
     Unavailable,
-    /// What the tenure was recorded over is gone, so that no renewal would help it. Back off and acquire anew.
+    /// The connection that this lease term depends on is gone, so renewing cannot help. The relay backs off and
+    /// acquires the lease again.
     Disconnected,
-    /// An operator must act (schema missing, rights, wrong cluster). The relay ends with this message.
+    /// An operator must fix the problem, such as a missing schema, missing privileges or the wrong cluster. The relay
+    /// stops with this error.
     Refused,
 }
 
 impl SourceError {
-    /// An error without a cause of its own.
+    /// Creates an error without an underlying cause.
     pub fn new(kind: SourceErrorKind, message: impl Into<String>) -> SourceError {
         SourceError { kind, message: message.into(), source: None }
     }
-    /// The same, with the error that led to it.
+    /// Attaches the underlying cause.
     pub fn caused_by(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> SourceError {
         self.source = Some(source.into());
         self
     }
-    /// Of the kind `LeaseLost`.
+    /// Creates a `LeaseLost` error.
     pub fn lease_lost() -> SourceError {
         SourceError::new(SourceErrorKind::LeaseLost, "another relay owns the lease")
     }

@@ -1,5 +1,6 @@
-//! One stream in one process: a [`Relay`] for each shard that this process should serve, as [`View::share`] says. A shard
-//! moves by a clean stop here and a start elsewhere; the others go on meanwhile.
+//! Runs one stream in one process, with a [`Relay`] for each shard that [`View::share`] assigns to the process.
+//!
+//! A shard moves by stopping cleanly in one process and starting in another. The other shards keep running.
 
 use crate::planted::{self, Bug};
 use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};
@@ -15,23 +16,23 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// The relays that work for one stream, and what they share. One value serves one process.
+/// One process's membership in the group of relays that serve a stream.
 pub trait Group: Send + Sync + 'static {
-    /// Where a shard's events come from.
+    /// The source type for a shard.
     type Source: Source;
-    /// Says that this relay lives, and tells who else does and which shards they own.
+    /// Sends this relay's heartbeat, and returns the live relays and the shards that they own.
     fn look(&self) -> impl Future<Output = Result<View, SourceError>> + Send;
-    /// The source of one of so many shards, for a relay that has at most this in hand.
+    /// Creates the source for `shard` out of `shards`. `hand` is the most that its relay claims at a time.
     fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> Self::Source;
-    /// How a shard's relay runs beside the others of this process: the simulator freezes them together.
+    /// Wraps the future of a shard's relay. The simulator uses this to suspend all relays of a process together.
     fn run<F: Future + Send + 'static>(&self, relay: F) -> impl Future<Output = F::Output> + Send + 'static {
         relay
     }
-    /// This relay works for the stream no more: the others need not wait until it counts as dead.
+    /// Leaves the group, so that the other relays need not wait for this relay's heartbeat to expire.
     fn leave(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// One stream, served by this process as far as it is its turn.
+/// Serves this process's share of a stream's shards.
 pub struct Stream<G, K> {
     group: G,
     sink: Arc<K>,
@@ -40,31 +41,32 @@ pub struct Stream<G, K> {
     counters: Arc<StreamCounters>,
 }
 
-/// A shard at work.
+/// A shard whose relay is running in this process.
 struct RunningShard {
     shards: u16,
-    /// Dropped, it stops the relay cleanly.
+    /// Dropping the sender stops the relay cleanly.
     stop: Option<oneshot::Sender<()>>,
 }
 
 type Ended = (u16, Result<Stopped, SourceError>);
 
 impl<G: Group, K: Sink> Stream<G, K> {
-    /// Joins them; nothing happens before [`Stream::run`]. What `options` says of events and bytes in hand is for all
-    /// shards together.
+    /// Creates a stream. It does nothing until [`Stream::run`] is called. `events_max` and `bytes_max` in `options` are
+    /// divided among all shards.
     pub fn new(group: G, sink: Arc<K>, route: Route, options: RelayOptions) -> Stream<G, K> {
         Stream { group, sink, route, options, counters: Arc::default() }
     }
 
-    /// The counters; they live on after the stream.
+    /// The stream's counters, which remain readable after it stops.
     pub fn counters(&self) -> Arc<StreamCounters> {
         self.counters.clone()
     }
 
-    /// Runs until `stop` resolves, then has all shards drained and handed over. Outages are waited out.
+    /// Runs until `stop` resolves, then drains all shards and releases their leases. Retries through outages.
     ///
     /// # Errors
-    /// A source error of kind `Refused` before anything has worked: an operator must act. Then it may be run again.
+    /// Returns a source error of kind `Refused` that occurs at startup. The stream can be run again once an operator
+    /// has fixed the cause.
     pub async fn run(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         self.counters.set_refused(None);
         let outcome = self.supervise(stop).await;
@@ -80,7 +82,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
         let mut outcome = Ok(Stopped::Clean);
         loop {
             tokio::select! {
-                biased; // a stop signal wins over whatever comes at the same moment
+                biased; // a stop signal takes priority
                 () = &mut stop => break,
                 Some(ended) = relays.join_next() => {
                     let (shard, ended): Ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
@@ -111,7 +113,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                         failures += 1;
                         if running.is_empty() {
                             tracing::warn!(stream = %self.options.stream, %error, "the source is out");
-                        } // else the relays say so
+                        } // otherwise the shards' relays log the outage
                         poll_at = Instant::now() + self.options.retry.outage_pause(failures, &mut rng);
                     }
                 },
@@ -125,12 +127,12 @@ impl<G: Group, K: Sink> Stream<G, K> {
             }
             outcome
         };
-        // Said before all is drained: others take each shard as it comes free, and not when the slowest does.
-        let leaving = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.group.leave()); // unsaid, it counts as dead in a while
+        // Leave while draining, so that other relays take over each shard without waiting for the slowest.
+        let leaving = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.group.leave()); // on failure, the heartbeat expires
         tokio::join!(drained, leaving).0
     }
 
-    /// Starts and stops relays, so that those of this process's share are at work.
+    /// Starts and stops relays to match this process's share of the shards.
     fn rebalance(
         &self,
         view: &View,
@@ -144,7 +146,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
         if view.closed == Some(Closed::Halted) && planted::is(Bug::HaltIgnored) {
             return;
         }
-        self.sink.prepare(); // also where all are at work elsewhere: this process may be next
+        self.sink.prepare(); // even without a shard, because this process may have to take over
         let shards = u16::try_from(view.owners.len()).expect("a stream has few shards");
         let share = view.share();
         for (shard, relay) in running.iter_mut() {
@@ -153,7 +155,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
             }
         }
         for shard in share {
-            // One that is being stopped is started again when it has ended, if it is still ours by then.
+            // A shard that is still stopping restarts at a later poll, if it is still assigned here.
             running.entry(shard).or_insert_with(|| {
                 let (stop, stopped) = oneshot::channel::<()>();
                 let relay = self.relay(shard, shards, retry_refused);
@@ -182,10 +184,11 @@ impl<G: Group, K: Sink> Stream<G, K> {
     }
 }
 
-/// One that comes, and a stream that is to be divided anew, wait so long at most for who is alone.
+/// The poll interval of a stream's only relay. It bounds how long a new relay or a reshard waits to be noticed.
 const SINGLE_RELAY_POLL: Duration = Duration::from_secs(5);
 
-/// When to look again. Who is alone only has to say that it lives; others wait for shards that come free.
+/// Time until the next membership poll. A single relay only needs a heartbeat, while several must watch for free
+/// shards.
 fn poll_interval(view: &View) -> Duration {
     match view.relays {
         0 | 1 if !view.owners.is_empty() => SINGLE_RELAY_POLL.min(view.lives / 2),

@@ -1,4 +1,4 @@
-//! What the relay counts. Read by the command line, metrics and tests; never by the engine's decisions.
+//! Counters that relays update for the CLI, metrics and tests. No delivery decision depends on them.
 
 use crate::histogram::Histogram;
 use crate::meter::{REFUSED_MAX, SourceMeter};
@@ -9,52 +9,53 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Counters of one relay loop. All of them only grow, but `in_hand`, `leading` and `paused`.
+/// The counters of one shard's relay. `in_hand`, `leading` and `paused` are gauges; the other numbers only increase.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Events taken from the source.
+    /// Events claimed from the source.
     pub claimed: AtomicU64,
-    /// Events that the sink acknowledged, or that the routes leave out.
+    /// Events that the sink acknowledged or a route ignored.
     pub published: AtomicU64,
-    /// Those that the routes leave out; one that was taken twice counts twice.
+    /// Events that a route ignored. An event that is claimed twice counts twice.
     pub ignored: AtomicU64,
-    /// Batches of which the sink acknowledged something.
+    /// Batches in which the sink acknowledged at least one message.
     pub accepted: AtomicU64,
-    /// Of those, sends with which more than dead letters arrived.
+    /// Batches in which the sink acknowledged at least one message other than a dead letter.
     pub arrived: AtomicU64,
-    /// Answers after which an event is to be tried again.
+    /// Failures that led to a retry.
     pub retried: AtomicU64,
-    /// Events given up: refused for good, or after the last attempt.
+    /// Events that became dead, through a permanent error or by exhausting their retries.
     pub dead: AtomicU64,
-    /// Events that went back without a try or without an answer.
+    /// Events returned to the source unsent or without a result.
     pub released: AtomicU64,
-    /// Batches handed to the sink.
+    /// Batches passed to the sink.
     pub sends: AtomicU64,
-    /// Times that verdicts were recorded.
+    /// Calls to `Source::settle`.
     pub settles: AtomicU64,
-    /// Pauses because the destination was out.
+    /// Pauses because the sink was unavailable.
     pub outages: AtomicU64,
-    /// Times that this relay got the lease.
+    /// Lease terms: how often this relay acquired the lease.
     pub tenures: AtomicU64,
-    /// Times that it lost the lease, or had to take it anew since the source was out.
+    /// Lease terms that ended because the lease was lost or the source was unavailable.
     pub losses: AtomicU64,
-    /// The same, and times that it asked for the lease and the source was out.
+    /// Source failures: `losses` plus errors while acquiring the lease.
     pub failures: AtomicU64,
-    /// Claimed and not settled.
+    /// Events that are claimed and not yet settled.
     pub in_hand: AtomicU64,
     /// This relay owns the lease.
     pub leading: AtomicBool,
-    /// The destination is out: nothing is sent now.
+    /// Sending is paused because the sink is unavailable.
     pub paused: AtomicBool,
-    /// What went wrong last, for people.
+    /// The most recent error message.
     pub last_error: Mutex<Option<String>>,
-    /// From the call of the sink to its answer, or until none was waited for any longer.
+    /// Time from calling the sink to its response or the timeout.
     pub sending: Histogram,
-    /// From an event's writing to its acknowledgement, by the database's clock. Left out are replays and events that waited
-    /// for a time of their own.
+    /// Time from an event's commit to its acknowledgement, by the database's clock. Excludes replays and delayed
+    /// events.
     pub publishing: Histogram,
     source: Mutex<Arc<SourceMeter>>,
-    /// Keys that were refused since the sink acknowledged anything, few of them, and whether it was no event's fault.
+    /// A bounded sample of the keys that failed since the last acknowledgement. The flag is set if the failure cost no
+    /// attempt.
     refused: Mutex<Vec<(u64, bool)>>,
 }
 
@@ -97,18 +98,18 @@ pub struct Snapshot {
     pub paused: bool,
     /// See [`Counters::last_error`].
     pub last_error: Option<String>,
-    /// Numbers of events (`aggregate_seq`) before which some did not come.
+    /// Events whose `aggregate_seq` skipped at least one number.
     pub sequence_gaps: u64,
-    /// Numbers of events that were not above one that came before.
+    /// Events whose `aggregate_seq` was not greater than an earlier one.
     pub sequence_returns: u64,
-    /// How many keys were refused, or have new events behind a refused one, since the sink acknowledged anything; counted up to 8.
+    /// Keys that failed, or queued new events behind a failure, since the last acknowledgement. At most 8 per shard.
     pub refused_keys: usize,
-    /// Those of them that only wait: the place where they go is out, or refuses everything.
+    /// How many of `refused_keys` are only waiting, because their destination is unavailable or rejects everything.
     pub waiting_keys: usize,
 }
 
 impl Counters {
-    /// What the source measures; one that serves a shard anew begins anew.
+    /// The current source's measurements. They restart when the shard gets a new source.
     pub fn source(&self) -> Arc<SourceMeter> {
         locked(&self.source).clone()
     }
@@ -117,7 +118,7 @@ impl Counters {
         *locked(&self.source) = meter;
     }
 
-    /// All of them now; each is read for itself.
+    /// Reads all counters. The snapshot is not atomic.
     pub fn snapshot(&self) -> Snapshot {
         let get = |c: &AtomicU64| c.load(Relaxed);
         Snapshot {
@@ -161,25 +162,25 @@ impl Counters {
         (refused.len() + before).min(REFUSED_MAX)
     }
 
-    /// An event of this key was refused, whether for now or for good; `waits`: through no fault of its own.
+    /// Records a temporary or permanent failure of this key. `waits` means that the event was not at fault.
     pub(crate) fn refused(&self, key: u64, waits: bool) {
         let mut refused = locked(&self.refused);
         match refused.iter().position(|(known, _)| *known == key) {
             Some(known) => refused[known].1 = waits,
             None if refused.len() < REFUSED_MAX => refused.push((key, waits)),
-            // One that only waits must not hide it.
+            // The sample is full. Evict a key that is only waiting, so that it cannot hide a real failure.
             None => _ = refused.iter_mut().find(|(_, known)| *known && !waits).map(|known| *known = (key, false)),
         }
     }
 
-    /// A send ended after `took`. One look at the clock for the whole batch.
+    /// Records a send that finished after `took`. Reads the clock once for the whole batch.
     pub(crate) fn sent(&self, took: Duration, events: &[Claimed], outcomes: &[Outcome]) {
         self.sending.observe([u64::try_from(took.as_micros()).unwrap_or(u64::MAX)]);
         let published = || events.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Outcome::Published);
         if published().next().is_some() {
             Counters::add(&self.accepted, 1);
         }
-        // A letter that arrived tells of trouble, and of no end of it.
+        // A delivered dead letter does not show that normal delivery has recovered.
         if published().any(|(claimed, _)| claimed.letter.is_none()) {
             Counters::add(&self.arrived, 1);
             locked(&self.refused).clear();
@@ -193,7 +194,7 @@ impl Counters {
 }
 
 impl Snapshot {
-    /// Of two relays together; the error is the other's, if it has one.
+    /// Adds up two snapshots. The error of `other` takes precedence.
     fn and(self, other: Snapshot) -> Snapshot {
         Snapshot {
             claimed: self.claimed + other.claimed,
@@ -222,10 +223,10 @@ impl Snapshot {
     }
 }
 
-/// The counters of one stream in this process, shard by shard.
+/// The counters of one stream in this process, by shard.
 #[derive(Debug, Default)]
 pub struct StreamCounters {
-    /// Of what no shard does: only `failures` and `last_error` are used.
+    /// Errors that belong to no shard. Only `failures` and `last_error` are used.
     membership: Counters,
     shards: Mutex<BTreeMap<u16, Arc<Counters>>>,
     closed: Mutex<Option<Closed>>,
@@ -233,28 +234,29 @@ pub struct StreamCounters {
 }
 
 impl StreamCounters {
-    /// All of them together.
+    /// The totals for the stream.
     pub fn snapshot(&self) -> Snapshot {
         self.shards().iter().fold(self.membership.snapshot(), |sum, (_, counters)| sum.and(counters.snapshot()))
     }
 
-    /// Of each shard that this process ever served.
+    /// The counters of every shard that this process has served.
     pub fn shards(&self) -> Vec<(u16, Arc<Counters>)> {
         locked(&self.shards).iter().map(|(shard, counters)| (*shard, counters.clone())).collect()
     }
 
-    /// Of the looks which shards this process should serve; `leading` when it has any.
+    /// The failures of membership polls ([`Group::look`](crate::Group::look)). `leading` is set if this process holds
+    /// any shard's lease.
     pub fn membership(&self) -> Snapshot {
         let leading = self.shards().iter().any(|(_, counters)| counters.leading.load(Relaxed));
         Snapshot { leading, ..self.membership.snapshot() }
     }
 
-    /// Why nobody may serve the stream, as the last look had it.
+    /// Why no relay may serve the stream, as of the last membership poll.
     pub fn closed(&self) -> Option<Closed> {
         *locked(&self.closed)
     }
 
-    /// The source refused it before anything had worked, and it has not been run again since.
+    /// Whether the stream failed at startup with a `Refused` error and has not been run since.
     pub fn refused(&self) -> bool {
         self.refused.load(Relaxed)
     }
@@ -266,12 +268,12 @@ impl StreamCounters {
         self.refused.store(error.is_some(), Relaxed);
     }
 
-    /// True: that is news.
+    /// Returns whether the value changed.
     pub(crate) fn set_closed(&self, why: Option<Closed>) -> bool {
         std::mem::replace(&mut *locked(&self.closed), why) != why
     }
 
-    /// Such a look failed.
+    /// Records a failed membership poll.
     pub(crate) fn failed(&self, error: &dyn std::fmt::Display) {
         self.membership.failed(error);
         Counters::add(&self.membership.failures, 1);
@@ -294,7 +296,7 @@ mod tests {
 
     const SECOND: i64 = 1_000_000;
 
-    /// Written so many seconds before the database's clock said 1,000 s.
+    /// An event written `ago` seconds before the database's clock reached 1,000 s.
     fn claimed(ago: i64, replay: bool, delayed: bool) -> Claimed {
         let event = Event::new(&EventParts { created_at: (1_000 - ago) * SECOND, ..EventParts::default() });
         Claimed { ticket: 0, event, attempts: 0, failing: Duration::ZERO, crashes: 0, letter: None, replay, delayed }

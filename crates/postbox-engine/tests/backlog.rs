@@ -1,4 +1,4 @@
-//! The backlog against a naive model: one list of all events with the fate of each, and a table of held rows.
+//! Compares the backlog with a naive model: a list of all events with their outcomes, and a table of held rows.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

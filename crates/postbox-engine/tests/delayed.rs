@@ -1,4 +1,4 @@
-//! Delayed events whose page is still here when their time comes.
+//! Delayed events that become due before the cursor passes their page.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

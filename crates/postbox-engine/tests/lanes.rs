@@ -1,4 +1,4 @@
-//! Lanes against a naive model that keeps one list per key: what may be sent, and what every outcome means.
+//! Compares `Lanes` with a naive model of one list per key: which events may be sent, and the effect of each outcome.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{Batch, Claimed, Event, EventParts, Lanes, Outcome, Settlement, Verdict};

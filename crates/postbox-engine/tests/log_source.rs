@@ -1,5 +1,5 @@
-//! What a log source owes its relay, whatever the log beneath does: a lease that is proven for no longer than it is, and
-//! no question that is forgotten. Time is paused.
+//! Guarantees of `LogSource` under a slow or failing log: it never overstates the remaining lease time and never
+//! forgets a query for held events. Runs in paused time.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

@@ -1,5 +1,5 @@
-//! A destination that is away or slow, with writers at work: what is in memory and what is published in vain stays
-//! bounded. Time is paused, and what is bounded is counted.
+//! Memory use and duplicates stay bounded while writers continue and the sink is slow or unavailable.
+//! Runs in paused time and asserts counts.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

@@ -1,4 +1,4 @@
-//! The relay's loop in paused time, where the simulator is too blunt: how it stops, and what it ends with.
+//! Details of the relay loop that the simulator does not check, such as shutdown and its result. Runs in paused time.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

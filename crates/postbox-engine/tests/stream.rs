@@ -1,4 +1,4 @@
-//! Several processes and one stream's shards, in paused time: who serves what, and what moves when one comes or goes.
+//! Shard assignment among several processes, and rebalancing when one joins or leaves. Runs in paused time.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{

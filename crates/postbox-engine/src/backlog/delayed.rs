@@ -1,5 +1,6 @@
-//! Delayed events whose page is still here. One whose time comes before the cursor passes the page waits for no other of
-//! the page: it goes as if it had its row already.
+//! Claims delayed events that become due before the cursor passes their page.
+//!
+//! Such an event has no held row yet. It is sent as if it had one, without waiting for the rest of its page.
 
 use super::page::{DelayedEvent, Page, page};
 use super::{Backlog, first_claim};
@@ -8,10 +9,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 impl<M: Clone> Backlog<M> {
-    /// Those whose time has come `now`, as many as the hand has room for beside what it `claimed`: all held rows that were due
-    /// by then. None passes an earlier event of its key, but for such as are due later. Returns until when to ask again.
+    /// Appends delayed events that are due at `now` to `claimed`, up to `limit`. Returns the time until the next check.
+    ///
+    /// All held rows due by `now` must already be claimed. An event overtakes an earlier event of its key only if that
+    /// event is due later.
     pub(super) fn claim_due(&mut self, claimed: &mut Vec<Claimed>, now: i64, limit: ClaimLimit) -> Option<Duration> {
-        // Where only such as woke are on their way, the others are held: the page would stay for them, one after the other.
+        // Leading pages that wait only for woken events wake no more; their other delayed events become held rows.
+        // Otherwise one event after another could keep the cursor from passing.
         let open = self.pages.iter().position(|page| page.undecided > page.woken)?;
         let (mut bytes, mut more) = (claimed.iter().map(|c| c.event.bytes()).sum::<usize>(), false);
         let mut held_soon = BTreeSet::new();
@@ -24,7 +28,7 @@ impl<M: Clone> Backlog<M> {
                 let soon = n < open || held_soon.contains(&key);
                 let fits = claimed.is_empty() || claimed.len() < limit.events_max && bytes + size <= limit.bytes_max;
                 self.delayed_starved |= !(soon || fits);
-                // An earlier one of its key may be among those that no claim has looked at since they were read or released.
+                // A released or unseen event may precede this one in its key.
                 more |= !(soon || fits && self.released_tickets.is_empty() && ticket < self.next_unseen);
                 if soon {
                     held_soon.insert(key);
@@ -50,7 +54,7 @@ impl<M: Clone> Backlog<M> {
         if more { Some(Duration::ZERO) } else { Some(Duration::from_micros(next()?.abs_diff(now))) }
     }
 
-    /// One that was released goes with all that is due.
+    /// Returns a released event to its page's delayed events, where the next `claim_due` finds it.
     pub(super) fn defer_again(&mut self, ticket: u64, until: i64) {
         let Some(event) = self.decide(ticket) else { return };
         let page = page(&mut self.pages, ticket).expect("it was there just now");

@@ -1,5 +1,7 @@
-//! For the model check alone: backlogs hash alike when they will do the same from now on, whichever way they came there.
-//! Every field is named, so that a new one does not compile before it is decided whether it counts. Times do not.
+//! State fingerprints for the model checker: backlogs with the same future behaviour get the same hash.
+//!
+//! Structs are destructured in full, so a new field does not compile until it is hashed or ignored here. Times are
+//! ignored.
 
 use super::Backlog;
 use super::keys::HeldKey;
@@ -12,7 +14,7 @@ impl<M: Hash> Hash for Backlog<M> {
     fn hash<H: Hasher>(&self, h: &mut H) {
         let Backlog {
             policy,
-            letters: _, // the same as long as it lives
+            letters: _, // constant
             pages,
             next_ticket,
             next_unseen,
@@ -27,13 +29,13 @@ impl<M: Hash> Hash for Backlog<M> {
             needs_reload,
             reload_ticket,
             changes,
-            delayed_starved: _, // only time makes it so, which the model has not
+            delayed_starved: _, // depends on time, which the model lacks
             next_held_ticket: _,
-            claimed_in_pages: _, // counted in the pages
-            buffered: _,         // sizes bound memory, not what may go
+            claimed_in_pages: _, // derived from the pages
+            buffered: _,         // sizes only bound memory
             being_written: _,
             sent: _,
-            queued_keys: _, // for people
+            queued_keys: _, // telemetry only
         } = self;
         (
             *policy as u8,
@@ -48,7 +50,7 @@ impl<M: Hash> Hash for Backlog<M> {
             claimed_letters,
         )
             .hash(h);
-        // Tickets count from the begin of the tenure: what matters is how far from the last one read.
+        // Tickets count from the start of the lease term. Only their distance from the newest one matters.
         released_tickets.iter().for_each(|ticket| (next_ticket - ticket).hash(h));
         let mut keys: Vec<_> = keys.iter().map(|(key, HeldKey { rows, blocked })| (key, rows, blocked)).collect();
         keys.sort_unstable();
@@ -69,7 +71,7 @@ impl<M: Hash> Hash for Page<M> {
 
 impl Hash for Entry {
     fn hash<H: Hasher>(&self, h: &mut H) {
-        let Entry { event, is_claimed, until: _ } = self; // time wakes them, which the model has not
+        let Entry { event, is_claimed, until: _ } = self; // the model has no time
         (event.as_ref().map(crate::Event::id), is_claimed).hash(h);
     }
 }

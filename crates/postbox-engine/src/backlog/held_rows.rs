@@ -12,29 +12,29 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 impl<M: Clone> Backlog<M> {
-    /// The newest act of an operator on this stream: if it is news, the held rows are to be read anew.
+    /// Reports the number of the stream's newest admin operation. An operation not seen before requires a reload.
     pub fn acted(&mut self, newest: i64) {
         self.needs_reload |= newest > self.newest_operation;
     }
 
-    /// The answer to `load_query` did not come: the held rows are to be read anew all the same.
+    /// Requests another reload because the one started with [`Backlog::load_query`] did not complete.
     pub fn load_again(&mut self) {
         self.needs_reload = true;
     }
 
-    /// The held rows are to be read anew: after an operator's act, and again when an event that was in hand then has
-    /// come back unpublished.
+    /// Whether the held keys must be reloaded. This is the case after an admin operation, and again if an event that
+    /// was claimed during that reload is settled without being published.
     pub fn must_load(&self) -> bool {
         self.needs_reload
     }
 
-    /// The rows to leave out when the held rows are read anew, since more is known of them here; `None`: there is no
-    /// need to read. To be called while nothing is being written.
+    /// Starts a reload, or returns `None` if none is needed. Returns the rows that the load must skip because their
+    /// state in memory is newer. Must not be called during a write.
     pub fn load_query(&mut self) -> Option<Vec<HeldId>> {
         if !std::mem::take(&mut self.needs_reload) {
             return None;
         }
-        // An act may come before what is not written yet, which then is no news.
+        // An admin operation can override a change that is still unwritten, so reload again after the write.
         self.needs_reload = !self.changes.is_empty();
         self.released_held.clear();
         self.reload_ticket = HELD_BIT | self.next_held_ticket;
@@ -42,8 +42,10 @@ impl<M: Clone> Backlog<M> {
         Some(claimed.chain(self.changes.iter().map(|change| &change.event)).map(Event::held_id).collect())
     }
 
-    /// Learns from the held rows which keys are in trouble: when a tenure begins, and at any time after `load_query`,
-    /// whatever verdicts came since. If nobody else has changed a row, nothing changes here.
+    /// Rebuilds the held keys from the stored rows and the unwritten state in memory.
+    ///
+    /// Call this at the start of a lease term and after [`Backlog::load_query`]; verdicts may arrive in between. A
+    /// reload has no effect unless someone else changed a row.
     pub fn load(&mut self, loaded: &Loaded) {
         self.newest_operation = self.newest_operation.max(loaded.acts);
         self.keys = loaded.keys.iter().map(|&(key, rows, blocked)| (key, HeldKey { rows, blocked })).collect();
@@ -63,7 +65,7 @@ impl<M: Clone> Backlog<M> {
         self.open_keys = self.keys.iter().filter(|(_, key)| key.is_open()).map(|(key, _)| *key).collect();
     }
 
-    /// What to ask the log's held rows for now.
+    /// Builds the next query for held events. Pass its result to [`Backlog::claim_held`].
     pub fn held_query(&mut self, limit: ClaimLimit) -> HeldQuery {
         self.settled_keys = self.changes.iter().map(|change| change.event.key()).collect();
         self.released_held.clear();
@@ -76,10 +78,12 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// Takes held events that may go now, in id order, and says when to ask for more. A key with verdicts since the question
-    /// was asked is left out, since the answer does not know them: its rows would go again, too early, or before those
-    /// released meanwhile. None is taken where an operator has put rows among them that no key counts yet. Behind them go
-    /// delayed events of the pages whose time has come. Nothing may be written between the question and this.
+    /// Claims the events of `page` in order, then delayed events in memory that are due. Also returns the time until
+    /// the next held query. Nothing may be written between [`Backlog::held_query`] and this call.
+    ///
+    /// Keys that got a verdict after the query are skipped: their rows are stale and could be sent twice, too early, or
+    /// ahead of a released event. Nothing is claimed if the page reveals an admin operation that the held keys do not
+    /// reflect yet.
     pub fn claim_held(&mut self, page: HeldPage, limit: ClaimLimit) -> (Vec<Claimed>, Option<Duration>) {
         let HeldPage { events, next_due, due_until } = page;
         let fetched = events.len();
@@ -102,7 +106,7 @@ impl<M: Clone> Backlog<M> {
         events.into_iter().filter_map(|held| self.claim_row(held, &mut queued)).collect()
     }
 
-    /// `queued`: keys with an event in this answer that waits from now on: none behind it goes before it.
+    /// `queued` collects the keys for which a row of this page became waiting. Later rows must not overtake that row.
     fn claim_row(&mut self, held: HeldEvent, queued: &mut BTreeSet<u64>) -> Option<Claimed> {
         let key = held.event.key();
         if self.settled_keys.contains(&key) && !planted::is(Bug::HeldRowsStale) {
@@ -111,7 +115,7 @@ impl<M: Clone> Backlog<M> {
         match held.state {
             HeldState::Retry => self.row_claimed(key),
             HeldState::Waiting if self.open_keys.contains(&key) && !queued.contains(&key) => self.row_claimed(key),
-            // Its time came while its key is in trouble: it queues up there.
+            // The event became due while its key is held, so it joins the key's queue.
             HeldState::Delayed | HeldState::Replay if self.keys.contains_key(&key) => {
                 self.keys.entry(key).or_default().rows += 1;
                 queued.insert(key);

@@ -6,35 +6,36 @@
 use super::Backlog;
 use crate::planted::{self, Bug};
 
+/// The state of a held key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HeldKey {
-    /// Held rows of this key that hold later events up and are not in hand.
+    /// Number of unclaimed held rows that later events must wait for.
     pub(super) rows: u32,
-    /// The first of them waits for its time or for an operator.
+    /// One of the key's events awaits a successful retry or an operator.
     pub(super) blocked: bool,
 }
 
 impl HeldKey {
-    /// Its waiting rows may go.
+    /// Whether the key's waiting rows may be claimed.
     pub(super) fn is_open(&self) -> bool {
         self.rows > 0 && !self.blocked && !planted::is(Bug::WaitingForgotten)
     }
 }
 
 impl<M: Clone> Backlog<M> {
-    /// The keys in trouble, as [`Loaded::keys`] has them, in order.
+    /// The held keys, sorted, in the format of [`Loaded::keys`](crate::Loaded::keys).
     pub fn trouble(&self) -> Vec<(u64, u32, bool)> {
         let mut keys: Vec<_> = self.keys.iter().map(|(key, k)| (*key, k.rows, k.blocked)).collect();
         keys.sort_unstable();
         keys
     }
 
-    /// Keys have waiting rows that may go.
+    /// Whether any key has waiting rows that may be claimed.
     pub fn has_open(&self) -> bool {
         !self.open_keys.is_empty()
     }
 
-    /// A row of this key holds it up until its time comes.
+    /// Counts a retry or dead row that blocks the key.
     pub(super) fn block(&mut self, key: u64) {
         let k = self.keys.entry(key).or_default();
         k.rows += 1;
@@ -42,7 +43,7 @@ impl<M: Clone> Backlog<M> {
         self.refresh_key(key);
     }
 
-    /// One of the key's held rows is in hand now. A retry goes on blocking its key until it is published.
+    /// Records that one of the key's rows was claimed. A claimed retry keeps the key blocked.
     pub(super) fn row_claimed(&mut self, key: u64) {
         let k = self.keys.entry(key).or_default();
         k.rows = k.rows.saturating_sub(1);
@@ -56,6 +57,7 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
+    /// Updates `open_keys`, and forgets the key once nothing holds it.
     pub(super) fn refresh_key(&mut self, key: u64) {
         let Some(k) = self.keys.get(&key) else { return };
         if k.is_open() {

@@ -1,4 +1,4 @@
-//! A page of the log as long as the cursor has not passed it.
+//! A page of the log with the state of each event, kept in the backlog until the cursor passes it.
 
 use crate::Event;
 use crate::held::{HeldChange, HeldState};
@@ -8,48 +8,50 @@ use tokio::time::Instant;
 
 #[derive(Clone, Debug)]
 pub(super) struct Page<M> {
+    /// Ticket of the first entry.
     pub(super) first: u64,
     pub(super) entries: Vec<Entry>,
-    /// Entries whose fate is not decided.
+    /// Number of undecided entries.
     pub(super) undecided: usize,
-    /// Those of them that were delayed, and whose time has come.
+    /// Number of undecided entries that were delayed and became due.
     pub(super) woken: usize,
     pub(super) bytes: usize,
-    /// By when the entries that were sent had been handed over; with any, reading the page again would send it again.
+    /// An upper bound on the entries' send times. If set, reading the page again would cause duplicates.
     pub(super) sent: Option<Instant>,
     pub(super) mark: M,
     /// Rows to insert when the cursor passes this page.
     pub(super) held: Vec<HeldChange>,
-    /// Delayed events: held when the cursor passes this page, unless their time comes before.
+    /// These become held rows when the cursor passes this page, unless they are woken first.
     pub(super) delayed: Vec<DelayedEvent>,
     pub(super) max_id: i64,
 }
 
-/// An event of a page: waiting to be claimed, in the relay's hand, or decided.
+/// An event of a page: unclaimed, claimed or decided.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// `None`: decided.
+    /// `None` once the event is decided.
     pub(super) event: Option<Event>,
     pub(super) is_claimed: bool,
-    /// It was delayed when it was read: until when, by the database's clock.
+    /// The due time of a woken event, by the database's clock.
     pub(super) until: Option<i64>,
 }
 
+/// An event that was not yet due when its page was read.
 #[derive(Clone, Debug)]
 pub(super) struct DelayedEvent {
-    /// By the database's clock.
+    /// Due time by the database's clock, in microseconds since the Unix epoch.
     pub(super) until: i64,
     pub(super) ticket: u64,
     pub(super) event: Event,
 }
 
 impl DelayedEvent {
-    /// The first one last.
+    /// Sort key that puts the earliest event last.
     pub(super) fn order(&self) -> Reverse<(i64, u64)> {
         Reverse((self.until, self.ticket))
     }
 
-    /// Its row learns the time from the event's own.
+    /// The change needs no due time, because the log copies it from the event's outbox row.
     pub(super) fn into_row(self) -> HeldChange {
         HeldChange::new(self.event, HeldState::Delayed)
     }
@@ -69,7 +71,7 @@ impl<M> Page<M> {
         self.entries.get_mut(usize::try_from(ticket - self.first).ok()?)
     }
 
-    /// Those that may not go yet, by their place and until when.
+    /// Moves events from `entries` to `delayed`. `delays` holds the index and due time of each.
     pub(super) fn defer(&mut self, delays: Vec<(u32, i64)>) {
         let defer = |(index, until): (u32, i64)| {
             let event = self.entries[index as usize].event.take().expect("it was read just now");
@@ -80,7 +82,7 @@ impl<M> Page<M> {
         self.undecided -= self.delayed.len();
     }
 
-    /// Takes one into the relay's hand.
+    /// Makes a due event an undecided entry again.
     pub(super) fn wake(&mut self, DelayedEvent { until, ticket, event }: DelayedEvent) {
         let entry = self.entry(ticket).expect("it is of this page");
         (entry.event, entry.until) = (Some(event), Some(until));

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl<M: Clone> Backlog<M> {
-    /// Takes verdicts on events that had been handed to the sink by `sent`, if they ever were. Unknown tickets are
-    /// ignored: a repetition changes nothing.
+    /// Applies verdicts to claimed events. `sent` is an upper bound on when they were passed to the sink. Unknown
+    /// tickets are ignored, which makes the call idempotent.
     pub fn settle(&mut self, settlements: &[Settlement], sent: Instant) {
         for s in settlements {
             if s.ticket & HELD_BIT == 0 {
@@ -54,10 +54,10 @@ impl<M: Clone> Backlog<M> {
         let key = event.key();
         self.settled_keys.insert(key);
         let died_again = self.claimed_letters.remove(&event.held_id()) == Some(true);
-        // Only the event that blocked its key frees it.
+        // Only the event that blocked a key can unblock it.
         let was_blocking = state == HeldState::Retry;
         match verdict {
-            // Its event's newer death is still to be told of, with all the attempts that a letter has.
+            // The event died again while its dead letter was claimed. Queue a new letter with the attempts reset.
             Verdict::Published | Verdict::Dead { .. } if died_again => {
                 self.queue_change(HeldChange { sent: Some(sent), act, ..HeldChange::new(event, HeldState::Replay) });
                 self.unblock_if(key, was_blocking);
@@ -77,7 +77,7 @@ impl<M: Clone> Backlog<M> {
                 self.queue_change(HeldChange { act, ..failed });
                 letter.into_iter().for_each(|letter| self.queue_change(letter));
             }
-            // Its row stands as it was, and will be found again.
+            // The row is unchanged, so a later held query returns it again.
             Verdict::Release => {
                 self.released_held.push((key, state));
                 if matches!(state, HeldState::Retry | HeldState::Waiting) {
@@ -88,7 +88,8 @@ impl<M: Clone> Backlog<M> {
         }
     }
 
-    /// In the same write as the dead row, so that none is forgotten.
+    /// The dead letter's row for `failed`, if one is needed. It is written together with the dead row so that no letter
+    /// is lost.
     fn dead_letter_row(&mut self, failed: &HeldChange) -> Option<HeldChange> {
         if !self.letters || failed.state != HeldState::Dead || failed.event.dead_id().is_some() {
             return None;
@@ -96,31 +97,32 @@ impl<M: Clone> Backlog<M> {
         let letter = failed.event.letter();
         if let Some(died_again) = self.claimed_letters.get_mut(&letter.held_id()) {
             *died_again = true;
-            return None; // said when that one comes back
+            return None; // queued when the claimed letter is settled
         }
-        self.needs_reload |= self.keys.contains_key(&letter.key()); // an earlier one is dead, and is one no more
+        self.needs_reload |= self.keys.contains_key(&letter.key()); // this row revives an earlier, failed letter
         Some(HeldChange::new(letter, HeldState::Replay))
     }
 
-    /// A letter that came back just before its event died again has two changes: the last one counts.
+    /// Keeps only the last change of each dead letter. A letter has two if it was settled just before its event died
+    /// again.
     pub(super) fn dedup_letters(&mut self, held: &mut Vec<HeldChange>) {
         let (mut seen, before) = (BTreeSet::new(), held.len());
         held.reverse();
         held.retain(|change| change.event.dead_id().is_none() || seen.insert(change.event.held_id()));
         held.reverse();
-        self.needs_reload |= held.len() < before; // its key may be blocked for the sake of the first
+        self.needs_reload |= held.len() < before; // the dropped change may have blocked its key
     }
 }
 
-/// The row of an event whose verdict is that it failed, after so many attempts and so long a time `before`. A pause that no
-/// answer about the event has caused is not its own.
+/// The held row for a `Retry` or `Dead` verdict. `before` holds the previous attempts and total backoff. The new
+/// backoff is added only if the verdict cost an attempt.
 fn failure_row(event: Event, verdict: &Verdict, sent: Instant, before: (u32, Duration)) -> Option<HeldChange> {
     let (state, due, attempts, error) = match verdict {
         Verdict::Retry { after, attempts, error } => (HeldState::Retry, *after, *attempts, error),
         Verdict::Dead { attempts, error } => (HeldState::Dead, Duration::ZERO, *attempts, error),
         Verdict::Published | Verdict::Release => return None,
     };
-    // One that has no route was never handed over.
+    // An event that could not be routed never reached the sink.
     let sent = (attempts > 0).then_some(sent);
     let failing = if attempts > before.0 { before.1.saturating_add(due) } else { before.1 };
     Some(HeldChange { event, state, attempts, failing, due, error: Some(error.clone()), sent, act: 0 })

@@ -1,5 +1,6 @@
-//! For the model check alone: lanes hash alike when they will do the same from now on, whichever way they came there.
-//! Every field is named, so that a new one does not compile before it is decided whether it counts.
+//! State fingerprints for the model checker: lanes with the same future behaviour get the same hash.
+//!
+//! Structs are destructured in full, so a new field does not compile until it is hashed or ignored here.
 
 use super::{Batch, Lane, Lanes, NONE, Slot, State};
 use crate::{Claimed, Settlement, Verdict};
@@ -35,7 +36,7 @@ impl Hash for Lanes {
                 at = *next;
             }
         }
-        // Outdated entries are skipped for ever.
+        // Outdated entries never affect behaviour.
         let current = ready.iter().filter(|(slot, generation)| {
             let slot = &slots[*slot as usize];
             slot.generation == *generation && slot.state == State::Queued && !lanes[slot.lane as usize].stuck
@@ -60,10 +61,11 @@ impl Hash for Batch {
     }
 }
 
-/// An event is in hand once, so its id says which; the ticket would tell only how many there were before.
+/// An event has one claim at a time, so its id identifies the claim. The ticket only reflects history, and `replay` and
+/// `delayed` follow from the event's row.
 impl Hash for Claimed {
     fn hash<H: Hasher>(&self, h: &mut H) {
-        let Claimed { ticket: _, event, attempts, failing: _, crashes: _, letter: _, replay: _, delayed: _ } = self; // both stand in its row
+        let Claimed { ticket: _, event, attempts, failing: _, crashes: _, letter: _, replay: _, delayed: _ } = self;
         (event.held_id(), attempts).hash(h);
     }
 }
@@ -74,7 +76,7 @@ impl Hash for Settlement {
     }
 }
 
-/// How long a retry waits and what people are told changes nothing that is decided here.
+/// The backoff and the error message do not affect any decision in the model.
 impl Hash for Verdict {
     fn hash<H: Hasher>(&self, h: &mut H) {
         std::mem::discriminant(self).hash(h);

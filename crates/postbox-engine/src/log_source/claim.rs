@@ -10,17 +10,18 @@ use crate::{ClaimLimit, Claimed, SourceError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long held events wait for new ones, after each claim of theirs.
+/// After each claim of held events, how long to wait for new events before claiming more held ones.
 const LOG_TURN: Duration = Duration::from_millis(10);
 
 impl<L: Log> LogSource<L> {
-    /// Waits for ready events and takes them, whatever earlier relays met.
+    /// Waits for ready events and claims them. The caller applies any limits for poison isolation.
     pub(super) async fn claim_ready(&self, limit: ClaimLimit) -> Result<(Vec<Claimed>, Permit), SourceError> {
-        // After held events it is the log's turn, until it gave a page, or none at once.
+        // After a claim of held events, the log has priority until it returns a page or `LOG_TURN` elapses.
         let (mut log_first, mut page_read) = (self.inner().last_claim_was_held, false);
         loop {
             let changed = self.changed.notified();
-            // Before they are taken: what waited then would not learn that an event before it has failed.
+            // Get the permit first. Events that waited for it after being claimed would miss the failure of an earlier
+            // event of their key.
             let permit = self.permits.enter().await;
             let held_query_at = self.inner().held_query_at;
             if !log_first && held_query_at.is_some_and(|at| at <= Instant::now()) {
@@ -51,7 +52,7 @@ impl<L: Log> LogSource<L> {
                 continue;
             }
             drop(permit);
-            // Pages that need no relay (all delayed, or waiting behind a key) are passed here.
+            // Advance the cursor past pages with nothing to send, where every event is delayed or waiting.
             drop(self.write().await?);
             let held_query_at = self.inner().held_query_at;
             let held_due = async {
@@ -62,9 +63,9 @@ impl<L: Log> LogSource<L> {
                 }
             };
             tokio::select! {
-                biased; // held events are older than what is still to be read
+                biased; // held events are older than unread ones
                 () = held_due => log_first = false,
-                () = changed, if !log_first => {} // most often that held events were settled, of which there may be very many
+                () = changed, if !log_first => {} // usually a settled held event, which must not end the log's turn
                 page = self.log.read(limit), if !full => {
                     let page = self.classify(page)?;
                     failpoint::pass(Failpoint::Read)?;
@@ -78,7 +79,7 @@ impl<L: Log> LogSource<L> {
     fn push(&self, page: LogPage<L::Mark>) {
         let mut inner = self.inner();
         if let Some(until) = page.delays.iter().map(|delay| delay.1).min() {
-            // An estimate: the answer to the question has the database's own time.
+            // An estimate is enough: the held query returns the database's actual time.
             let now = self.log.meter().database_us().unwrap_or(until);
             let wait = until.saturating_sub(now).max(0).unsigned_abs();
             inner.query_held_by(Instant::now() + Duration::from_micros(wait));
@@ -92,8 +93,9 @@ impl<L: Log> LogSource<L> {
         inner.backlog.push(page);
     }
 
+    /// Reloads the held keys if necessary, then queries and claims the held events that are ready.
     async fn claim_held(&self, limit: ClaimLimit) -> Result<Vec<Claimed>, SourceError> {
-        // A row with an unwritten verdict would be read as it stood before: tried again too early, or once more.
+        // Write first. A row with an unwritten verdict is stale, and its event would be sent too early or twice.
         let written = if planted::is(Bug::HeldRowsStale) { None } else { Some(self.write().await?) };
         let mut requery = RequeryGuard { source: self, armed: true, loading: false };
         let known = self.inner().backlog.load_query();
@@ -124,11 +126,11 @@ impl<L: Log> LogSource<L> {
     }
 }
 
-/// A question for held events that got no answer, by an error or because the claim was dropped, is asked again.
+/// Reschedules the held query if it fails or the claim is cancelled.
 struct RequeryGuard<'a, L: Log> {
     source: &'a LogSource<L>,
     armed: bool,
-    /// The held rows were being read anew.
+    /// A reload was in progress and must be repeated too.
     loading: bool,
 }
 

@@ -7,7 +7,10 @@ use crate::{Claim, Claimed, HeldId, Settlement, SourceError, Verdict};
 use tokio::time::Instant;
 
 impl<L: Log> LogSource<L> {
-    /// With few events in hand, the next come when the last are settled and written: a crash must not bring them back.
+    /// Returns the isolation state for the next claim, or `None` if isolation is over.
+    ///
+    /// While claims are restricted, first waits until the previous events are settled and persisted, so that another
+    /// crash does not repeat them.
     pub(super) async fn next_isolation_step(&self) -> Result<Option<Isolation>, SourceError> {
         let isolation = loop {
             let changed = self.changed.notified();
@@ -32,14 +35,15 @@ impl<L: Log> LogSource<L> {
         Ok(None)
     }
 
-    /// What was in hand when relays crashed has gone, and none did again.
+    /// Clears the crash history: the events in flight at the last crash were processed without another crash.
     pub(super) async fn end_isolation(&self) -> Result<(), SourceError> {
         self.classify(self.log.suspect(None).await)?;
         self.inner().isolation = None;
         Ok(())
     }
 
-    /// Gives events to the relay, a single one when it is alone in the process. Safe to drop: it is taken back then.
+    /// Completes a claim during isolation. If claims are limited to one event, waits for exclusive access first.
+    /// Cancel-safe: the event is released if the future is dropped.
     pub(super) async fn finish_isolated_claim(
         &self,
         events: Vec<Claimed>,
@@ -59,18 +63,19 @@ impl<L: Log> LogSource<L> {
         Ok(self.finish_claim(events, permit))
     }
 
-    /// What ends the process while this event is alone in it is blamed on the event; so it is written down before.
+    /// Tries to make `event` the only one in flight in the process. It is persisted as the suspect before it is sent,
+    /// so that a crash can be attributed to it.
     async fn isolate(&self, event: HeldId, isolation: Isolation, blamed: u32) -> Result<Permit, SourceError> {
         if blamed >= POISON_CRASHES || isolation.shared_only {
-            return Ok(self.permits.enter().await); // it will not be sent; or it would not be alone
+            return Ok(self.permits.enter().await); // the event will not be sent, or cannot be isolated
         }
-        // While the destination is out none can be carried, however long the others wait for that.
+        // While the sink is unavailable the event cannot be delivered, so blocking other sources gains nothing.
         let sink_unavailable = self.inner().sink_unavailable;
         if !sink_unavailable && let Some(exclusive) = self.permits.exclusive().await {
             self.classify(self.log.suspect(Some(event)).await)?;
             return Ok(exclusive);
         }
-        // Nor is the one that was written down last: what ends the process from here on is nobody's fault.
+        // The event is not isolated. Clear the previous suspect too, so that no event is blamed for a crash.
         self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
         if let Some(isolation) = &mut self.inner().isolation {
             isolation.shared_only = true;
@@ -78,12 +83,13 @@ impl<L: Log> LogSource<L> {
         Ok(self.permits.enter().await)
     }
 
+    /// Counts the events towards the end of isolation and keeps the permit until they are settled.
     pub(super) fn finish_claim(&self, events: Vec<Claimed>, permit: Permit) -> Claim {
         let mut inner = self.inner();
         if let Some(isolation) = &mut inner.isolation {
             isolation.events_left = isolation.events_left.saturating_sub(events.len());
             if events.iter().any(|claimed| claimed.crashes >= POISON_CRASHES) {
-                isolation.crashes.suspect = None; // it will be dead; an operator may want it sent again
+                isolation.crashes.suspect = None; // the event becomes dead, and an operator may retry it
             }
         }
         inner.permit = Some(permit);
@@ -91,7 +97,7 @@ impl<L: Log> LogSource<L> {
     }
 }
 
-/// An event taken that the relay does not have yet; dropped, it is as if never taken.
+/// Events claimed from the backlog but not yet returned to the relay. Dropping the guard releases them.
 struct ReleaseGuard<'a, L: Log> {
     source: &'a LogSource<L>,
     events: Vec<Claimed>,

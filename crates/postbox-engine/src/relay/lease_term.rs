@@ -1,4 +1,6 @@
-//! One tenure of the lease: everything in hand belongs to it and is forgotten with it.
+//! The relay's inner loop for one lease term: claim, route, send, settle and renew.
+//!
+//! All claimed events belong to the term and are dropped when it ends. The next term reads them from the source again.
 
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
@@ -22,21 +24,22 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-/// How often the log tells of events that are tried again, while that goes on.
+/// Minimum interval between log lines about retries.
 const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// After a renewal that failed: several tries fit into the shortest lease.
+/// Backoff after a failed renewal. Several tries fit into the shortest lease.
 const RENEW_BACKOFF: Duration = Duration::from_millis(250);
-/// Until a dead letter is tried again whose destination may be out.
+/// Minimum backoff for a dead letter whose destination may be unavailable.
 const DEAD_LETTER_BACKOFF: Duration = Duration::from_secs(30);
 
+/// Why a lease term ended.
 pub(super) enum End {
     Stopped(Stopped),
-    /// An event is dead, and the stream halts for it.
+    /// The stream halts because of a dead event.
     Halted,
     Lost(SourceError),
 }
 
-/// A batch that came back: which, when it went, and one result per message that was sent, or the time that it was given.
+/// A finished send: the batch, its start time, and either one result per message or the timeout that expired.
 type Sent = (Batch, Instant, Result<Vec<Result<(), SendError>>, Duration>);
 type Waiting<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
 
@@ -47,23 +50,24 @@ pub(super) struct LeaseTerm<'a, S, K> {
     sends: FuturesUnordered<Pin<Box<dyn Future<Output = Sent> + Send>>>,
     claiming: Waiting<Result<Claim, SourceError>>,
     renewing: Waiting<Result<Duration, SourceError>>,
-    /// Run to their end whatever happens to this loop: half a settle would be worse than none.
+    /// Settles run in their own tasks, so that cancelling this loop cannot interrupt one halfway.
     settling: FuturesUnordered<JoinHandle<Result<usize, SourceError>>>,
-    /// Outcomes that are on their way into the source.
+    /// Number of outcomes that the source is still persisting.
     unsettled: usize,
-    /// When the newest batch went of those that came back.
+    /// Start time of the newest finished send.
     sent: Instant,
-    /// The last moment at which a message may be on its way.
+    /// No send may be in flight after this time, unless the lease is renewed.
     send_until: Instant,
     renew_at: Instant,
-    /// Outages of the destination in a row; while there are any, one batch at a time probes it.
+    /// Consecutive sink outages. While nonzero, only one batch at a time probes the sink.
     outages: u32,
     send_timeout: AdaptiveTimeout,
     paused_until: Option<Instant>,
+    /// The drain deadline, once draining has started.
     draining: Option<Instant>,
-    /// An event is dead, and the stream halts for it.
+    /// The stream halts because of a dead event.
     halted: bool,
-    /// Verdicts of retry that the log has not told of, and when it did last.
+    /// Retries since the last log line about them.
     retries: usize,
     retries_logged_at: Option<Instant>,
 }
@@ -99,7 +103,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         term
     }
 
-    /// The lease holds for `proven` from `now`: stop sending a tenth before its end, renew after a third.
+    /// Given a lease valid for `valid_for` from `now`, renews after a third of that time and stops sending after 90%.
     fn set_deadlines(&mut self, now: Instant, valid_for: Duration) {
         self.send_until = now + valid_for * 9 / 10;
         self.renew_at = now + valid_for / 3;
@@ -118,7 +122,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 Ok(None) => {}
                 Ok(Some(_)) if self.halted => break End::Halted,
                 Ok(Some(stopped)) => break End::Stopped(stopped),
-                // One that halts and cannot write it down goes on when it can, and sends nothing before.
+                // A halting relay takes the next arm instead: it sends nothing until the source is back.
                 Err(error) if self.draining.is_some() && !self.halted => {
                     tracing::warn!(stream = %self.relay.options.stream, %error, "lost the source while stopping");
                     break End::Stopped(self.abandoned());
@@ -129,15 +133,15 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 }
             }
         };
-        // Sends that are still out are given up before the lease can end; the source must not be acquired again
-        // while a settle of this tenure is on its way.
+        // Cancel running sends before the lease can expire. Then wait for this term's settles, because the source must
+        // not be acquired again while one is running.
         self.sends.clear();
         self.claiming = None;
         let End::Stopped(Stopped::Abandoned { in_flight }) = &mut end else {
             while self.settling.next().await.is_some() {}
             return end;
         };
-        // What came back in time need not be sent again. Failing here costs duplicates, nothing else.
+        // Try to persist the outcomes that arrived in time. A failure here only causes duplicates.
         let (settling, unsettled) = (&mut self.settling, &mut self.unsettled);
         let settles = async {
             while let Some(settled) = settling.next().await {
@@ -153,7 +157,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         Stopped::Abandoned { in_flight: self.lanes.in_flight() }
     }
 
-    /// Starts whatever may start now.
+    /// Starts every send, settle and claim that the limits allow.
     async fn start(&mut self) {
         let counters = &self.relay.counters;
         let limits = self.relay.sink.limits();
@@ -165,7 +169,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.settle().await;
         let options = &self.relay.options;
         let room = options.events_max.saturating_sub(self.lanes.events());
-        // Small claims cost as many round trips as large ones: wait until an eighth is free.
+        // A small claim costs as many round trips as a large one, so wait until an eighth of the capacity is free.
         let enough = room >= (options.events_max / 8).max(1) && self.lanes.bytes() < options.bytes_max;
         if self.claiming.is_none() && self.draining.is_none() && enough {
             let source = self.relay.source.clone();
@@ -176,8 +180,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         counters.paused.store(self.paused_until.is_some(), Relaxed);
     }
 
-    /// Gives the verdicts to the source at once: a claim that is answered from now on must know which keys are in
-    /// trouble. Writing them down takes its time.
+    /// Passes verdicts to the source and polls the call once, so that every later claim knows which keys have failed.
+    /// Persisting continues in the background.
     async fn settle(&mut self) {
         let late = planted::is(Bug::VerdictsLate);
         if late && !self.settling.is_empty() {
@@ -198,13 +202,13 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         });
     }
 
-    /// The clock is looked at here too: the process may have stood still since the last step.
+    /// Checks the lease deadline again, because the process may have been suspended since the last step.
     fn may_send(&self) -> bool {
         let lease_valid = Instant::now() < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
         lease_valid && self.paused_until.is_none() && self.draining.is_none() && !self.halted
     }
 
-    /// Routes and sends one batch. What cannot be routed, and what goes nowhere, is decided at once.
+    /// Routes and sends one batch. Unroutable and ignored events get their outcome immediately.
     async fn send(&mut self, mut batch: Batch) {
         let mut messages = Vec::with_capacity(batch.events.len());
         let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
@@ -218,7 +222,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             }
             match self.message(claimed) {
                 Ok(_) if dead.contains(&key) => {
-                    // By policy its key may wait now: that is the source's to say.
+                    // The source's dead policy decides whether this key must wait.
                     behind.insert(key);
                     unsent.push(n);
                     outcomes.push(Outcome::Again);
@@ -254,27 +258,29 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             let results = tokio::time::timeout(timeout, send_all(&*sink, &messages)).await;
             (batch, sent, results.map_err(|_| timeout))
         });
-        // Polled here once, so that batches reach the sink in the order of their making.
+        // Poll once here, so that batches reach the sink in the order they were built.
         match poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await {
             Poll::Ready(sent) => self.complete(sent),
             Poll::Pending => self.sends.push(send),
         }
     }
 
-    /// As it is to be sent; `None` where it goes nowhere; or why it cannot be.
+    /// Builds the message for a claimed event. Returns `None` if there is nothing to send, or the reason why the event
+    /// is dead.
     fn message(&self, claimed: &Claimed) -> Result<Option<Message>, String> {
         if claimed.crashes >= POISON_CRASHES {
             let times = claimed.crashes;
             return Err(format!("{ENDED} {times} times without a word while it sent this event and no other"));
         }
         if let Some(letter) = &claimed.letter {
-            let topic = self.relay.options.dead_topic.clone(); // none any more: nobody wants it
+            let topic = self.relay.options.dead_topic.clone(); // the letter is dropped if the topic was unset
             let bare = claimed.attempts >= self.relay.options.retry.bare_after();
             return Ok(topic.map(|topic| self.relay.route.dead_letter(&claimed.event, letter, topic, bare)));
         }
         self.relay.route.message(&claimed.event, claimed.replay).map_err(|error| error.to_string())
     }
 
+    /// Converts the sink's results into outcomes, and pauses the stream if they indicate an outage.
     fn complete(&mut self, (batch, sent, results): Sent) {
         self.sent = self.sent.max(sent);
         let results = results.unwrap_or_else(|timeout| {
@@ -295,12 +301,12 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                     outage = Some(error);
                     Outcome::Again
                 }
-                // One that is held is enough to see whether it was its own fault.
+                // Holding one event is enough to find out whether the event or the sink is at fault.
                 Err(error) if error.kind == SendErrorKind::Doubtful && outage.is_some() && claimed.letter.is_none() => {
                     Outcome::Again
                 }
                 Err(mut error) => {
-                    // Nobody waits for a letter, and the stream least of all.
+                    // A dead letter must not pause the stream here, because nothing waits for it.
                     if claimed.letter.is_some() && error.kind == SendErrorKind::Doubtful {
                         (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(DEAD_LETTER_BACKOFF));
                     }
@@ -333,7 +339,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         }
     }
 
-    /// Who reads the log alone must learn of trouble too: of each event that is dead, and at times of those tried again.
+    /// Counts and logs a failure: every dead event, and retries at a limited rate. Also halts the stream on a dead
+    /// event if so configured.
     fn report_failure(&mut self, claimed: &Claimed, verdict: &Verdict) {
         let (id, stream) = (uuid_text(claimed.event.event_id()), &self.relay.options.stream);
         let event_id = std::str::from_utf8(&id).unwrap_or_default();
@@ -360,7 +367,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         }
     }
 
-    /// The destination is out. Batches that were in flight together count as one outage.
+    /// Pauses the stream because the sink is unavailable. Batches that were in flight together count as one outage.
     fn pause(&mut self, error: &SendError) {
         self.relay.counters.failed(error);
         if self.paused_until.is_some() {
@@ -368,7 +375,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         }
         self.outages += 1;
         self.relay.source.trouble(Some(&error.message));
-        self.renew_at = Instant::now(); // which writes it down: what ends relays while it lasts is no event's fault
+        self.renew_at = Instant::now(); // persists the outage, so that no event is blamed for a crash during it
         Counters::add(&self.relay.counters.outages, 1);
         let jittered = self.relay.options.retry.outage_pause(self.outages, self.rng);
         let pause = jittered.max(error.retry_after.unwrap_or_default());
@@ -376,20 +383,20 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.paused_until = Some(Instant::now() + pause);
     }
 
-    /// Takes and sends nothing more.
+    /// Stops claiming and sending, and starts the drain deadline.
     fn drain(&mut self) {
         self.draining = Some(Instant::now() + self.relay.options.drain_timeout);
         self.claiming = None;
         self.lanes.drain();
     }
 
-    /// Waits for the next thing to happen.
+    /// Waits for one timer, result or stop signal and handles it.
     async fn step(
         &mut self,
         stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>,
     ) -> Result<Option<Stopped>, SourceError> {
         tokio::select! {
-            biased; // by urgency: the lease, then what frees room, then what fills it
+            biased; // by urgency: the lease, then work that frees capacity, then work that uses it
             () = sleep_until(self.send_until), if !planted::is(Bug::LeaseDeadlineIgnored) => {
                 return Err(SourceError::new(SourceErrorKind::Unavailable, "the lease could not be renewed in time"));
             }
@@ -397,7 +404,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 self.renewing = None;
                 match renewed {
                     Ok(valid_for) => self.set_deadlines(Instant::now(), valid_for),
-                    // What was proven before still is; `send_until` ends the tenure if no other try succeeds.
+                    // The lease is still valid. `send_until` ends the term unless a later renewal succeeds.
                     Err(error) if error.kind == SourceErrorKind::Unavailable => {
                         tracing::warn!(stream = %self.relay.options.stream, %error, "the lease was not renewed: trying again");
                         self.relay.counters.failed(&error);
@@ -415,7 +422,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             }
             Some(sent) = self.sends.next() => self.complete(sent),
             () = stop, if self.draining.is_none() || self.halted => {
-                self.halted = false; // it ends for good
+                self.halted = false; // a stop signal overrides a halt
                 if self.draining.is_none() {
                     self.drain();
                 }
@@ -433,17 +440,17 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     }
 }
 
-/// Its aggregate, and its correlation id where it has one.
+/// The event's aggregate and correlation id, for log lines.
 fn log_fields(event: &Event) -> (String, Option<String>) {
     (format!("{}/{}", event.aggregate_type(), event.aggregate_id()), correlation_id(event))
 }
 
-/// How many of them tell what became of an event that was sent.
+/// Number of settlements other than releases.
 fn count_outcomes(settlements: &[Settlement]) -> usize {
     settlements.iter().filter(|s| s.verdict != Verdict::Release).count()
 }
 
-/// The error says nothing about the event.
+/// Whether the error concerns the sink as a whole rather than the event.
 fn is_outage(kind: SendErrorKind) -> bool {
     matches!(kind, SendErrorKind::Unavailable | SendErrorKind::Unknown) && !planted::is(Bug::OutageCostsAttempt)
 }
@@ -461,7 +468,7 @@ async fn send_all<K: Sink>(sink: &K, messages: &[Message]) -> Vec<Result<(), Sen
     }
 }
 
-/// The result of what runs, if it runs; waits for ever otherwise.
+/// Awaits the future, or never resolves if there is none.
 async fn ready<T, F: Future<Output = T> + Unpin>(running: &mut Option<F>) -> T {
     match running {
         Some(future) => future.await,

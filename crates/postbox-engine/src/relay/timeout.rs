@@ -1,14 +1,14 @@
-//! How long a send may take before its outcome counts as unknown.
+//! The adaptive send timeout: how long the relay waits for the sink before the outcome counts as unknown.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the time may double.
+/// Caps the timeout at 16 times the configured value.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// A destination that is slower than `send_timeout` would be sent the same for ever: each time-out doubles what the next
-/// send is given. It is all one time for what is quick beside what is slow, so it falls back only when nothing was slow
-/// for as long as the longest send may take.
+/// Doubles after each timeout, because a sink slower than `send_timeout` would otherwise get the same batch forever.
+/// Fast and slow sends share the timeout, so it resets only after no send was slow for the length of the maximum
+/// timeout.
 #[derive(Debug)]
 pub(super) struct AdaptiveTimeout {
     send_timeout: Duration,
@@ -21,12 +21,12 @@ impl AdaptiveTimeout {
         AdaptiveTimeout { send_timeout, doublings: 0, slow_at: None }
     }
 
-    /// What a send is given that begins now.
+    /// The timeout for the next send.
     pub(super) fn timeout(&self) -> Duration {
         self.send_timeout * (1 << self.doublings)
     }
 
-    /// A send that was given so long had no outcome. Those that went before the last doubling say nothing new.
+    /// Records that a send timed out after `given`. Sends started before the last doubling do not double it again.
     pub(super) fn timed_out(&mut self, given: Duration) {
         if given == self.timeout() {
             self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
@@ -34,7 +34,7 @@ impl AdaptiveTimeout {
         self.slow_at = Some(Instant::now());
     }
 
-    /// A send took so long and has its outcome.
+    /// Records that a send completed after `took`.
     pub(super) fn answered(&mut self, took: Duration) {
         if took >= self.send_timeout / 2 {
             self.slow_at = Some(Instant::now());

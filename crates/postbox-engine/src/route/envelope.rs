@@ -1,5 +1,7 @@
-//! Headers and body of a message, for each envelope. One buffer for the headers of an event; the payload stays where
-//! it is, but in structured mode, where it is copied into the document byte for byte.
+//! Builds a message's headers and body for each envelope, after routing has chosen the rule.
+//!
+//! An event's headers share one buffer. The payload is copied only for structured CloudEvents, which embeds it in the
+//! document without reformatting.
 
 use super::RouteError;
 use crate::message::uuid_text;
@@ -13,7 +15,7 @@ const JSON: &str = "application/json";
 
 type Built<T> = Result<T, RouteError>;
 
-/// The texts of an event, each looked up once: a look-up checks the encoding.
+/// An event's string fields, fetched once because each access checks UTF-8 boundaries.
 pub(super) struct Texts<'a> {
     pub(super) aggregate_type: &'a str,
     pub(super) event_type: &'a str,
@@ -31,19 +33,19 @@ impl<'a> Texts<'a> {
         Texts { aggregate_type, event_type, media_type, headers: event.headers() }
     }
 
-    /// A buffer that takes the row's own headers and so many bytes more, so that it is allocated once.
+    /// A buffer sized for the row's headers plus `more` bytes, to avoid reallocation.
     fn buffer(&self, more: usize) -> Headers {
         let own = if self.headers.len() > 2 { self.headers.len() * 2 } else { 0 };
         Headers::with_capacity(self.aggregate_type.len() + self.event_type.len() + own + more)
     }
 }
 
-/// The event's fields as headers, but only those that say something: each header costs at the broker.
+/// The event's metadata as headers. Default values are omitted, because every header adds load on the broker.
 pub(super) fn plain(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     plain_with_capacity(event, texts, replay, 0)
 }
 
-/// With room for so many bytes more.
+/// Like `plain`, with capacity for `more` additional bytes.
 fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Built<Headers> {
     let seq = event.aggregate_seq();
     let has_optional = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
@@ -67,7 +69,7 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
     Ok(headers)
 }
 
-/// As Debezium's outbox event router sends an event: its id in the header `id`. What `plain` has stays beside it.
+/// The `plain` headers plus the event id in `id`, where Debezium's outbox event router puts it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = plain_with_capacity(event, texts, replay, 48)?;
     if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
@@ -125,7 +127,7 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
         let _ = write!(out, r#","schemaversion":{}"#, event.schema_version());
     }
     if let Some(seq) = event.aggregate_seq() {
-        let _ = write!(out, r#","sequence":"{seq}""#); // text, as the extension "sequence" wants it
+        let _ = write!(out, r#","sequence":"{seq}""#); // the sequence extension requires a string
     }
     if replay {
         out.push_str(r#","replay":true"#);
@@ -146,8 +148,8 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
     Ok((headers, Some(Bytes::from(out))))
 }
 
-/// The payload as JSON text, if that is what it is. A payload that only claims to be JSON would break the document
-/// around it, so it is checked here (without recursion: depth is no limit) and goes as base64 otherwise.
+/// Returns the payload as text if it is declared as JSON and is valid. Invalid JSON would corrupt the surrounding
+/// document, so the caller sends it as base64. The check is not recursive and has no depth limit.
 fn embeddable<'a>(media_type: &str, payload: &'a [u8]) -> Option<&'a str> {
     let media = media_type.split(';').next().unwrap_or_default().trim();
     let is_json = media.eq_ignore_ascii_case(JSON) || media.to_ascii_lowercase().ends_with("+json");
@@ -155,7 +157,7 @@ fn embeddable<'a>(media_type: &str, payload: &'a [u8]) -> Option<&'a str> {
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok().map(|_| text)
 }
 
-/// What the writer calls the request or process that an event belongs to, for people; `None` where it says nothing of it.
+/// The correlation id from the event's headers, if any. Used in log lines.
 pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     let mut headers = Headers::default();
     push_row_headers(event.headers(), &mut headers).ok()?;
@@ -163,7 +165,7 @@ pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
-/// The row's own headers, in their order.
+/// Appends the headers from the outbox row, in order.
 fn push_row_headers(text: &str, into: &mut Headers) -> Built<()> {
     if text.is_empty() || text == "{}" {
         return Ok(());
@@ -224,7 +226,7 @@ impl<'de> Visitor<'de> for Text {
     }
 }
 
-/// The token of RFC 9110: what every broker and HTTP accept as a name.
+/// Rejects reserved names, and requires an RFC 9110 token, which HTTP and every broker accept.
 fn check_name(name: &str) -> Result<(), String> {
     if Headers::is_own(name) {
         return Err(format!("the name {name:?} is postbox's own"));
@@ -236,7 +238,7 @@ fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The context of the event, as a relative URI reference: `/order`.
+/// The CloudEvents `source` attribute: a relative URI reference such as `/order`.
 fn source(aggregate_type: &str) -> String {
     let mut out = String::with_capacity(1 + aggregate_type.len());
     out.push('/');
@@ -250,7 +252,7 @@ fn source(aggregate_type: &str) -> String {
     out
 }
 
-/// A decimal number without an allocation, and without the machinery of `fmt`, which costs as much as a header.
+/// A decimal number formatted on the stack. Using `fmt` would cost as much as writing the whole header.
 struct Number {
     digits: [u8; 20],
     from: usize,
@@ -274,8 +276,8 @@ impl Number {
     }
 }
 
-/// RFC 3339 in UTC, from microseconds since 1970. Howard Hinnant's `civil_from_days`; the engine knows no calendar
-/// library, and no clock.
+/// Formats microseconds since the Unix epoch as RFC 3339 in UTC. Uses Howard Hinnant's `civil_from_days`, so that the
+/// engine needs no calendar or clock library.
 fn rfc3339(micros: i64) -> String {
     let (seconds, micros) = (micros.div_euclid(1_000_000), micros.rem_euclid(1_000_000));
     let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
