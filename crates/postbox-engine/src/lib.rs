@@ -7,6 +7,7 @@
 //! so the simulator runs the production code deterministically in virtual time.
 
 mod backlog;
+mod dead_reason;
 #[allow(missing_docs, reason = "a getter says what its field in EventParts says")]
 mod event;
 pub mod failpoint;

@@ -14,8 +14,6 @@ use tokio::time::{Instant, timeout};
 /// An event becomes dead after this many consecutive crashes while it was the only one in flight. An unrelated kill can
 /// hit a harmless event once, but hardly twice.
 pub(crate) const POISON_CRASHES: u32 = 3;
-/// What is said of such an event begins so.
-pub(crate) const ENDED: &str = "the relay ended";
 /// The claim limit after the second crash. It is about the square root of the usual limit, so two more crashes narrow
 /// thousands of events down to one.
 const REDUCED_EVENTS_MAX: usize = 64;

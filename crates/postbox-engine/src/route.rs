@@ -5,7 +5,7 @@
 
 mod envelope;
 
-use crate::poison::ENDED;
+use crate::dead_reason::DeadCode;
 use crate::{Event, Headers, Letter, Message};
 use bytes::Bytes;
 use envelope::Texts;
@@ -193,7 +193,7 @@ impl Route {
     /// An unroutable event keeps only its id and payload. A poison event keeps only its id, because its contents could
     /// crash the relay again. `bare` omits the payload and the row's headers, which `topic` may reject too.
     pub(crate) fn dead_letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
-        let poison = letter.reason.starts_with(ENDED);
+        let poison = DeadCode::from_stored(&letter.reason) == DeadCode::Poison;
         let routed = if poison { None } else { self.unchecked(event, false).ok().flatten() };
         let (from, mut message) = match routed {
             Some(message) => (Some(message.destination.clone()), message),

@@ -4,10 +4,11 @@
 
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
+use crate::dead_reason::poison_error;
 use crate::failpoint::{self, Failpoint};
 use crate::message::uuid_text;
 use crate::planted::{self, Bug};
-use crate::poison::{ENDED, POISON_CRASHES};
+use crate::poison::POISON_CRASHES;
 use crate::route::correlation_id;
 use crate::telemetry::Counters;
 use crate::{
@@ -269,8 +270,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// is dead.
     fn message(&self, claimed: &Claimed) -> Result<Option<Message>, String> {
         if claimed.crashes >= POISON_CRASHES {
-            let times = claimed.crashes;
-            return Err(format!("{ENDED} {times} times without a word while it sent this event and no other"));
+            return Err(poison_error(claimed.crashes));
         }
         if let Some(letter) = &claimed.letter {
             let topic = self.relay.options.dead_topic.clone(); // the letter is dropped if the topic was unset

@@ -1,0 +1,54 @@
+//! Why an event is dead, as a typed code, and how that code is stored.
+//!
+//! A held row has only an error text, so the code is stored as a prefix of that text. This module alone writes and
+//! parses the prefix. Routing uses the code to decide what a dead letter may contain.
+
+/// The stored form of [`DeadCode::Poison`]. It must never change: version 1 wrote it into held rows, and version 1
+/// relays that share the database look for it. The text after it is only for people.
+const POISON_PREFIX: &str = "the relay ended";
+
+/// The causes of a dead event that the relay treats differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeadCode {
+    /// Sending the event crashed the process repeatedly; see [`crate::poison`].
+    Poison,
+    /// The event could not be routed, or the sink did not accept it.
+    Undeliverable,
+}
+
+impl DeadCode {
+    /// Reads the code from the error of a dead event's held row.
+    pub(crate) fn from_stored(error: &str) -> DeadCode {
+        if error.starts_with(POISON_PREFIX) { DeadCode::Poison } else { DeadCode::Undeliverable }
+    }
+}
+
+/// The error to store for an event that is blamed for `crashes` consecutive crashes.
+pub(crate) fn poison_error(crashes: u32) -> String {
+    format!("{POISON_PREFIX} {crashes} times without a clean shutdown while this event was the only one in flight")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_the_poison_error_of_version_1() {
+        let stored = "the relay ended 3 times without a word while it sent this event and no other";
+        assert_eq!(DeadCode::from_stored(stored), DeadCode::Poison);
+    }
+
+    #[test]
+    fn writes_a_poison_error_that_version_1_recognises() {
+        let stored = poison_error(3);
+        assert!(stored.starts_with("the relay ended"), "{stored}");
+        assert_eq!(DeadCode::from_stored(&stored), DeadCode::Poison);
+    }
+
+    #[test]
+    fn other_errors_are_not_poison() {
+        for stored in ["", "message too large", "HTTP 422: the relay ended"] {
+            assert_eq!(DeadCode::from_stored(stored), DeadCode::Undeliverable, "{stored}");
+        }
+    }
+}
