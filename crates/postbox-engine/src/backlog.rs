@@ -216,7 +216,7 @@ impl<M: Clone> Backlog<M> {
         self.being_written = Size::default();
         let decided = |page: &Page<M>| page.undecided == 0 || planted::is(Bug::CursorPassesUndecided);
         while self.pages.front().is_some_and(decided) {
-            let page = self.pages.pop_front().expect("it was there just now");
+            let page = self.pages.pop_front().expect("the loop condition saw this page");
             let passed = page.entries.len();
             self.buffered.events -= passed;
             self.buffered.bytes -= page.bytes;

@@ -110,7 +110,10 @@ mod on {
             let text = std::env::var("FAILPOINT").ok()?;
             let names = || Failpoint::ALL.iter().map(|point| point.name()).collect::<Vec<_>>().join(", ");
             let plan = plan(&text).unwrap_or_else(|| {
-                panic!("FAILPOINT={text}: write NAME:N=abort, =error or =hang MILLISECONDS; the names are {}", names())
+                panic!(
+                    "invalid FAILPOINT={text}; hint: use NAME:N=abort, =error or =hang MILLISECONDS; names: {}",
+                    names()
+                )
             });
             Some((plan, format!("failpoint {text}")))
         });

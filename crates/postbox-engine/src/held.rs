@@ -59,12 +59,15 @@ impl std::str::FromStr for HeldState {
     type Err = SourceError;
     fn from_str(name: &str) -> Result<HeldState, SourceError> {
         use HeldState::{Dead, Delayed, Discarded, Done, Replay, Retry, Waiting};
-        [Retry, Waiting, Delayed, Dead, Replay, Discarded, Done].into_iter().find(|state| state.name() == name).ok_or_else(|| {
-            let message = format!(
-                "a held event has the state {name:?}, which this postbox does not know: use the newer one that wrote it"
-            );
-            SourceError::new(SourceErrorKind::Refused, message)
-        })
+        [Retry, Waiting, Delayed, Dead, Replay, Discarded, Done]
+            .into_iter()
+            .find(|state| state.name() == name)
+            .ok_or_else(|| {
+                let message = format!(
+                    "a held event has the unknown state {name:?}; hint: use the newer postbox version that wrote it"
+                );
+                SourceError::new(SourceErrorKind::Refused, message)
+            })
     }
 }
 

@@ -336,7 +336,7 @@ fn allocate<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
         return index;
     }
     all.push(new);
-    u32::try_from(all.len() - 1).expect("fewer than 2^32 events in hand")
+    u32::try_from(all.len() - 1).expect("fewer than 2^32 claimed events")
 }
 
 /// Skips hashing in maps, because ordering keys are already hashes.

@@ -8,7 +8,7 @@
 
 mod backlog;
 mod dead_reason;
-#[allow(missing_docs, reason = "a getter says what its field in EventParts says")]
+#[allow(missing_docs, reason = "the getters mirror the fields of EventParts")]
 mod event;
 pub mod failpoint;
 mod held;

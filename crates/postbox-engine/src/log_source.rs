@@ -136,7 +136,7 @@ impl<L: Log> LogSource<L> {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner<L::Mark>> {
-        self.inner.lock().expect("no panic while it was locked")
+        self.inner.lock().expect("the lock is not poisoned")
     }
 
     /// Turns `Refused` into `Unavailable` once the log has worked. An error that needs an operator at startup may be
@@ -156,7 +156,10 @@ impl<L: Log> LogSource<L> {
         let mut writing = self.writing.lock().await;
         loop {
             if writing.failed && !planted::is(Bug::WritesAfterFailure) {
-                return Err(SourceError::new(SourceErrorKind::Unavailable, "an earlier write of this tenure failed"));
+                return Err(SourceError::new(
+                    SourceErrorKind::Unavailable,
+                    "an earlier write in this lease term failed",
+                ));
             }
             if writing.changes.is_none() {
                 writing.changes = self.inner().backlog.changes();
@@ -242,7 +245,7 @@ impl<L: Log> Source for LogSource<L> {
         if crashes.hand_max() < self.window.events_max {
             tracing::warn!(
                 crashes = crashes.relays,
-                "relays end without a word: few events at a time, until it is known why"
+                "repeated relay crashes, sending fewer events at a time to isolate the cause"
             );
         }
         let now = Instant::now();

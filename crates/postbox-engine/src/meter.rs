@@ -88,7 +88,7 @@ impl SourceMeter {
             tracing::warn!(
                 aggregate,
                 aggregate_seq = seq,
-                "an aggregate's number is not above the one before: its writers count wrongly, or do not take turns"
+                "aggregate_seq did not increase; hint: check how writers number events and that they lock the aggregate"
             );
         }
     }

@@ -184,18 +184,18 @@ mod tests {
     async fn an_event_is_alone_in_the_process_when_all_others_have_let_go_and_they_wait_for_it() {
         let hands = Arc::<Hands>::default();
         let shared = hands.enter().await;
-        assert!(hands.exclusive().await.is_none(), "the other has not let go");
+        assert!(hands.exclusive().await.is_none(), "a shared permit is still held");
         let (wanted, other) = (hands.clone(), hands.clone());
-        let exclusive = tokio::spawn(async move { wanted.exclusive().await.expect("the other lets go") });
+        let exclusive = tokio::spawn(async move { wanted.exclusive().await.expect("the shared permit is dropped") });
         tokio::task::yield_now().await;
-        assert!(hands.try_enter().is_none(), "who has something in hand gets no more meanwhile");
+        assert!(hands.try_enter().is_none(), "no shared permits while an exclusive one is awaited");
         drop(shared);
         let exclusive = exclusive.await.expect("no panic");
         let waits = tokio::spawn(async move { drop(other.enter().await) });
         tokio::task::yield_now().await;
         assert!(!waits.is_finished());
         drop(exclusive);
-        waits.await.expect("it goes on");
+        waits.await.expect("the waiting source continues");
         assert!(hands.try_enter().is_some());
     }
 }

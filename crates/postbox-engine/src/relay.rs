@@ -150,9 +150,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 End::Halted => match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await {
                     Ok(Ok(())) => return Ok(self.release_lease(Stopped::Clean).await),
                     Ok(Err(error)) => error,
-                    Err(_) => {
-                        SourceError::new(SourceErrorKind::Unavailable, "could not write a dead event down: no answer")
-                    }
+                    Err(_) => SourceError::new(SourceErrorKind::Unavailable, "timed out persisting a dead event"),
                 },
                 End::Lost(error) => error,
             };
@@ -160,9 +158,9 @@ impl<S: Source, K: Sink> Relay<S, K> {
             Counters::add(&self.counters.failures, 1);
             match error.kind {
                 SourceErrorKind::Refused if !self.retry_refused => return Err(error),
-                SourceErrorKind::LeaseLost => tracing::warn!(%stream, "the lease is lost: standing by"),
+                SourceErrorKind::LeaseLost => tracing::warn!(%stream, "lease lost, standing by"),
                 SourceErrorKind::Refused | SourceErrorKind::Unavailable | SourceErrorKind::Disconnected => {
-                    tracing::warn!(%stream, %error, "the source is out")
+                    tracing::warn!(%stream, %error, "source unavailable")
                 }
             }
             failures = if began.elapsed() > Retry::OUTAGE_PAUSE_MAX { 1 } else { failures + 1 };
@@ -188,7 +186,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the source did not answer within {SHUTDOWN_TIMEOUT:?}"),
         };
-        tracing::warn!(stream = %self.options.stream, %error, "the lease was not handed over; it ends by itself");
+        tracing::warn!(stream = %self.options.stream, %error, "could not release the lease, leaving it to expire");
         if stopped == Stopped::Clean { Stopped::LeaseKept } else { stopped }
     }
 }

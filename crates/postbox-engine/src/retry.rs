@@ -57,7 +57,7 @@ impl Retry {
             return Verdict::Dead { attempts, error: text };
         }
         if let Some(max) = self.failing_max.filter(|max| failing >= *max && !blameless) {
-            let error = format!("{text} (given up: it has failed for {max:?}, which is retry.failing_max)").into();
+            let error = format!("{text} (retries exhausted: reached retry.failing_max of {max:?})").into();
             return Verdict::Dead { attempts, error };
         }
         // Events waiting for one destination would all be due at once, so spread them over up to twice the delay.
@@ -206,8 +206,10 @@ mod tests {
         let mut verdict = |failing, kind| retry.verdict(3, failing, &SendError::new(kind, "no"), &mut rng);
         assert!(matches!(verdict(hour - Duration::from_millis(1), SendErrorKind::Failed), Verdict::Retry { .. }));
         assert!(matches!(verdict(2 * hour, SendErrorKind::PlaceUnavailable), Verdict::Retry { attempts: 3, .. }));
-        let Verdict::Dead { attempts: 4, error } = verdict(hour, SendErrorKind::Failed) else { panic!("it goes on") };
-        assert!(error.starts_with("no (given up") && error.contains("retry.failing_max"), "{error}");
+        let Verdict::Dead { attempts: 4, error } = verdict(hour, SendErrorKind::Failed) else {
+            panic!("expected a dead verdict")
+        };
+        assert!(error.starts_with("no (retries exhausted") && error.contains("retry.failing_max"), "{error}");
     }
 
     #[test]

@@ -87,7 +87,8 @@ pub enum Envelope {
 pub enum RouteError {
     /// No rule matches.
     #[error(
-        "no route for aggregate type {aggregate_type:?}, event type {event_type:?}; add a rule to the stream's routes"
+        "no route for aggregate type {aggregate_type:?}, event type {event_type:?}; \
+         hint: add a rule to the stream's routes"
     )]
     NoRule {
         /// The event's aggregate type.
@@ -96,7 +97,7 @@ pub enum RouteError {
         event_type: String,
     },
     /// The topic contains `{destination}`, but the event has no destination.
-    #[error("topic {topic:?} needs the event's destination, and it has none; set `destination` when writing it")]
+    #[error("topic {topic:?} needs a destination, but the event has none; hint: set `destination` when publishing")]
     NoDestination {
         /// The rule's topic template.
         topic: String,
@@ -108,10 +109,12 @@ pub enum RouteError {
     #[error("{0}")]
     Unfit(String),
     /// The row's headers are not a JSON object of strings, or a name is invalid or reserved.
-    #[error("headers are not usable: {0}")]
+    #[error("invalid headers: {0}")]
     BadHeaders(String),
     /// A rule's topic is invalid. Only [`Route::new`] returns this error.
-    #[error("topic {topic:?}: {reason}; known are {{aggregate_type}}, {{event_type}} and {{destination}}")]
+    #[error(
+        "topic {topic:?}: {reason}; hint: valid placeholders are {{aggregate_type}}, {{event_type}} and {{destination}}"
+    )]
     BadTopic {
         /// The rule's topic template.
         topic: String,
@@ -375,17 +378,20 @@ impl Topic {
         if topic.is_empty() {
             return Ok(Topic::Ignored);
         }
-        Err(RouteError::BadTopic { topic, reason: "stands beside `ignore = true`: take one of them away".into() })
+        Err(RouteError::BadTopic {
+            topic,
+            reason: "cannot be combined with `ignore = true`, so remove one of them".into(),
+        })
     }
 
     fn new(topic: String) -> Result<Topic, RouteError> {
         let bad = |reason: String| RouteError::BadTopic { topic: topic.clone(), reason };
         if topic.is_empty() {
-            return Err(bad("is empty, and the rule has no `ignore = true`".into()));
+            return Err(bad("is empty, which requires `ignore = true`".into()));
         }
         let (mut parts, mut rest) = (Vec::new(), topic.as_str());
         while let Some((text, tail)) = rest.split_once('{') {
-            let (name, tail) = tail.split_once('}').ok_or_else(|| bad("a `{` without its `}`".into()))?;
+            let (name, tail) = tail.split_once('}').ok_or_else(|| bad("unclosed `{`".into()))?;
             if !text.is_empty() {
                 parts.push(Part::Text(text.to_owned()));
             }

@@ -51,7 +51,7 @@ mod tests {
             [None, None, Some(Gap), Some(Regression), Some(Regression), None, None]
         );
         assert_eq!(next(8, &[1, 2]), [None, None]);
-        assert_eq!(next(other, &[1, 1]), [None, Some(Regression)], "it takes the place of 7");
-        assert_eq!(next(7, &[1]), [None], "which is forgotten");
+        assert_eq!(next(other, &[1, 1]), [None, Some(Regression)], "evicts key 7");
+        assert_eq!(next(7, &[1]), [None], "key 7 was evicted");
     }
 }

@@ -90,7 +90,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                     match ended {
                         Ok(Stopped::Abandoned { in_flight }) => tracing::warn!(
                             stream = %self.options.stream, shard, in_flight,
-                            "a shard moved before its last answers came: these events may be sent twice"
+                            "a shard moved with events still in flight, which may be sent twice"
                         ),
                         Ok(_) => {}
                         Err(error) => {
@@ -112,7 +112,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                         }
                         failures += 1;
                         if running.is_empty() {
-                            tracing::warn!(stream = %self.options.stream, %error, "the source is out");
+                            tracing::warn!(stream = %self.options.stream, %error, "source unavailable");
                         } // otherwise the shards' relays log the outage
                         poll_at = Instant::now() + self.options.retry.outage_pause(failures, &mut rng);
                     }
@@ -141,13 +141,16 @@ impl<G: Group, K: Sink> Stream<G, K> {
         relays: &mut JoinSet<Ended>,
     ) {
         if self.counters.set_closed(view.closed) && view.closed == Some(Closed::Halted) {
-            tracing::warn!(stream = %self.options.stream, "halted: an event is dead, and nothing is sent before it is sent again or discarded");
+            tracing::warn!(
+                stream = %self.options.stream,
+                "stream halted: an event is dead; hint: resume with `postbox events retry` or `postbox events discard`"
+            );
         }
         if view.closed == Some(Closed::Halted) && planted::is(Bug::HaltIgnored) {
             return;
         }
         self.sink.prepare(); // even without a shard, because this process may have to take over
-        let shards = u16::try_from(view.owners.len()).expect("a stream has few shards");
+        let shards = u16::try_from(view.owners.len()).expect("the shard count fits in u16");
         let share = view.share();
         for (shard, relay) in running.iter_mut() {
             if relay.shards != shards || !share.contains(shard) {

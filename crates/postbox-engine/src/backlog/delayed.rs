@@ -42,7 +42,7 @@ impl<M: Clone> Backlog<M> {
                     self.hold_as_waiting(ticket);
                     continue;
                 }
-                let entry = self.pages[n].entry(ticket).expect("it is of this page");
+                let entry = self.pages[n].entry(ticket).expect("the ticket belongs to this page");
                 entry.is_claimed = true;
                 claimed.extend(entry.event.as_ref().map(|event| first_claim(ticket, event, true)));
                 (self.claimed_in_pages, bytes) = (self.claimed_in_pages + 1, bytes + size);
@@ -57,7 +57,7 @@ impl<M: Clone> Backlog<M> {
     /// Returns a released event to its page's delayed events, where the next `claim_due` finds it.
     pub(super) fn defer_again(&mut self, ticket: u64, until: i64) {
         let Some(event) = self.decide(ticket) else { return };
-        let page = page(&mut self.pages, ticket).expect("it was there just now");
+        let page = page(&mut self.pages, ticket).expect("`decide` found this page");
         let delayed = DelayedEvent { until, ticket, event };
         page.delayed.insert(page.delayed.partition_point(|other| other.order() < delayed.order()), delayed);
     }

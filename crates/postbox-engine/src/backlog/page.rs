@@ -74,7 +74,7 @@ impl<M> Page<M> {
     /// Moves events from `entries` to `delayed`. `delays` holds the index and due time of each.
     pub(super) fn defer(&mut self, delays: Vec<(u32, i64)>) {
         let defer = |(index, until): (u32, i64)| {
-            let event = self.entries[index as usize].event.take().expect("it was read just now");
+            let event = self.entries[index as usize].event.take().expect("a new page has all its events");
             DelayedEvent { until, ticket: self.first + u64::from(index), event }
         };
         self.delayed = delays.into_iter().map(defer).collect();
@@ -84,7 +84,7 @@ impl<M> Page<M> {
 
     /// Makes a due event an undecided entry again.
     pub(super) fn wake(&mut self, DelayedEvent { until, ticket, event }: DelayedEvent) {
-        let entry = self.entry(ticket).expect("it is of this page");
+        let entry = self.entry(ticket).expect("the ticket belongs to this page");
         (entry.event, entry.until) = (Some(event), Some(until));
         (self.undecided, self.woken) = (self.undecided + 1, self.woken + 1);
     }

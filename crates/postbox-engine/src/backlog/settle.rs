@@ -72,7 +72,7 @@ impl<M: Clone> Backlog<M> {
                     (Verdict::Dead { .. }, DeadPolicy::Skip) => self.unblock_if(key, was_blocking),
                     _ => self.block(key),
                 }
-                let failed = failure_row(event, verdict, sent, (attempts, failing)).expect("both say that it failed");
+                let failed = failure_row(event, verdict, sent, (attempts, failing)).expect("the verdict is a failure");
                 let letter = self.dead_letter_row(&failed);
                 self.queue_change(HeldChange { act, ..failed });
                 letter.into_iter().for_each(|letter| self.queue_change(letter));

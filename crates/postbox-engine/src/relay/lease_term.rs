@@ -77,7 +77,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     pub(super) fn new(relay: &'a Relay<S, K>, valid_for: Duration, rng: &'a mut Rng) -> Self {
         relay.counters.leading.store(true, Relaxed);
         Counters::add(&relay.counters.tenures, 1);
-        tracing::info!(stream = %relay.options.stream, "the lease is ours");
+        tracing::info!(stream = %relay.options.stream, "lease acquired");
         relay.source.trouble(None);
         let now = Instant::now();
         let mut term = LeaseTerm {
@@ -285,8 +285,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.sent = self.sent.max(sent);
         let results = results.unwrap_or_else(|timeout| {
             self.send_timeout.timed_out(timeout);
-            let unknown =
-                SendError::new(SendErrorKind::Unknown, format!("no outcome within the send timeout, {timeout:?}"));
+            let unknown = SendError::new(
+                SendErrorKind::Unknown,
+                format!("no response from the sink within the send timeout of {timeout:?}"),
+            );
             batch.events.iter().map(|_| Err(unknown.clone())).collect()
         });
         let results = if planted::is(Bug::OutcomesReversed) { results.into_iter().rev().collect() } else { results };
@@ -359,7 +361,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 self.retries += 1;
                 if self.retries_logged_at.is_none_or(|at| at.elapsed() >= RETRY_LOG_INTERVAL) {
                     let (aggregate, correlation_id) = log_fields(&claimed.event);
-                    tracing::warn!(%stream, retries = self.retries, event_id, aggregate, correlation_id, %error, "held, to be tried again");
+                    tracing::warn!(
+                        %stream, retries = self.retries, event_id, aggregate, correlation_id, %error,
+                        "delivery failed, event held for retry"
+                    );
                     (self.retries, self.retries_logged_at) = (0, Some(Instant::now()));
                 }
             }
@@ -379,7 +384,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         Counters::add(&self.relay.counters.outages, 1);
         let jittered = self.relay.options.retry.outage_pause(self.outages, self.rng);
         let pause = jittered.max(error.retry_after.unwrap_or_default());
-        tracing::warn!(stream = %self.relay.options.stream, %error, ?pause, "the destination is out: paused");
+        tracing::warn!(stream = %self.relay.options.stream, %error, ?pause, "sink unavailable, pausing the stream");
         self.paused_until = Some(Instant::now() + pause);
     }
 
@@ -406,7 +411,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                     Ok(valid_for) => self.set_deadlines(Instant::now(), valid_for),
                     // The lease is still valid. `send_until` ends the term unless a later renewal succeeds.
                     Err(error) if error.kind == SourceErrorKind::Unavailable => {
-                        tracing::warn!(stream = %self.relay.options.stream, %error, "the lease was not renewed: trying again");
+                        tracing::warn!(stream = %self.relay.options.stream, %error, "lease renewal failed, retrying");
                         self.relay.counters.failed(&error);
                         self.renew_at = Instant::now() + RENEW_BACKOFF;
                     }

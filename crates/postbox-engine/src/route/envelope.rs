@@ -73,7 +73,7 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = plain_with_capacity(event, texts, replay, 48)?;
     if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
-        return Err(RouteError::BadHeaders(format!("the name {own:?} is postbox's own under envelope = \"debezium\"")));
+        return Err(RouteError::BadHeaders(format!("the name {own:?} is reserved with envelope = \"debezium\"")));
     }
     headers.push("id", &uuid_text(event.event_id()));
     Ok(headers)
@@ -120,7 +120,7 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
         ("time", rfc3339(event.created_at()).as_str()),
         ("datacontenttype", texts.media_type),
     ] {
-        let value = serde_json::to_string(value).expect("text is JSON");
+        let value = serde_json::to_string(value).expect("a string always serialises");
         let _ = write!(out, r#","{name}":{value}"#);
     }
     if event.schema_version() != 1 {
@@ -193,7 +193,7 @@ impl<'de> DeserializeSeed<'de> for Pairs<'_> {
                     check_name(&name).map_err(A::Error::custom)?;
                     let value = map.next_value_seed(Text);
                     let value =
-                        value.map_err(|_| A::Error::custom(format_args!("the value of {name:?} is no string")))?;
+                        value.map_err(|_| A::Error::custom(format_args!("the value of {name:?} is not a string")))?;
                     self.0.push(&name, value.as_bytes());
                 }
                 Ok(())
@@ -229,11 +229,11 @@ impl<'de> Visitor<'de> for Text {
 /// Rejects reserved names, and requires an RFC 9110 token, which HTTP and every broker accept.
 fn check_name(name: &str) -> Result<(), String> {
     if Headers::is_own(name) {
-        return Err(format!("the name {name:?} is postbox's own"));
+        return Err(format!("the name {name:?} is reserved by postbox"));
     }
     let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     if name.is_empty() || !name.bytes().all(token) {
-        return Err(format!("{name:?} is no valid name (ASCII letters, digits, and !#$%&'*+-.^_`|~)"));
+        return Err(format!("{name:?} is not a valid name (allowed: ASCII letters, digits, and !#$%&'*+-.^_`|~)"));
     }
     Ok(())
 }

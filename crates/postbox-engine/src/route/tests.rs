@@ -53,7 +53,7 @@ fn the_first_rule_that_matches_wins() {
     let lost = topic(rules(), &EventParts { aggregate_type: "user", event_type: "user.born", ..parts() }).unwrap_err();
     assert_eq!(
         lost.to_string(),
-        "no route for aggregate type \"user\", event type \"user.born\"; add a rule to the stream's routes"
+        "no route for aggregate type \"user\", event type \"user.born\"; hint: add a rule to the stream's routes"
     );
 }
 
@@ -104,7 +104,7 @@ fn a_rule_that_matches_a_destination_says_what_becomes_of_it() {
 #[test]
 fn a_rule_that_cannot_be_used_is_refused_at_once() {
     for (bad, reason) in
-        [("a.{typo}", "unknown placeholder {typo}"), ("a.{event_type", "a `{` without its `}`"), ("", "is empty")]
+        [("a.{typo}", "unknown placeholder {typo}"), ("a.{event_type", "unclosed `{`"), ("", "is empty")]
     {
         let text = Route::new(vec![rule(None, None, bad)]).unwrap_err().to_string();
         assert!(text.contains(reason) && text.contains("{aggregate_type}"), "{text}");
@@ -149,7 +149,7 @@ fn case_w5_no_name_that_is_written_here_may_come_from_a_row() {
         for (name, _) in message.headers.iter() {
             let headers = format!(r#"{{"{name}":"forged"}}"#);
             let refused = route.message(&Event::new(&EventParts { headers: &headers, ..parts() }), false);
-            assert!(refused.unwrap_err().to_string().contains("is postbox's own"), "{name}");
+            assert!(refused.unwrap_err().to_string().contains("is reserved"), "{name}");
         }
     }
 }
@@ -165,12 +165,12 @@ fn case_k10_own_headers_pass_in_order_and_may_repeat() {
 #[test]
 fn case_w5_bad_headers_are_that_events_error_and_quote_no_value() {
     for (headers, says) in [
-        (r#"{"a":5551234}"#, "the value of \"a\" is no string"),
-        (r#"{"a":{"secret":"5551234"}}"#, "the value of \"a\" is no string"),
-        (r#"{"a b":"5551234"}"#, "\"a b\" is no valid name"),
-        (r#"{"ä":"5551234"}"#, "is no valid name"),
-        (r#"{"":"5551234"}"#, "is no valid name"),
-        (r#"{"event_id":"5551234"}"#, "is postbox's own"),
+        (r#"{"a":5551234}"#, "the value of \"a\" is not a string"),
+        (r#"{"a":{"secret":"5551234"}}"#, "the value of \"a\" is not a string"),
+        (r#"{"a b":"5551234"}"#, "\"a b\" is not a valid name"),
+        (r#"{"ä":"5551234"}"#, "is not a valid name"),
+        (r#"{"":"5551234"}"#, "is not a valid name"),
+        (r#"{"event_id":"5551234"}"#, "is reserved by postbox"),
         (r#"["5551234"]"#, "a JSON object of strings"),
         (r#"{"a":"5551234""#, "EOF"),
         (r#"{} x"#, "trailing characters"),
@@ -209,7 +209,7 @@ fn a_second_id_is_refused_in_debeziums_form_however_it_is_written() {
         let event = Event::new(&EventParts { headers: &headers, ..parts() });
         let route = Route::new(vec![Rule { envelope: Envelope::Debezium, ..rule(None, None, "t") }]).unwrap();
         let error = route.message(&event, false).unwrap_err().to_string();
-        assert!(error.contains(&format!("{name:?} is postbox's own under envelope")), "{error}");
+        assert!(error.contains(&format!("{name:?} is reserved with envelope")), "{error}");
     }
 }
 
@@ -324,7 +324,7 @@ fn a_dead_letter_goes_whatever_is_wrong_with_its_event() {
         let message = route.dead_letter(&Event::new(&parts), &letter, "dead".into(), again);
         assert_eq!((&*message.destination, message.headers.get("dead-attempts")), ("dead", Some(&b"2"[..])));
         assert!(message.headers.get("event_id").is_some());
-        assert!(!again || message.headers.get("host").is_none(), "no sink of HTTP would take it");
+        assert!(!again || message.headers.get("host").is_none(), "an HTTP sink would reject this header");
         let text = |name| message.headers.get(name).map(|value| String::from_utf8_lossy(value).into_owned());
         (text("dead-topic"), text("dead-reason").unwrap(), message.body().unwrap_or_default().to_vec())
     };
@@ -333,5 +333,5 @@ fn a_dead_letter_goes_whatever_is_wrong_with_its_event() {
     assert_eq!(said("invoice.sent", "no route"), (None, "no route".into(), b"1".to_vec()));
     assert_eq!(tried("order.placed", "too large", true), (Some("orders".into()), "too large".into(), b"".to_vec()));
     let (_, _, body) = said("order.placed", "the relay ended 3 times");
-    assert_eq!(body, b"", "what ends relays does so in a letter, too");
+    assert_eq!(body, b"", "a poison payload would crash the relay in a dead letter too");
 }
