@@ -8,6 +8,7 @@
 
 mod backlog;
 mod dead_reason;
+mod dyn_sink;
 #[allow(missing_docs, reason = "the getters mirror the fields of EventParts")]
 mod event;
 pub mod failpoint;
@@ -35,6 +36,7 @@ mod stream;
 mod telemetry;
 
 pub use backlog::Backlog;
+pub use dyn_sink::DynSink;
 pub use event::{Event, EventParts, HeldId, PageBuilder, key_of, replay_key_of};
 pub use held::{DeadPolicy, HeldChange, HeldEvent, HeldPage, HeldQuery, HeldState, Loaded};
 pub use histogram::Histogram;

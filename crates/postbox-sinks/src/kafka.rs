@@ -9,6 +9,7 @@
 
 mod batch;
 mod config;
+mod connector;
 mod errors;
 mod produce;
 mod session;

@@ -2,6 +2,8 @@
 //!
 //! A failed write, including a closed pipe, is reported as an outage. It must never panic or silently lose a line.
 
+mod connector;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};

@@ -11,6 +11,7 @@ mod address;
 mod attribution;
 mod breaker;
 mod chat;
+mod connector;
 mod response;
 mod sign;
 

@@ -1,0 +1,168 @@
+//! What a sink implements besides [`Sink`](postbox_engine::Sink), so that the relay can validate, build and diagnose it
+//! without knowing its type. Only [`SinkOptions::build`] is required.
+
+use crate::error::BuildError;
+use async_trait::async_trait;
+use postbox_engine::DynSink;
+use std::fmt::Debug;
+use std::ops::RangeInclusive;
+use std::panic::RefUnwindSafe;
+use std::time::Duration;
+
+/// The parsed table `[stream.NAME.SINK]`. Its `Debug` output must hide secrets.
+pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
+    /// Checks the values when the configuration is loaded. Every command runs this check, so it must not read files.
+    ///
+    /// # Errors
+    /// A value is out of range, or conflicts with the relay's settings.
+    fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        Ok(())
+    }
+
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError>;
+
+    /// The largest message, in bytes, that the sink is configured to accept. The stream's default size limit is raised
+    /// to at least this value.
+    fn message_bytes_max(&self) -> Option<usize> {
+        None
+    }
+}
+
+/// A built sink with its checks. Only [`Connector::diagnose`] uses the network.
+#[async_trait]
+pub trait Connector: DynSink {
+    /// Describes a setting that is valid but probably unintended.
+    fn warning(&self) -> Option<&str> {
+        None
+    }
+
+    /// Checks the syntax of a route's topic.
+    ///
+    /// # Errors
+    /// The reason why no destination can have this name.
+    fn validate_destination(&self, _destination: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Checks the literal text of a topic template, such as `events.` in `events.{aggregate_type}`.
+    ///
+    /// # Errors
+    /// The reason why no destination can contain this text.
+    fn validate_template_text(&self, _text: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Checks the stream's `dead_topic`.
+    ///
+    /// # Errors
+    /// The reason why dead letters cannot go there.
+    fn validate_dead_letter_destination(&self, destination: &str) -> Result<(), String> {
+        self.validate_destination(destination)
+    }
+
+    /// Produces the sink's lines in `postbox check`, without sending an event. The default only connects.
+    async fn diagnose(&self, _destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        vec![Diagnosis::connection(self.dyn_check().await)]
+    }
+}
+
+/// The relay's settings that a sink's options must be consistent with.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RelayContext {
+    /// The relay abandons a send after this time.
+    pub send_timeout: Duration,
+}
+
+impl RelayContext {
+    /// Creates the context of a relay with this `relay.send_timeout`.
+    pub fn new(send_timeout: Duration) -> RelayContext {
+        RelayContext { send_timeout }
+    }
+}
+
+/// An option has an invalid value.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{key} {problem}")]
+#[non_exhaustive]
+pub struct InvalidOption {
+    /// The key within its table.
+    pub key: String,
+    /// The rest of a sentence that starts with the key, such as "is empty".
+    pub problem: String,
+    /// How to fix the value.
+    pub hint: String,
+}
+
+impl InvalidOption {
+    /// Creates the error.
+    pub fn new(key: impl Into<String>, problem: impl Into<String>, hint: impl Into<String>) -> InvalidOption {
+        InvalidOption { key: key.into(), problem: problem.into(), hint: hint.into() }
+    }
+}
+
+/// Checks that an option is within its range. `show` formats a value as the configuration writes it.
+///
+/// # Errors
+/// The value is outside the range.
+pub fn check_range<T: PartialOrd + Copy>(
+    key: &str,
+    value: T,
+    range: RangeInclusive<T>,
+    show: fn(T) -> String,
+) -> Result<(), InvalidOption> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let problem =
+        format!("is {}; the allowed range is {} to {}", show(value), show(*range.start()), show(*range.end()));
+    Err(InvalidOption::new(key, problem, "`postbox config default` explains the key and shows its default"))
+}
+
+/// The destinations that a stream's configuration names.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Destinations<'a> {
+    /// The topics without a placeholder, including the dead-letter topic.
+    pub fixed: Vec<&'a str>,
+    /// Whether other topics depend on the event.
+    pub has_templates: bool,
+}
+
+impl<'a> Destinations<'a> {
+    /// Creates the list.
+    pub fn new(fixed: Vec<&'a str>, has_templates: bool) -> Destinations<'a> {
+        Destinations { fixed, has_templates }
+    }
+}
+
+/// One line of `postbox check`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// False fails the check.
+    pub ok: bool,
+    /// What the check found.
+    pub message: String,
+}
+
+impl Diagnosis {
+    /// A check that passed, or a note.
+    pub fn passed(message: impl ToString) -> Diagnosis {
+        Diagnosis { ok: true, message: message.to_string() }
+    }
+
+    /// A problem. The message should end with a hint.
+    pub fn failed(message: impl ToString) -> Diagnosis {
+        Diagnosis { ok: false, message: message.to_string() }
+    }
+
+    /// Reports the result of [`Sink::check`](postbox_engine::Sink::check).
+    pub fn connection(result: Result<(), postbox_engine::SendError>) -> Diagnosis {
+        result.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("connected"))
+    }
+}

@@ -1,0 +1,47 @@
+//! Builds, validates and diagnoses the Kafka sink for the relay.
+
+use super::{KafkaConfig, KafkaSink};
+use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
+use crate::error::BuildError;
+use async_trait::async_trait;
+use postbox_engine::Sink;
+
+impl SinkOptions for KafkaConfig {
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(KafkaSink::new(self)?))
+    }
+
+    fn message_bytes_max(&self) -> Option<usize> {
+        Some(self.message_bytes_max)
+    }
+}
+
+#[async_trait]
+impl Connector for KafkaSink {
+    fn warning(&self) -> Option<&str> {
+        KafkaSink::warning(self)
+    }
+
+    fn validate_destination(&self, topic: &str) -> Result<(), String> {
+        KafkaSink::unusable(topic).map_or(Ok(()), Err)
+    }
+
+    fn validate_template_text(&self, text: &str) -> Result<(), String> {
+        KafkaSink::unusable_part(text).map_or(Ok(()), Err)
+    }
+
+    async fn diagnose(&self, topics: &Destinations<'_>) -> Vec<Diagnosis> {
+        let mut results = vec![Diagnosis::connection(self.check().await)];
+        if !results[0].ok {
+            return results; // the topic check would fail on the same brokers
+        }
+        match self.check_topics(&topics.fixed).await {
+            Ok(problems) => results.extend(problems.into_iter().map(Diagnosis::failed)),
+            Err(error) => results.push(Diagnosis::failed(error)),
+        }
+        if topics.has_templates {
+            results.push(Diagnosis::passed("topics with {..} depend on the event, and are checked on first use"));
+        }
+        results
+    }
+}

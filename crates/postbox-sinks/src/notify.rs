@@ -1,0 +1,32 @@
+//! Chat notifications for operators. They carry no events, and use the HTTP client of the `webhook` feature.
+
+use crate::connector::InvalidOption;
+
+/// Checks the notification URL that the configuration has under `key`.
+///
+/// # Errors
+/// This build has no HTTP client, or the value is not an HTTP URL. The error omits the URL, whose path is a secret.
+pub fn validate(key: &str, url: &str) -> Result<(), InvalidOption> {
+    if !cfg!(feature = "webhook") {
+        let hint = "rebuild with `cargo build --release --features webhook`";
+        return Err(InvalidOption::new(key, "is set, but this build has no webhooks", hint));
+    }
+    let url = url.to_ascii_lowercase();
+    if !(url.starts_with("https://") || url.starts_with("http://")) {
+        let hint = "write the full URL, as in \"https://hooks.slack.com/services/..\"";
+        return Err(InvalidOption::new(key, "is not an HTTP URL", hint));
+    }
+    Ok(())
+}
+
+#[cfg(feature = "webhook")]
+pub use crate::webhook::say as send;
+
+/// Stands in for the sender in a build without an HTTP client.
+///
+/// # Errors
+/// Always. [`validate`] refuses the configuration before the relay gets here.
+#[cfg(not(feature = "webhook"))]
+pub async fn send(_url: &str, _text: &str) -> Result<(), String> {
+    Err("this build has no webhooks".into())
+}

@@ -1,0 +1,52 @@
+//! Builds, validates and diagnoses the webhook sink for the relay.
+
+use super::{WebhookConfig, WebhookSink};
+use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions, check_range};
+use crate::error::BuildError;
+use crate::units::show_duration;
+use async_trait::async_trait;
+use postbox_engine::Sink;
+use std::time::Duration;
+
+impl SinkOptions for WebhookConfig {
+    fn validate(&self, relay: &RelayContext) -> Result<(), InvalidOption> {
+        for (key, timeout) in [("timeout", self.timeout), ("connect_timeout", self.connect_timeout)] {
+            check_range(key, timeout, Duration::from_millis(1)..=Duration::from_secs(3600), show_duration)?;
+        }
+        // If the relay gave up first, an event that hangs the receiver would count as an outage and be retried forever.
+        if self.timeout >= relay.send_timeout {
+            let hint = "raise relay.send_timeout, or lower the webhook's timeout";
+            return Err(InvalidOption::new("timeout", "is not below relay.send_timeout", hint));
+        }
+        Ok(())
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(WebhookSink::new(self)?))
+    }
+}
+
+#[async_trait]
+impl Connector for WebhookSink {
+    fn warning(&self) -> Option<&str> {
+        WebhookSink::warning(self)
+    }
+
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        self.unusable(destination).map_or(Ok(()), Err)
+    }
+
+    fn validate_dead_letter_destination(&self, destination: &str) -> Result<(), String> {
+        self.dead_letter_target(destination).map(drop)
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let mut results = Vec::new();
+        if self.url.is_some() {
+            results.push(Diagnosis::connection(self.check().await));
+        }
+        // Routes may name other servers, so they are checked even if `url` is unavailable.
+        results.extend(self.check_urls(&destinations.fixed).await.into_iter().map(Diagnosis::failed));
+        results
+    }
+}
