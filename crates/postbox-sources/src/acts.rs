@@ -108,7 +108,7 @@ pub struct Act {
 
 impl Act {
     /// The operation with which a relay discards events that have been dead for `after`.
-    pub(crate) fn forsake(stream: &str, relay: &str, after: Duration) -> Act {
+    pub(crate) fn discard_expired_dead(stream: &str, relay: &str, after: Duration) -> Act {
         Act {
             verb: Verb::Discard,
             selection: Selection { states: vec!["dead".into()], stream: Some(stream.into()), ..Selection::default() },
@@ -123,7 +123,7 @@ impl Act {
     }
 
     /// Logs the result of [`Act::forsake`].
-    pub(crate) fn tell(&self, done: Done) {
+    pub(crate) fn log_discarded(&self, done: Done) {
         if done.events > 0 {
             let (events, record) = (done.events, done.record);
             let why = self.why.as_deref().unwrap_or_default();
@@ -258,13 +258,13 @@ pub(crate) fn due(n: u64, rate: Option<f64>) -> i64 {
 }
 
 /// The states in which a stream has finished with an event and does not hold it.
-pub(crate) const THROUGH: [&str; 2] = ["published", "skipped"];
+pub(crate) const FINISHED_STATES: [&str; 2] = ["published", "skipped"];
 
 /// Returns the named stream, or `all` without a name.
 ///
 /// # Errors
 /// The named stream does not exist.
-pub(crate) fn named(all: Vec<String>, name: Option<&str>) -> Result<Vec<String>, String> {
+pub(crate) fn select_streams(all: Vec<String>, name: Option<&str>) -> Result<Vec<String>, String> {
     match name {
         None => Ok(all),
         Some(name) if all.iter().any(|stream| stream == name) => Ok(vec![name.into()]),
@@ -279,8 +279,8 @@ pub(crate) fn named(all: Vec<String>, name: Option<&str>) -> Result<Vec<String>,
 ///
 /// # Errors
 /// A stream does not exist, or there are several and the operation names none.
-pub(crate) fn way(all: &[String], act: &Act) -> Result<(String, String), String> {
-    let one = |name: &str| named(all.to_vec(), Some(name)).map(|mut found| found.remove(0));
+pub(crate) fn replay_streams(all: &[String], act: &Act) -> Result<(String, String), String> {
+    let one = |name: &str| select_streams(all.to_vec(), Some(name)).map(|mut found| found.remove(0));
     match (&act.selection.stream, &act.to, all) {
         (Some(from), to, _) => Ok((one(from)?, one(to.as_ref().unwrap_or(from))?)),
         (None, Some(to), _) => Ok((one(to)?, one(to)?)),

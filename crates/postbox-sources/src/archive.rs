@@ -20,8 +20,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 
 type Encoder = GzEncoder<BufWriter<File>>;
 
-/// A batch of events that are archived together. Dropping it before [`Portion::end`] removes its files.
-pub(crate) struct Portion {
+/// A batch of events that are archived together. Dropping it before [`ArchiveBatch::end`] removes its files.
+pub(crate) struct ArchiveBatch {
     folder: PathBuf,
     /// The file name prefix. The same events get the same prefix, so archiving them twice yields one file.
     name: String,
@@ -32,11 +32,11 @@ pub(crate) struct Portion {
     files: Vec<(PathBuf, String)>,
 }
 
-impl Portion {
+impl ArchiveBatch {
     /// Starts a batch. Files are created on the first append.
-    pub(crate) fn begin(folder: &Path, name: &str) -> Portion {
+    pub(crate) fn begin(folder: &Path, name: &str) -> ArchiveBatch {
         let writer = uuid::Uuid::now_v7().simple().to_string();
-        Portion { folder: folder.into(), name: sanitize(name), writer, open: BTreeMap::new(), files: Vec::new() }
+        ArchiveBatch { folder: folder.into(), name: sanitize(name), writer, open: BTreeMap::new(), files: Vec::new() }
     }
 
     /// Appends to the file of a month (`2026-12`). An event is one line, which may come in several pieces.
@@ -84,7 +84,7 @@ impl Portion {
     }
 }
 
-impl Drop for Portion {
+impl Drop for ArchiveBatch {
     fn drop(&mut self) {
         for (file, _) in &self.files {
             let _ = fs::remove_file(file); // readers ignore leftover temporary files
@@ -201,7 +201,7 @@ impl Lines {
 
     /// Reads the next lines, stopping once they reach 1 MiB. Returns none at the end of the file. Lines are bytes,
     /// because a SQL_ASCII database can contain invalid UTF-8.
-    pub(crate) fn some(mut self) -> Result<(Lines, Vec<Vec<u8>>), SourceError> {
+    pub(crate) fn next_chunk(mut self) -> Result<(Lines, Vec<Vec<u8>>), SourceError> {
         let (mut some, mut bytes) = (Vec::new(), 0);
         while bytes < 1 << 20
             && let Some(line) = self.lines.next()
@@ -235,7 +235,7 @@ mod tests {
     use flate2::read::GzDecoder;
 
     fn written(folder: &Path, lines: &[(&str, &str)]) -> Result<(), SourceError> {
-        let mut portion = Portion::begin(folder, "shop/postbox-1");
+        let mut portion = ArchiveBatch::begin(folder, "shop/postbox-1");
         for (month, line) in lines {
             portion.append(month, format!("{line}\n").as_bytes())?;
         }
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn two_who_write_the_same_at_once_leave_it_there_once_and_whole() {
         let folder = tempfile::tempdir().unwrap();
-        let mut both = [0, 1].map(|_| Portion::begin(folder.path(), "one"));
+        let mut both = [0, 1].map(|_| ArchiveBatch::begin(folder.path(), "one"));
         for line in ["1", "2"] {
             both.iter_mut().for_each(|portion| portion.append("2026-11", format!("{line}\n").as_bytes()).unwrap());
         }
@@ -300,7 +300,7 @@ mod tests {
         let gone = folder.path().join("gone");
         let error = written(&gone, &[("2026-11", "1")]).unwrap_err().message;
         assert!(error.contains("gone") && error.contains("source.archive") && !gone.exists(), "{error}");
-        let mut portion = Portion::begin(folder.path(), "one");
+        let mut portion = ArchiveBatch::begin(folder.path(), "one");
         portion.append("2026-11", b"1\n").unwrap();
         drop(portion);
         assert_eq!(files(folder.path()), []);

@@ -1,9 +1,6 @@
 //! The limit on an event's size. The database compares the size, so an oversized event never reaches the relay's memory:
 //! it arrives without its content, marked as unreadable, and becomes dead.
 
-use crate::{AnyGroup, AnySource};
-use postbox_engine::{ClaimLimit, Group, SourceError, View};
-
 /// No limit: larger than any row, and small enough for SQL arithmetic.
 pub(crate) const UNLIMITED: i64 = 1 << 40;
 
@@ -28,33 +25,4 @@ pub(crate) fn reason(bytes: i64) -> String {
         "the event has at least {bytes} bytes, which exceeds the stream's event_bytes_max; \
          hint: shrink the row, or raise the limit and restart the relay, then run `postbox events retry`"
     )
-}
-
-/// A stream whose sources do not fetch oversized events; made by [`AnyGroup::with_event_bytes_max`].
-pub struct SizeLimited {
-    group: AnyGroup,
-    bytes_max: i64,
-}
-
-impl AnyGroup {
-    /// Makes every event dead whose payload, headers and names together exceed `bytes`.
-    pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
-        SizeLimited { group: self, bytes_max: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
-    }
-}
-
-impl Group for SizeLimited {
-    type Source = AnySource;
-
-    async fn look(&self) -> Result<View, SourceError> {
-        self.group.look().await
-    }
-
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
-        self.group.limited_source(shard, shards, hand, self.bytes_max)
-    }
-
-    async fn leave(&self) {
-        self.group.leave().await;
-    }
 }

@@ -16,9 +16,9 @@ mod retention;
 mod schema;
 mod state;
 
-pub(crate) use admin::repair;
+pub(crate) use admin::PostgresAdmin;
 pub(crate) use connection::target::place;
-pub(crate) use log::SharedResources as Hub;
+pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};
 pub use options::PostgresOptions;
 pub(crate) use options::check_options;
@@ -27,12 +27,12 @@ pub use state::cursor::Mark;
 
 /// Admin operations on events: retry, discard and replay.
 pub mod acts {
-    pub use super::admin::operations::{act, count};
+    pub use super::admin::standalone::{act, count};
 }
 
 /// Lists events and past admin operations, and shows a single event.
 pub mod events {
-    pub use super::admin::events::{list, records, show};
+    pub use super::admin::standalone::{list, records, show};
 }
 
 /// Resumes an outbox after a restore, copy or cluster upgrade.

@@ -59,7 +59,7 @@ pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trac
 }
 
 /// See [`crate::Watcher::round_trips`].
-pub(crate) async fn round_trips(
+pub(crate) async fn latencies(
     path: &Path,
     schema: &str,
     event_id: &str,
@@ -135,7 +135,7 @@ fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
 
 /// Polls a stream that halts on dead events. No relay may serve it while it has one. The lease then has no owner, and
 /// its `until` column serves as the halted relay's heartbeat for [`retire`].
-pub(crate) async fn look(path: &Path, schema: &str, stream: &str) -> Result<View, SourceError> {
+pub(crate) async fn poll_halted(path: &Path, schema: &str, stream: &str) -> Result<View, SourceError> {
     let stream = stream.to_owned();
     let dead = with_outbox(path, schema, "check for dead events", move |database, c| {
         let sql = format!(
@@ -155,7 +155,7 @@ pub(crate) async fn look(path: &Path, schema: &str, stream: &str) -> Result<View
 }
 
 /// Clears the heartbeat of a halted relay that is shutting down.
-pub(crate) async fn leave(path: &Path, schema: &str, stream: &str) -> Result<(), SourceError> {
+pub(crate) async fn clear_heartbeat(path: &Path, schema: &str, stream: &str) -> Result<(), SourceError> {
     let stream = stream.to_owned();
     with_outbox(path, schema, "leave the stream", move |database, c| {
         let sql = "UPDATE \"postbox_lease\" SET until = NULL WHERE stream = ?1 AND owner IS NULL";

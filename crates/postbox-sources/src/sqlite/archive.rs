@@ -5,7 +5,7 @@ use super::connection::Database;
 use super::error::Failure;
 use super::expiry::{not_held_within, slowest_cursor};
 use super::options::Options;
-use crate::archive::Portion;
+use crate::archive::ArchiveBatch;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox::schema::quote;
 use postbox_engine::SourceError;
@@ -33,7 +33,7 @@ pub(super) const IS_ARCHIVED: &str = "o.id IN (SELECT id FROM temp.postbox_archi
 
 #[derive(Default)]
 pub(super) struct Archive {
-    batch: Option<Portion>,
+    batch: Option<ArchiveBatch>,
     /// The id of the last event examined.
     at: i64,
     events: i64,
@@ -76,7 +76,7 @@ impl Archive {
                 .optional()?;
             let Some(first) = first else { return Ok(false) };
             c.execute_batch("CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY); DELETE FROM temp.postbox_archived")?;
-            self.batch = Some(Portion::begin(folder, &format!("{}-{first:012}", file_prefix(database))));
+            self.batch = Some(ArchiveBatch::begin(folder, &format!("{}-{first:012}", file_prefix(database))));
             self.at = first - 1;
         }
         let batch = self.batch.as_mut().expect("begun above");

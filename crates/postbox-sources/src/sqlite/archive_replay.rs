@@ -62,7 +62,7 @@ impl<'a> ArchiveReplay<'a> {
         for file in files(folder, &file_prefix(database), since.as_deref(), until.as_deref())? {
             let mut lines = Lines::open(&file)?;
             loop {
-                let (rest, some) = lines.some()?;
+                let (rest, some) = lines.next_chunk()?;
                 if some.is_empty() {
                     break;
                 }

@@ -4,7 +4,7 @@
 use super::connection::{Database, clock};
 use super::error::Failure;
 use super::schema::with_outbox;
-use crate::acts::{Listed, Payload, Record, Selection, Shown, THROUGH};
+use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
 use postbox_engine::SourceError;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row, params_from_iter};
@@ -80,7 +80,7 @@ pub(super) fn state_in(stream: &str) -> String {
 pub(super) fn streams(database: &Database, c: &Connection, name: Option<&str>) -> Result<Vec<String>, Failure> {
     let mut statement = c.prepare(&database.sql("SELECT stream FROM \"postbox_lease\" ORDER BY 1"))?;
     let all = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    Ok(crate::acts::named(all, name).map_err(super::error::refused)?)
+    Ok(crate::acts::select_streams(all, name).map_err(super::error::refused)?)
 }
 
 const RFC3339: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', @ / 1000.0, 'unixepoch')";
@@ -95,7 +95,7 @@ pub async fn list(path: &Path, schema: &str, selection: &Selection, limit: usize
         let mut values = Parameters::default();
         let conditions = conditions(&selection, clock(database, c)?, &mut values);
         let streams = values.add_all(&streams(database, c, selection.stream.as_deref())?);
-        let in_log = |state: &String| state == "pending" || THROUGH.contains(&state.as_str());
+        let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
         let held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
         let from = if held {
             "SELECT h.stream, h.state, h.attempts, h.error, o.* FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id".into()

@@ -351,7 +351,7 @@ fn other_lease_remaining(
 ) -> Result<Option<Duration>, Failure> {
     let named = "SELECT EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND named)";
     if options.told == Told::Nothing && c.prepare(&database.sql(named))?.query_row([&options.stream], |r| r.get(0))? {
-        return Err(crate::unnamed(&options.stream).into());
+        return Err(crate::error::sink_not_configured(&options.stream).into());
     }
     let Some(Lease { epoch, owner: Some(owner), until: Some(until), duration_ms }) =
         stored_lease(database, c, &options.stream)?

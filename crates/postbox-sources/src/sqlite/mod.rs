@@ -15,16 +15,18 @@ mod connection;
 mod error;
 pub mod events;
 mod expiry;
+mod interface;
 mod lease;
 mod operation;
 mod options;
 mod orphans;
 mod page;
-pub(crate) mod repair;
+mod repair;
 mod retention;
 mod schema;
 mod worker;
 
+pub(crate) use interface::SqliteAdmin;
 pub use options::Options;
 pub use schema::{VERSION, install, install_warning, migrate, script, version};
 
@@ -112,7 +114,8 @@ impl Log for SqliteLog {
         self.call(move |worker| worker.renew(last_error.as_deref())).await
     }
     fn trouble(&self, error: Option<&str>) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error.map(Into::into);
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
+            error.map(|text| crate::crashes::LeaseError::Delivery.encode(text));
     }
     fn meter(&self) -> Arc<SourceMeter> {
         self.meter.clone()

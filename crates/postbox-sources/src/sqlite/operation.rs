@@ -6,7 +6,7 @@
 use super::connection::{Database, clock};
 use super::error::{Failure, refused};
 use super::events::{Parameters, conditions, state_in, streams, text};
-use crate::acts::{Act, Counts, Done, PIECE, THROUGH, Verb, due};
+use crate::acts::{Act, Counts, Done, FINISHED_STATES, PIECE, Verb, due};
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, replay_key_of};
 use rusqlite::TransactionBehavior::Immediate;
@@ -81,13 +81,13 @@ pub(super) fn yield_to_writers(more: bool) {
 
 /// The origin and target streams of a replay.
 pub(super) fn replay_streams(database: &Database, c: &Connection, act: &Act) -> Result<(String, String), Failure> {
-    Ok(crate::acts::way(&streams(database, c, None)?, act).map_err(refused)?)
+    Ok(crate::acts::replay_streams(&streams(database, c, None)?, act).map_err(refused)?)
 }
 
 /// SQL for the state of event `o` in the origin stream. If only the target stream has not finished with the event, its
 /// state there counts instead, which excludes the event from the replay.
 fn replayable((from, to): &(String, String), values: &mut Parameters) -> String {
-    let finished = values.add_all(&THROUGH.map(Into::into));
+    let finished = values.add_all(&FINISHED_STATES.map(Into::into));
     let [from, to] = [from, to].map(|stream| state_in(&values.add(stream.clone())));
     format!("CASE WHEN {from} IN {finished} AND {to} NOT IN {finished} THEN {to} ELSE {from} END")
 }

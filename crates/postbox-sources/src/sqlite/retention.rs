@@ -72,8 +72,8 @@ impl Retention {
             let due =
                 |after| self.dead_discarded_at.is_none_or(|at: Instant| at.elapsed() > rescan_interval(Some(after)));
             if let Some(after) = options.dead_retention.filter(|after| quiet && due(*after)) {
-                let act = Act::forsake(&options.stream, &options.relay, after);
-                act.tell(operation::apply(database, &act, &mut |_| ())?);
+                let act = Act::discard_expired_dead(&options.stream, &options.relay, after);
+                act.log_discarded(operation::apply(database, &act, &mut |_| ())?);
                 self.dead_discarded_at = Some(Instant::now());
             }
             Ok((left, archiving))
@@ -111,7 +111,7 @@ impl Retention {
                 LOCKED_BACKOFF
             }
             Err(error) => {
-                let last_error = Some(format!("retention: {}", error.message));
+                let last_error = Some(crate::crashes::LeaseError::Retention.encode(&error.message));
                 if meter.retention_is(last_error.clone()) != last_error {
                     tracing::warn!(%error, "retention failed");
                 }

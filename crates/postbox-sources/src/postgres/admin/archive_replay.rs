@@ -29,7 +29,7 @@ impl ArchiveReplay<'_> {
         folder: &Path,
         progress: Progress<'_>,
     ) -> Result<ArchiveReplay<'a>, SourceError> {
-        let (_, to) = crate::acts::way(&admin.streams(None).await?, act).map_err(refused)?;
+        let (_, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
         let table = "CREATE TEMP TABLE recalled (event_id uuid PRIMARY KEY, id bigint, created_at timestamptz, line json); CREATE INDEX ON recalled (id)";
         with_timeout(STATEMENT_TIMEOUT, "make room for archived events", admin.session.batch_execute(table)).await?;
         let mut values = Parameters::default();
@@ -41,11 +41,11 @@ impl ArchiveReplay<'_> {
         let row = admin.one("find the archive's months", &sql, &values).await?;
         let (place, since, until): (String, Option<String>, Option<String>) = (row.get(0), row.get(1), row.get(2));
         let (mut read, replay) = (0, ArchiveReplay { admin, act, to });
-        for file in files(folder, &place, since.as_deref(), until.as_deref())? {
-            let mut lines = Lines::open(&file)?;
+        let folder = folder.to_owned();
+        for file in blocking(move || files(&folder, &place, since.as_deref(), until.as_deref())).await? {
+            let mut lines = blocking(move || Lines::open(&file)).await?;
             loop {
-                let (rest, some) =
-                    tokio::task::spawn_blocking(|| lines.some()).await.expect("reading does not panic")?;
+                let (rest, some) = blocking(|| lines.next_chunk()).await?;
                 if some.is_empty() {
                     break;
                 }
@@ -182,4 +182,9 @@ impl ArchiveReplay<'_> {
         let asked = async { self.admin.session.query_one(&sql, &[&at]).await };
         Ok(with_timeout(STATEMENT_TIMEOUT, "find the next archived events", asked).await?.get(0))
     }
+}
+
+/// Runs file access on the blocking thread pool.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("reading the archive does not panic")
 }

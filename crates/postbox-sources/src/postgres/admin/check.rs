@@ -78,7 +78,7 @@ async fn protection(session: &Session, schema: &str, findings: &mut Vec<Finding>
 }
 
 /// Why no relay can work with this database, if none can.
-pub(crate) async fn obstacle(url: &str, schema: &str) -> Option<Finding> {
+pub(crate) async fn blocking_problem(url: &str, schema: &str) -> Option<Finding> {
     let mut findings = Vec::new();
     if let Err(error) = needed(url, schema, &mut findings).await {
         findings.push(bad(error.message, None));

@@ -1,6 +1,6 @@
 //! Commands that need only one transaction: retire a stream, migrate the schema and publish an event.
 
-use super::session::open;
+use super::pool::Pool;
 use crate::admin::Migrated;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
 use crate::postgres::connection::session::{Role, connect};
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Forgets a stream that no living relay has in its configuration, whether it has a lease or halts: such a one would never learn
 /// of it, or begin the stream anew.
 pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64, SourceError> {
-    let session = open(url, schema).await?;
+    let session = Pool::new(url, schema).verified().await?;
     let sql = format!(
         "WITH live AS MATERIALIZED (SELECT owner FROM {0}.relay WHERE stream = $1 AND until > clock_timestamp() LIMIT 1), \
          never AS MATERIALIZED (SELECT (SELECT count(*) FROM {0}.held WHERE stream = $1 AND replay = 0 AND state IN ('retry', 'waiting', 'dead')) \
@@ -38,11 +38,13 @@ pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) 
 }
 
 /// Writes one event in a transaction of its own.
-pub async fn publish(url: &str, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
-    let mut session = connect(url, Role::Admin, |_| ()).await?; // a writer has no right to look at the version
+pub(super) async fn publish(pool: &Pool, event: &postbox::Event) -> Result<(), SourceError> {
+    let mut session = pool.connection().await?; // a writer has no right to look at the version
     let tx = with_timeout(STATEMENT_TIMEOUT, "begin", session.client.transaction()).await?;
     with_timeout(STATEMENT_TIMEOUT, "begin", tx.batch_execute("SET LOCAL row_security = on")).await?; // policies apply to writers
-    let published = postbox::Outbox::new(schema).publish(&tx, event).await;
+    let published = postbox::Outbox::new(&pool.schema).publish(&tx, event).await;
     published.map_err(|e| refused(e.to_string()).caused_by(e))?;
-    with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await
+    with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await?;
+    pool.release(session);
+    Ok(())
 }

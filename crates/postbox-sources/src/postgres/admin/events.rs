@@ -1,7 +1,8 @@
 //! Single events on PostgreSQL, for people: which ones a selection means, and what stands in them. See [`crate::acts`](mod@crate::acts).
 
-use super::session::{AdminSession, Parameters, open, rfc3339, state_index_condition};
-use crate::acts::{Listed, Payload, Record, Selection, Shown, THROUGH};
+use super::pool::Pool;
+use super::session::{AdminSession, Parameters, rfc3339, state_index_condition};
+use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::values::{lossy_text, optional_lossy_text};
 use postbox::schema::quote;
@@ -26,10 +27,10 @@ fn listed(row: &Row) -> Listed {
 }
 
 /// The newest events of a selection, `limit` at most.
-pub async fn list(url: &str, schema: &str, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-    let in_log = |state: &String| state == "pending" || THROUGH.contains(&state.as_str());
+pub(crate) async fn list(pool: &Pool, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+    let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
     let held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
-    let admin = AdminSession::open(url, schema, selection, !held).await?;
+    let admin = AdminSession::open(pool, selection, !held).await?;
     let streams = admin.streams(selection.stream.as_deref()).await?;
     let (mut events, mut at) = (Vec::new(), if held { 1 } else { admin.ids.1 });
     while events.len() < limit && at > admin.ids.0 {
@@ -59,12 +60,13 @@ pub async fn list(url: &str, schema: &str, selection: &Selection, limit: usize) 
         events.extend(admin.rows("list events", &sql, &values).await?.iter().map(listed));
         at = end;
     }
+    admin.release(pool).await;
     Ok(events)
 }
 
 /// All that was written of one event; the newest where several have the id.
-pub async fn show(url: &str, schema: &str, event_id: &str) -> Result<Option<Shown>, SourceError> {
-    let session = open(url, schema).await?;
+pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
         "SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers::text, destination, \
          {}, payload::text, payload_binary FROM {}.outbox WHERE event_id = $1::text::uuid ORDER BY id DESC LIMIT 1",
@@ -72,6 +74,7 @@ pub async fn show(url: &str, schema: &str, event_id: &str) -> Result<Option<Show
         quote(schema)
     );
     let row = with_timeout(STATEMENT_TIMEOUT, "read the event", session.query_opt(&sql, &[&event_id])).await?;
+    pool.release(session);
     Ok(row.map(|row| Shown {
         event_id: row.get(0),
         event_type: lossy_text(&row, 1),
@@ -90,8 +93,8 @@ pub async fn show(url: &str, schema: &str, event_id: &str) -> Result<Option<Show
 }
 
 /// The newest commands of operators.
-pub async fn records(url: &str, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
-    let session = open(url, schema).await?;
+pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
         "SELECT a.id, {}, a.verb, a.stream, a.selection, a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {s}.act WHERE request = a.id), a.who, a.why \
          FROM {s}.act a WHERE a.request IS NULL ORDER BY a.id DESC LIMIT {limit}",
@@ -99,6 +102,7 @@ pub async fn records(url: &str, schema: &str, limit: usize) -> Result<Vec<Record
         s = quote(schema)
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "read what operators did", session.query(&sql, &[])).await?;
+    pool.release(session);
     let record = |row: &Row| Record {
         id: row.get(0),
         at: row.get(1),

@@ -1,26 +1,24 @@
 //! Admin commands for a PostgreSQL outbox; [`crate::admin`](mod@crate::admin) defines their results.
 //!
-//! Each command opens its own connection, and works whether or not a relay is running. [`status()`], [`trace`] and
-//! [`check()`] only read.
+//! Each public function here opens its own connection. [`open_admin`](crate::open_admin) reuses connections instead.
 
 mod archive_replay;
 mod batch;
 mod check;
 mod commands;
-pub(super) mod events;
+mod events;
+mod interface;
 pub(super) mod operations;
+pub(super) mod pool;
 pub(super) mod rebase;
 mod renumber;
-pub(crate) mod repair;
+mod repair;
 pub(super) mod reshard;
 mod session;
+pub(super) mod standalone;
 mod status;
 
-pub(crate) use super::connection::session::Session;
 pub use check::check;
-pub(crate) use check::obstacle;
-pub(crate) use commands::retire;
-pub use commands::{migrate, publish};
-pub(crate) use session::open;
-pub(crate) use status::{round_trips, streams};
-pub use status::{status, trace};
+pub use commands::migrate;
+pub(crate) use interface::PostgresAdmin;
+pub use standalone::{publish, status, trace};

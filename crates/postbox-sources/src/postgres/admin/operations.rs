@@ -3,8 +3,9 @@
 
 use super::archive_replay::ArchiveReplay;
 use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
+use super::pool::Pool;
 use super::session::{AdminSession, Parameters, state_index_condition};
-use crate::acts::{Act, Counts, Done, PIECE, THROUGH, Verb};
+use crate::acts::{Act, Counts, Done, FINISHED_STATES, PIECE, Verb};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use postbox_engine::SourceError;
 
@@ -12,14 +13,14 @@ use postbox_engine::SourceError;
 const FIRST: &str = "(h.state <> 'discarded' OR h.replay = 0)";
 
 /// How many events the act means, and how many in other states the selection has.
-pub async fn count(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
-    let admin = open_for(url, schema, act).await?;
+pub(crate) async fn count(pool: &Pool, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
+    let admin = open_for(pool, act).await?;
     if let Some(folder) = &act.archive {
         return ArchiveReplay::gather(admin, act, folder, progress).await?.count().await;
     }
     let mut counts = Counts::new();
     if act.verb == Verb::Replay {
-        let (from, to) = crate::acts::way(&admin.streams(None).await?, act).map_err(refused)?;
+        let (from, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
         let mut at = admin.ids.0;
         while at < admin.ids.1 {
             let end = admin.batch_end(&act.selection, at, true).await?;
@@ -29,6 +30,7 @@ pub async fn count(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -
             at = end;
             progress(counts.values().sum());
         }
+        admin.release(pool).await;
         return Ok(counts);
     }
     let (streams, mut values) = (admin.streams(act.selection.stream.as_deref()).await?, Parameters::default());
@@ -45,22 +47,23 @@ pub async fn count(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -
         admin.conditions(&act.selection, "event_created_at", &mut values).replace('@', "h"),
     );
     let rows = admin.read("count the events", &sql, &values).await?;
+    admin.release(pool).await;
     Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).unsigned_abs())).collect())
 }
 
-async fn open_for(url: &str, schema: &str, act: &Act) -> Result<AdminSession, SourceError> {
-    AdminSession::open(url, schema, &act.selection, act.verb == Verb::Replay && act.archive.is_none()).await
+async fn open_for(pool: &Pool, act: &Act) -> Result<AdminSession, SourceError> {
+    AdminSession::open(pool, &act.selection, act.verb == Verb::Replay && act.archive.is_none()).await
 }
 
 /// Does it, piece by piece.
-pub async fn act(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-    let admin = open_for(url, schema, act).await?;
+pub(crate) async fn act(pool: &Pool, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+    let admin = open_for(pool, act).await?;
     if let Some(folder) = &act.archive {
         return ArchiveReplay::gather(admin, act, folder, &mut |_| ()).await?.send(progress).await;
     }
     let mut done = Done::default();
     if act.verb == Verb::Replay {
-        let (from, to) = crate::acts::way(&admin.streams(None).await?, act).map_err(refused)?;
+        let (from, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
         let mut at = admin.ids.0;
         while at < admin.ids.1 {
             let end = admin.batch_end(&act.selection, at, true).await?;
@@ -68,6 +71,7 @@ pub async fn act(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> 
             at = end;
             progress(done.events);
         }
+        admin.release(pool).await;
         return Ok(done);
     }
     for stream in admin.streams(act.selection.stream.as_deref()).await? {
@@ -77,6 +81,7 @@ pub async fn act(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> 
             progress(done.events);
         }
     }
+    admin.release(pool).await;
     Ok(done)
 }
 
@@ -169,7 +174,7 @@ async fn published(
         values.add(to.to_owned())
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "find the events", admin.session.query(&sql, &values.all())).await?;
-    let through = |found: &ReplayEvent| THROUGH.contains(&found.state.as_str());
+    let through = |found: &ReplayEvent| FINISHED_STATES.contains(&found.state.as_str());
     let mut all: Vec<ReplayEvent> = Vec::with_capacity(rows.len());
     for row in &rows {
         let found = replay_event(row);

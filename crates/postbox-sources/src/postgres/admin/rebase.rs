@@ -5,8 +5,8 @@
 //! Writers that are at work are waited for, a few seconds at a time, so that the next ones never queue behind a long transaction. Then all
 //! wait for as long as it takes to write anew what is pending.
 
+use super::pool::Pool;
 use super::reshard::{PendingEvent, hold_pending};
-use super::session::open;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
 use crate::postgres::connection::session::Session;
 use crate::postgres::schema::{migrate, partitions};
@@ -23,7 +23,7 @@ const WRITERS: Duration = Duration::from_secs(60);
 
 /// See [`crate::AnyAdmin::rebase`].
 pub async fn rebase(url: &str, schema: &str, keep: Duration) -> Result<Option<u64>, SourceError> {
-    let mut session = open(url, schema).await?;
+    let mut session = Pool::new(url, schema).verified().await?;
     let before = partitions::generation_sql(schema);
     let before: i16 =
         with_timeout(STATEMENT_TIMEOUT, "read the generation", session.query_one(&before, &[])).await?.get(0);

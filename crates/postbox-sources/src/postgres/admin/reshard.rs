@@ -4,7 +4,7 @@
 //! Where the new number is a multiple of the old one, each new shard has the keys of one old shard and goes on where that one
 //! stood, whatever the backlog. Otherwise all meet at that snapshot, and what some had not passed waits as held rows.
 
-use super::session::open;
+use super::pool::Pool;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, sqlstate, unavailable, with_timeout};
 use crate::postgres::connection::session::Session;
 use crate::postgres::connection::values::lossy_text;
@@ -37,7 +37,7 @@ pub async fn reshard(
 ) -> Result<u16, SourceError> {
     let shards = i16::try_from(shards).ok().filter(|n| (1..=256).contains(n));
     let shards = shards.ok_or_else(|| refused("a stream has 1 to 256 shards"))?;
-    let mut session = open(url, schema).await?;
+    let mut session = Pool::new(url, schema).verified().await?;
     let identity = verify_identity(&session, schema).await?;
     let name = quote(schema);
     let sql = format!("SELECT max(shards), bool_or(closed > clock_timestamp()) FROM {name}.lease WHERE stream = $1");

@@ -1,9 +1,9 @@
 //! The connection of an admin command, and the SQL that turns a selection of events into conditions and batches.
 
+use super::pool::Pool;
 use crate::acts::{PIECE, Selection};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
-use crate::postgres::connection::session::{Role, Session, connect};
-use crate::postgres::schema::migrate;
+use crate::postgres::connection::session::Session;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -12,13 +12,6 @@ use tokio_postgres::types::ToSql;
 
 /// As long as somebody may wait who has asked for very much.
 const READ_TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// A connection to a schema that this build can work with.
-pub(crate) async fn open(url: &str, schema: &str) -> Result<Session, SourceError> {
-    let session = connect(url, Role::Admin, |_| ()).await?;
-    migrate::require(&session, schema).await?;
-    Ok(session)
-}
 
 /// The values that a statement names by number.
 #[derive(Default)]
@@ -47,13 +40,8 @@ pub(super) struct AdminSession {
 
 impl AdminSession {
     /// `log`: the outbox itself is to be walked, and not only what is held.
-    pub(super) async fn open(
-        url: &str,
-        schema: &str,
-        selection: &Selection,
-        log: bool,
-    ) -> Result<AdminSession, SourceError> {
-        let session = open(url, schema).await?;
+    pub(super) async fn open(pool: &Pool, selection: &Selection, log: bool) -> Result<AdminSession, SourceError> {
+        let (session, schema) = (pool.verified().await?, pool.schema.as_str());
         // The index by time knows no other way; and selected keys are looked up in a hash, however many they are.
         let sql = "SET enable_bitmapscan = on; SET work_mem = '256MB'";
         with_timeout(STATEMENT_TIMEOUT, "set the session up", session.batch_execute(sql)).await?;
@@ -75,6 +63,14 @@ impl AdminSession {
         let rows = admin.read("find the first and the last event", &sql, &values).await?;
         admin.ids = (rows[0].get(0), rows[0].get(1));
         Ok(admin)
+    }
+
+    /// Undoes the settings of `open`, and returns the connection. A failure here only costs the connection.
+    pub(super) async fn release(self, pool: &Pool) {
+        let reset = self.session.batch_execute("SET enable_bitmapscan = off; RESET work_mem");
+        if with_timeout(STATEMENT_TIMEOUT, "reset the session", reset).await.is_ok() {
+            pool.release(self.session);
+        }
     }
 
     /// For what reads very much and locks nothing: only who has asked waits.
@@ -130,7 +126,7 @@ impl AdminSession {
     pub(super) async fn streams(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
         let sql = format!("SELECT DISTINCT stream FROM {}.lease ORDER BY 1", self.schema);
         let rows = self.rows("read the streams", &sql, &Parameters::default()).await?;
-        crate::acts::named(rows.iter().map(|row| row.get(0)).collect(), name).map_err(refused)
+        crate::acts::select_streams(rows.iter().map(|row| row.get(0)).collect(), name).map_err(refused)
     }
 
     /// The events of the outbox with ids above `from`, up to `to`, that are selected, in each of the streams. The lateral join asks for

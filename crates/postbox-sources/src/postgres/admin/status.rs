@@ -1,6 +1,7 @@
 //! Read-only reports: the lag of each stream, and the delivery history of one event.
 
-use super::session::{open, rfc3339};
+use super::pool::Pool;
+use super::session::rfc3339;
 use crate::admin::{StreamStatus, Trace};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{READ_ONLY_SQL, Session};
@@ -11,18 +12,30 @@ use std::time::Duration;
 use tokio_postgres::Row;
 
 /// One row per stream and shard that a relay ever worked for.
-pub async fn status(url: &str, schema: &str) -> Result<Vec<StreamStatus>, SourceError> {
-    let session = open(url, schema).await?;
+pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
     let (mut streams, _) = streams(&session, schema).await?;
     // The figures rest on the cursor, and no relay runs on one that cannot be trusted.
-    if let Err(error) = verify_identity(&session, schema).await {
-        streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone()));
+    match verify_identity(&session, schema).await {
+        Ok(_) => pool.release(session),
+        Err(error) => streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone())),
+    }
+    Ok(streams)
+}
+
+/// The status in one statement, without verifying the cursor.
+pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
+    let session = pool.for_polling().await?;
+    let (streams, is_writable) = streams(&session, &pool.schema).await?;
+    // A demoted primary keeps answering, so the next poll must connect again to find the new one.
+    if is_writable {
+        pool.release(session);
     }
     Ok(streams)
 }
 
 /// What the view `lag` says, in one statement, and whether the server is no standby, and not read-only.
-pub(crate) async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
+async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
     let ages = ["oldest_unpublished", "oldest_held", "oldest_dead", "last_settled", "oldest_bin", "oldest_pending"];
     let ages: String = ages.map(|age| format!(", extract(epoch FROM {age})::float8")).concat();
     let sql = format!(
@@ -58,8 +71,8 @@ fn stream_status(row: &Row) -> StreamStatus {
 }
 
 /// What became of an event, in each stream; empty when the log does not have it.
-pub async fn trace(url: &str, schema: &str, event_id: &str) -> Result<Vec<Trace>, SourceError> {
-    let session = open(url, schema).await?;
+pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
         "SELECT coalesce(stream, ''), state, {}, {}, {}, relay, attempts, error, operator FROM {}.trace($1::text::uuid)",
         rfc3339("written_at"),
@@ -68,6 +81,7 @@ pub async fn trace(url: &str, schema: &str, event_id: &str) -> Result<Vec<Trace>
         quote(schema)
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    pool.release(session);
     let trace = |row: &Row| Trace {
         stream: row.get(0),
         state: row.get(1),
@@ -82,16 +96,14 @@ pub async fn trace(url: &str, schema: &str, event_id: &str) -> Result<Vec<Trace>
     Ok(rows.iter().map(trace).collect())
 }
 
-/// See [`crate::Watcher::round_trips`].
-pub(crate) async fn round_trips(
-    session: &Session,
-    schema: &str,
-    event_id: &str,
-) -> Result<Vec<(String, Duration)>, SourceError> {
+/// The time from write to publication, for each stream that has published the event.
+pub(super) async fn latencies(pool: &Pool, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+    let (session, schema) = (pool.for_polling().await?, &pool.schema);
     let sql = format!(
         "SELECT stream, greatest(extract(epoch FROM published_at - written_at), 0)::float8 FROM {}.trace($1::text::uuid) WHERE published_at IS NOT NULL",
         quote(schema)
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    pool.release(session);
     Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
 }

@@ -1,7 +1,7 @@
 //! What retention is about to remove goes into the archive first, by one relay at a time: it holds an advisory lock on a connection
 //! of its own until the rows are gone. They are read in pages: a long statement would hold vacuum back.
 
-use crate::archive::Portion;
+use crate::archive::ArchiveBatch;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{Role, Session, connect};
 use crate::postgres::connection::values::raw_columns;
@@ -96,7 +96,7 @@ impl Archiver {
              WHERE o.id > $1 AND {which} ORDER BY o.id LIMIT {PAGE}) e CROSS JOIN LATERAL generate_series(1, length(line), {BYTES_MAX}) piece",
             self.columns
         );
-        let mut portion = Portion::begin(&self.folder, &format!("{}-{first:012}-{last:012}", self.place));
+        let mut portion = ArchiveBatch::begin(&self.folder, &format!("{}-{first:012}-{last:012}", self.place));
         let (mut at, mut events) = (first - 1, 0);
         while at < last {
             let doing = "read what to archive";
@@ -126,7 +126,7 @@ impl Archiver {
 }
 
 /// On a thread that may wait for the disk.
-async fn compress(mut portion: Portion, lines: Vec<(String, Vec<u8>)>) -> Result<Portion, SourceError> {
+async fn compress(mut portion: ArchiveBatch, lines: Vec<(String, Vec<u8>)>) -> Result<ArchiveBatch, SourceError> {
     let writing = tokio::task::spawn_blocking(move || {
         lines.iter().try_for_each(|(month, line)| portion.append(month, line)).map(|()| portion)
     });

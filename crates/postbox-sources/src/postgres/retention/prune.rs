@@ -2,7 +2,7 @@
 
 use super::task::{ROWS_MAX, RetentionTask};
 use crate::acts::Act;
-use crate::postgres::admin::operations;
+use crate::postgres::admin::{operations, pool::Pool};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_engine::SourceError;
 
@@ -18,9 +18,9 @@ impl RetentionTask {
         let (stream, seconds) = (&*o.stream, after.as_secs_f64());
         let asked = async { self.session.query_one(&sql, &[&stream, &seconds]).await };
         if with_timeout(STATEMENT_TIMEOUT, "look for old dead events", asked).await?.get(0) {
-            let act = Act::forsake(&o.stream, &o.relay, after);
-            let done = Box::pin(operations::act(&o.url, &o.schema, &act, &mut |_| ())).await?;
-            act.tell(done);
+            let act = Act::discard_expired_dead(&o.stream, &o.relay, after);
+            let done = Box::pin(operations::act(&Pool::new(&o.url, &o.schema), &act, &mut |_| ())).await?;
+            act.log_discarded(done);
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ pub(crate) async fn register_stream(
     with_timeout(options.ttl, "enrol the stream", session.execute(&sql.register_stream, &values)).await?;
     let row = with_timeout(options.ttl, "read the stream's shards", session.query_one(&sql.shards, &[&stream])).await?;
     match (options.told, row.get(1)) {
-        (Told::Nothing, true) => return Err(crate::unnamed(stream)),
+        (Told::Nothing, true) => return Err(crate::error::sink_not_configured(stream)),
         (Told::Place, false) => {
             let name = async { session.execute(&sql.named, &[&stream]).await };
             with_timeout(options.ttl, "write down that its events have a place", name).await?;

@@ -83,7 +83,7 @@ impl Membership {
             match (row.get::<_, Option<i16>>(0), row.get::<_, Option<String>>(1)) {
                 (None, Some(relay)) => relays.push(relay),
                 (None, None) => halted = true,
-                (Some(-1), _) => return Err(crate::unnamed(stream)),
+                (Some(-1), _) => return Err(crate::error::sink_not_configured(stream)),
                 (Some(_), owner) => owners.push(owner),
             }
         }

@@ -1,6 +1,7 @@
 //! The log source on PostgreSQL, on the oldest and the newest version that are promised, and one between.
 
 mod acts;
+mod admin_pool;
 mod adversarial;
 mod archive;
 mod faults;

@@ -436,16 +436,16 @@ async fn case_o8_what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up(ve
     db.insert_into(0).await;
     db.insert_into(1).await;
     drain(&log, 20).await;
-    let desk = acts::desk(&db.url);
+    let admin = acts::admin_of(&db.url);
     let one = db.one::<String>("SELECT event_id::text FROM postbox.outbox_0 LIMIT 1").await;
     let selection = Selection { events: vec![one.parse().unwrap()], ..Selection::default() };
-    assert_eq!(acts::done(&desk, &acts::an_act(Verb::Replay, selection.clone())).await.events, 1);
+    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Replay, selection.clone())).await.events, 1);
     reader.batch_execute("COMMIT").await.unwrap();
     until("both bins are emptied", async || db.rows(0).await + db.rows(1).await == 0).await;
     db.keeper_has_looked().await;
     assert_eq!(db.rows(-1).await, 1);
     let states = vec!["replay".into()];
-    assert_eq!(acts::done(&desk, &acts::an_act(Verb::Discard, Selection { states, ..selection })).await.events, 1);
+    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Discard, Selection { states, ..selection })).await.events, 1);
     until("then it goes, too", async || db.rows(-1).await == 0).await;
 }
 
@@ -483,17 +483,17 @@ async fn case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told(version: 
     let held = |n: usize, state| HeldChange { due: SECOND * 3600, ..HeldChange::new(page.events[n].clone(), state) };
     let held = vec![held(0, HeldState::Dead), held(1, HeldState::Retry)];
     log.record(&Changes { held, ..published(&page) }).await.unwrap();
-    let (desk, id) = (acts::desk(&db.url), uuid::Uuid::from_bytes(page.events[0].event_id()).to_string());
-    until("it is given up", async || desk.trace(&id).await.unwrap()[0].state == "discarded").await;
+    let (admin, id) = (acts::admin_of(&db.url), uuid::Uuid::from_bytes(page.events[0].event_id()).to_string());
+    until("it is given up", async || admin.trace(&id).await.unwrap()[0].state == "discarded").await;
     let waited =
         "SELECT extract(epoch FROM max(changed_at - held_at))::float8 FROM postbox.held WHERE state = 'discarded'";
     assert!(db.one::<f64>(waited).await >= 3.0);
-    let told = desk.trace(&id).await.unwrap().remove(0).operator.unwrap();
+    let told = admin.trace(&id).await.unwrap().remove(0).operator.unwrap();
     assert!(told.starts_with("discard by relay postbox: ") && told.contains("source.dead_retention"), "{told}");
-    assert_eq!(desk.records(10).await.unwrap().iter().map(|record| record.events).collect::<Vec<_>>(), [1]);
+    assert_eq!(admin.records(10).await.unwrap().iter().map(|record| record.events).collect::<Vec<_>>(), [1]);
     assert!(log.renew().await.unwrap().1 > 0, "the relay learns of it");
     until("and goes", async || db.one::<i64>("SELECT count(*) FROM postbox.outbox").await == 1).await;
-    assert_eq!(desk.status().await.unwrap()[0].retry, 1);
+    assert_eq!(admin.status().await.unwrap()[0].retry, 1);
 }
 
 /// A dead event with many behind it: they leave the ring in pieces, nobody else gets them, and they go when they are sent again.
@@ -530,7 +530,7 @@ async fn case_d2_what_is_held_keeps_no_bin_and_goes_when_somebody_decides(versio
         "nobody can say what became of them there"
     );
 
-    assert_eq!(acts::done(&acts::desk(&db.url), &acts::an_act(Verb::Retry, Selection::default())).await.events, 1);
+    assert_eq!(acts::done(&acts::admin_of(&db.url), &acts::an_act(Verb::Retry, Selection::default())).await.events, 1);
     let query = HeldQuery { limit: LIMIT, open: vec![page.events[0].key()], skip: vec![] };
     let again = log.held(&query).await.unwrap().events;
     let payloads = |events: &[Event]| events.iter().map(|e| e.payload().unwrap().to_vec()).collect::<Vec<_>>();

@@ -2,13 +2,14 @@
 
 use super::File;
 use crate::acts;
+use postbox_sources::acts::{Selection, Verb};
 
 macro_rules! on_sqlite {
     ($($name:ident: $rule:ident)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() {
             let file = File::new();
-            acts::$rule(&file, &acts::desk(&format!("sqlite:{}", file.path.display()))).await;
+            acts::$rule(&file, &acts::admin_of(&format!("sqlite:{}", file.path.display()))).await;
         }
     )*};
 }
@@ -19,4 +20,20 @@ on_sqlite! {
     case_o8_each_request_sends_each_event_once_more_in_order: each_request_sends_each_event_once_more_in_order
     what_is_brought_back_keeps_its_time: what_is_brought_back_keeps_its_time
     a_large_act_is_done_in_pieces: a_large_act_is_done_in_pieces
+}
+
+/// The runtime has one thread. If the operation blocked it, the lock could never be released.
+#[tokio::test]
+async fn an_operation_waits_for_a_lock_without_blocking_the_runtime() {
+    let file = File::new();
+    let writer = file.connect();
+    super::insert(&writer, "a", 1);
+    acts::publish_all(&file.source("one").await, 1).await;
+    writer.execute_batch("BEGIN IMMEDIATE").unwrap();
+
+    let admin = acts::admin_of(&format!("sqlite:{}", file.path.display()));
+    let replay = acts::an_act(Verb::Replay, Selection::default());
+    let (done, ()) =
+        tokio::join!(biased; acts::done(&admin, &replay), async { writer.execute_batch("COMMIT").unwrap() });
+    assert_eq!(done.events, 1);
 }

@@ -86,8 +86,8 @@ async fn archived_events_are_sent_once_more() {
     settle(&main, &first, Verdict::Dead { attempts: 1, error: "no".into() }).await;
     publish(&main, 99).await;
     main.release().await.unwrap();
-    let desk = acts::desk(&format!("sqlite:{}", file.path.display()));
-    assert_eq!(acts::done(&desk, &acts::an_act(Verb::Discard, Selection::default())).await.events, 1);
+    let admin = acts::admin_of(&format!("sqlite:{}", file.path.display()));
+    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Discard, Selection::default())).await.events, 1);
     let main = open("main", Some(Duration::ZERO)).await;
     until("all are archived", || file.count(ALL) == 0);
     main.release().await.unwrap();
@@ -99,12 +99,12 @@ async fn archived_events_are_sent_once_more() {
     let selection = Selection { event_type: Some("mov*".into()), ..Selection::default() };
     let replay =
         Act { archive: Some(folder.path().into()), to: Some("main".into()), ..acts::an_act(Verb::Replay, selection) };
-    let counts = desk.count(&replay, &mut |_| ()).await.unwrap();
+    let counts = admin.count(&replay, &mut |_| ()).await.unwrap();
     assert_eq!(
         Vec::from_iter(counts),
         [("discarded".into(), 1), ("of an earlier outbox".into(), 1), ("published".into(), 89)]
     );
-    assert_eq!(acts::done(&desk, &replay).await.events, 89, "what was given up never goes");
+    assert_eq!(acts::done(&admin, &replay).await.events, 89, "what was given up never goes");
     assert_eq!(written(), before);
     let again = async |source: &LogSource<SqliteLog>, expected: usize| {
         source.renew().await.unwrap();
@@ -118,7 +118,7 @@ async fn archived_events_are_sent_once_more() {
         all.iter().flat_map(|claim| &claim.events).map(|claimed| claimed.event.id()).collect::<Vec<_>>()
     };
     assert_eq!(again(&main, 89).await, Vec::from_iter(2..=90));
-    assert_eq!(acts::done(&desk, &Act { to: Some("late".into()), ..replay }).await.events, 90);
+    assert_eq!(acts::done(&admin, &Act { to: Some("late".into()), ..replay }).await.events, 90);
     let third = open("third", Some(Duration::from_secs(3_600))).await;
     assert_eq!(again(&late, 90).await, Vec::from_iter(1..=90));
     let numbers = "SELECT seq FROM sqlite_sequence WHERE name = 'postbox_outbox'";

@@ -1,5 +1,4 @@
-//! What people ask of a source: is it well, how far is it, what became of an event. For the command line and the
-//! dashboard only; the engine never sees it. Each database implements the same functions in its `admin.rs`.
+//! The results and parameters of admin queries.
 
 use std::time::Duration;
 

@@ -1,0 +1,166 @@
+//! The one interface through which commands and monitoring reach any source.
+
+use super::types::{Finding, Migrated, Roles, StreamStatus, Trace};
+use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::error::refused;
+use async_trait::async_trait;
+use postbox::schema::Part;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// Receives the number of events processed so far.
+pub type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
+/// Receives messages for the operator while a task is waiting.
+pub type StatusUpdates<'a> = &'a mut (dyn FnMut(&str) + Send);
+
+/// Inspects and changes one outbox, whether or not a relay is running. [`open_admin`](crate::open_admin) creates one.
+///
+/// A source implements `name`, `status` and `check`, and whichever other methods it supports. The rest fail with "not
+/// supported by this source". Implementations must not block the async runtime.
+///
+/// # Errors
+/// An error of kind `Refused` needs an operator. After any other error, the outcome of a change is unknown.
+///
+/// ```
+/// use postbox_engine::SourceError;
+/// use postbox_sources::admin::{Admin, Finding, StreamStatus};
+///
+/// struct Minimal;
+///
+/// #[async_trait::async_trait]
+/// impl Admin for Minimal {
+///     fn name(&self) -> &'static str {
+///         "minimal"
+///     }
+///     async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+///         Ok(Vec::new())
+///     }
+///     async fn check(&self) -> Vec<Finding> {
+///         Vec::new()
+///     }
+/// }
+///
+/// # #[tokio::main] async fn main() {
+/// let error = Minimal.rebase().await.unwrap_err();
+/// assert_eq!(error.message, "rebase is not supported by this source (minimal)");
+/// # }
+/// ```
+#[async_trait]
+#[allow(unused_variables, reason = "the default methods ignore their parameters")]
+pub trait Admin: Send + Sync {
+    /// The kind of source, for messages.
+    fn name(&self) -> &'static str;
+
+    /// One row for each shard of each stream that a relay has ever served.
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError>;
+
+    /// Tests everything that a relay needs from the database. Changes nothing.
+    async fn check(&self) -> Vec<Finding>;
+
+    /// [`Admin::status`] for a running relay, which polls it. May skip checks that the relay makes itself.
+    async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        self.status().await
+    }
+
+    /// The first problem that keeps every relay from working, if there is one.
+    async fn blocking_problem(&self) -> Option<Finding> {
+        self.check().await.into_iter().find(|finding| !finding.ok)
+    }
+
+    /// A warning to show before the first migration.
+    async fn install_warning(&self) -> Option<String> {
+        None
+    }
+
+    /// An event's state in each stream. Empty if the outbox does not have the event.
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        Err(unsupported("trace", self.name()))
+    }
+
+    /// The newest events of a selection, at most `limit`.
+    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        Err(unsupported("listing events", self.name()))
+    }
+
+    /// The stored content of one event.
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        Err(unsupported("showing an event", self.name()))
+    }
+
+    /// The newest admin operations, at most `limit`.
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        Err(unsupported("the log of admin operations", self.name()))
+    }
+
+    /// Counts the events in an operation's selection, by state. Changes nothing.
+    async fn count(&self, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        Err(unsupported(act.verb.name(), self.name()))
+    }
+
+    /// Retries, discards or replays events in batches. Finished batches stay applied if a later one fails. Dropping the
+    /// future does not necessarily stop the operation.
+    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+        Err(unsupported(act.verb.name(), self.name()))
+    }
+
+    /// Writes one event in its own transaction.
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        Err(unsupported("publish", self.name()))
+    }
+
+    /// For each stream that has published the event, the time from its write to that record.
+    async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+        Err(unsupported("the heartbeat", self.name()))
+    }
+
+    /// Creates or upgrades a schema part: `outbox`, `inbox`, `requests` or `audit`. Safe to repeat and to run concurrently.
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        Err(unsupported("migrate", self.name()))
+    }
+
+    /// The SQL that [`Admin::migrate`] would run on an empty database.
+    fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
+        Err(unsupported("printing migrations", self.name()))
+    }
+
+    /// The least grants that the users of a schema part need.
+    fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
+        Err(unsupported("granting roles", self.name()))
+    }
+
+    /// Recreates dropped tables, and undoes changes that would make relays skip events. Returns one line per change.
+    /// Needs the privileges of the tables' owner, and changes nothing if it fails.
+    async fn repair(&self) -> Result<Vec<String>, SourceError> {
+        Err(unsupported("repair", self.name()))
+    }
+
+    /// Resumes an outbox after a restore, copy or cluster upgrade. Returns the number of pending events, or `None` if no
+    /// rebase was needed. Needs the privileges of the tables' owner.
+    async fn rebase(&self) -> Result<Option<u64>, SourceError> {
+        Err(unsupported("rebase", self.name()))
+    }
+
+    /// Changes a stream's number of shards, and returns the previous number. Relays and writers may keep running. Refuses an
+    /// unknown stream, and a backlog that is too large for the new number.
+    async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, SourceError> {
+        Err(unsupported("resharding", self.name()))
+    }
+
+    /// Deletes a stream's leases and progress, and returns 0. If the stream holds events that were never sent, it changes
+    /// nothing and returns their number.
+    async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
+        Err(unsupported("retire", self.name()))
+    }
+}
+
+fn unsupported(task: &str, source: &str) -> SourceError {
+    refused(format!("{task} is not supported by this source ({source})"))
+}
+
+/// Finds a schema part by its name.
+pub(crate) fn find_part(parts: &'static [Part], name: &str) -> Result<&'static Part, SourceError> {
+    parts.iter().find(|part| part.name == name).ok_or_else(|| {
+        let names: Vec<&str> = parts.iter().map(|part| part.name).collect();
+        refused(format!("unknown schema part {name}; hint: use one of {}", names.join(", ")))
+    })
+}

@@ -1,0 +1,194 @@
+//! Parses a database URL, whose scheme selects the source.
+
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::path::PathBuf;
+
+/// Where an outbox is.
+#[derive(Clone)]
+pub struct Location {
+    /// `sqlite:FILE`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to measure without a database.
+    pub url: String,
+    /// PostgreSQL: where to `LISTEN` when `url` leads through a pooler.
+    pub listen_url: Option<String>,
+    /// PostgreSQL: instead of one in the URL.
+    pub password: Option<Password>,
+    /// PostgreSQL: the schema; SQLite: what the tables' names begin with.
+    pub schema: String,
+}
+
+/// A database's password, as it is: not percent-encoded.
+#[derive(Clone)]
+pub enum Password {
+    /// The password itself.
+    Text(String),
+    /// The file that holds it, read for each connection: a password may be changed while a relay runs.
+    File(PathBuf),
+}
+
+/// What a URL names.
+pub(crate) enum Database {
+    Memory { events: u64 },
+    Sqlite(PathBuf),
+    Postgres(String),
+}
+
+impl Location {
+    /// The file of a SQLite database.
+    pub fn sqlite_path(&self) -> Option<PathBuf> {
+        match self.database() {
+            Ok(Database::Sqlite(path)) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Both are the same outbox, as far as that can be told without connecting.
+    pub fn is_same(&self, other: &Location) -> bool {
+        let place = |location: &Location| match location.database().ok()? {
+            Database::Memory { .. } => None, // each makes up its own events
+            Database::Sqlite(path) => Some(path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?),
+            #[cfg(feature = "postgres")]
+            Database::Postgres(url) => Some(crate::postgres::place(&url)?.into()),
+            #[cfg(not(feature = "postgres"))]
+            Database::Postgres(_) => None,
+        };
+        self.schema == other.schema && place(self).is_some_and(|here| place(other) == Some(here))
+    }
+
+    pub(crate) fn database(&self) -> Result<Database, SourceError> {
+        let url = self.url.trim();
+        if let Some(rest) = url.strip_prefix("sqlite:") {
+            return match rest.strip_prefix("//").unwrap_or(rest) {
+                "" => Err(refused("the database URL names no file; write sqlite:postbox.db")),
+                ":memory:" => Err(refused(
+                    "a database in memory is gone with its connection; name a file, as in sqlite:postbox.db",
+                )),
+                path if path.contains('?') => Err(refused(
+                    "the database URL has options after ?, of which SQLite's takes none; write sqlite:postbox.db",
+                )),
+                path => Ok(Database::Sqlite(path.into())),
+            };
+        }
+        if let Some(events) = url.strip_prefix("memory:") {
+            let events =
+                events.parse().map_err(|_| refused("write memory: with a number of events, as in memory:2000000"))?;
+            return Ok(Database::Memory { events });
+        }
+        let keywords =
+            !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|k| url.contains(k));
+        if url.starts_with("postgres://") || url.starts_with("postgresql://") || keywords {
+            return self.postgres(self.with_password(url));
+        }
+        let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+        let what = if scheme.is_empty() {
+            "the database URL has no scheme".into()
+        } else {
+            format!("no source for {scheme}://")
+        };
+        Err(refused(format!("{what}; write postgres://USER@HOST:PORT/DATABASE or sqlite:FILE")))
+    }
+
+    #[cfg(feature = "postgres")]
+    fn postgres(&self, url: String) -> Result<Database, SourceError> {
+        crate::postgres::check_options(&url, self.listen_url.as_deref(), &self.schema)?;
+        Ok(Database::Postgres(url))
+    }
+
+    #[cfg(not(feature = "postgres"))]
+    fn postgres(&self, url: String) -> Result<Database, SourceError> {
+        Ok(Database::Postgres(url))
+    }
+
+    /// The URL with the separate password in it, or with the name of its file.
+    pub(crate) fn with_password(&self, url: &str) -> String {
+        let keywords = !url.contains("://");
+        let encoded = |bytes: &[u8]| bytes.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
+        let option = match &self.password {
+            None => return url.to_owned(),
+            Some(Password::Text(text)) if keywords => {
+                format!("password='{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
+            }
+            Some(Password::Text(text)) => format!("password={}", encoded(text.as_bytes())),
+            Some(Password::File(path)) => format!("password_file={}", encoded(path.as_os_str().as_encoded_bytes())),
+        };
+        let between = if keywords {
+            ' '
+        } else if url.contains('?') {
+            '&'
+        } else {
+            '?'
+        };
+        format!("{url}{between}{option}")
+    }
+}
+
+impl std::fmt::Debug for Location {
+    /// Never the URL: there may be a password in it.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Location").field("schema", &self.schema).finish_non_exhaustive()
+    }
+}
+
+impl Database {
+    pub(crate) fn missing(&self) -> SourceError {
+        let (name, feature) = match self {
+            Database::Memory { .. } => ("memory", "default"),
+            Database::Sqlite(_) => ("SQLite", "sqlite"),
+            Database::Postgres(_) => ("PostgreSQL", "postgres"),
+        };
+        refused(format!("this build has no {name}; build it with: cargo build --features {feature}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::SourceErrorKind;
+
+    fn location(url: &str, password: Option<&str>) -> Location {
+        Location {
+            url: url.into(),
+            listen_url: None,
+            password: password.map(|text| Password::Text(text.into())),
+            schema: "postbox".into(),
+        }
+    }
+
+    #[test]
+    fn the_url_chooses_the_database() {
+        for (url, path) in [("sqlite:a.db", "a.db"), ("sqlite://a/b.db", "a/b.db"), ("sqlite:///a/b.db", "/a/b.db")] {
+            assert_eq!(location(url, None).sqlite_path(), Some(path.into()));
+        }
+        for url in ["mysql://u:p@h/d", "", "nonsense", "sqlite:", "sqlite::memory:", "sqlite:a.db?mode=ro"] {
+            let error = location(url, None).database().err().unwrap();
+            assert!(error.kind == SourceErrorKind::Refused && error.message.contains("sqlite:"), "{error}");
+            assert!(!error.message.contains("u:p"), "{error}");
+        }
+    }
+
+    #[cfg(all(feature = "postgres", feature = "sqlite"))]
+    #[test]
+    fn one_outbox_is_known_by_its_place_whoever_connects_to_it() {
+        let same = |a, b| location(a, None).is_same(&location(b, Some("other")));
+        assert!(same("postgres://u@h/d", "host=h port=5432 dbname=d user=v"));
+        assert!(same("sqlite:a.db", "sqlite:./a.db"));
+        for other in ["postgres://u@h:5433/d", "postgres://u@h/e", "postgres://u@i/d", "sqlite:d"] {
+            assert!(!same("postgres://u@h/d", other), "{other}");
+        }
+        let billing = Location { schema: "billing".into(), ..location("sqlite:a.db", None) };
+        assert!(!billing.is_same(&location("sqlite:a.db", None)), "two outboxes in one file");
+        assert!(!same("memory:5", "memory:5"));
+    }
+
+    #[test]
+    fn case_t2_a_separate_password_needs_no_encoding_and_is_not_shown() {
+        let odd = "p@ss:/%wörd' \\";
+        for url in ["postgres://u@h/d", "postgresql://u@h/d?sslmode=require", "host=h user=u"] {
+            let location = location(url, Some(odd));
+            let Ok(Database::Postgres(url)) = location.database() else { panic!("{url}") };
+            let config: tokio_postgres::Config = url.parse().unwrap();
+            assert_eq!(config.get_password(), Some(odd.as_bytes()));
+            assert!(!format!("{location:?}").contains("rd'"));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Implements [`Admin`] for PostgreSQL. Queries and operations on events reuse a connection. `check` connects anew,
+//! because connecting is part of what it tests. So do the rare schema tasks, which change session settings.
+
+use super::pool::Pool;
+use super::{check, commands, events, operations, rebase, repair, reshard, status};
+use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::{Admin, Finding, Migrated, Progress, Roles, StatusUpdates, StreamStatus, Trace, find_part};
+use crate::error::refused;
+use crate::postgres::schema::{migrate, roles};
+use async_trait::async_trait;
+use postbox::schema::POSTGRES;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+pub(crate) struct PostgresAdmin {
+    pool: Pool,
+    listen_url: Option<String>,
+    retention: Duration,
+}
+
+impl PostgresAdmin {
+    pub(crate) fn new(url: &str, listen_url: Option<String>, schema: &str, retention: Duration) -> PostgresAdmin {
+        PostgresAdmin { pool: Pool::new(url, schema), listen_url, retention }
+    }
+}
+
+#[async_trait]
+impl Admin for PostgresAdmin {
+    fn name(&self) -> &'static str {
+        "PostgreSQL"
+    }
+
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::status(&self.pool).await
+    }
+
+    async fn check(&self) -> Vec<Finding> {
+        check::check(&self.pool.url, self.listen_url.as_deref(), &self.pool.schema, self.retention).await
+    }
+
+    async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::poll(&self.pool).await
+    }
+
+    async fn blocking_problem(&self) -> Option<Finding> {
+        check::blocking_problem(&self.pool.url, &self.pool.schema).await
+    }
+
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        status::trace(&self.pool, event_id).await
+    }
+
+    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        events::list(&self.pool, selection, limit).await
+    }
+
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        events::show(&self.pool, event_id).await
+    }
+
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        events::records(&self.pool, limit).await
+    }
+
+    async fn count(&self, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        operations::count(&self.pool, act, progress).await
+    }
+
+    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+        operations::act(&self.pool, act, progress).await
+    }
+
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        commands::publish(&self.pool, event).await
+    }
+
+    async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+        status::latencies(&self.pool, event_id).await
+    }
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        commands::migrate(&self.pool.url, &self.pool.schema, find_part(POSTGRES, part)?, self.retention).await
+    }
+
+    fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
+        migrate::script(&self.pool.schema, find_part(POSTGRES, part)?, self.retention)
+    }
+
+    fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
+        match (part, &roles.relay) {
+            ("outbox", Some(relay)) => roles::roles_script(&self.pool.schema, &roles.writer, relay),
+            ("outbox", None) => Err(refused("the outbox needs two roles, a writer and a relay, as in shop,shop_relay")),
+            _ => roles::service_script(&self.pool.schema, part, &roles.writer),
+        }
+    }
+
+    async fn repair(&self) -> Result<Vec<String>, SourceError> {
+        Box::pin(repair::repair(&self.pool.url, &self.pool.schema)).await
+    }
+
+    async fn rebase(&self) -> Result<Option<u64>, SourceError> {
+        rebase::rebase(&self.pool.url, &self.pool.schema, self.retention).await
+    }
+
+    async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, SourceError> {
+        reshard::reshard(&self.pool.url, &self.pool.schema, stream, shards, updates).await
+    }
+
+    async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
+        commands::retire(&self.pool.url, &self.pool.schema, stream).await
+    }
+}

@@ -1,0 +1,63 @@
+//! Keeps one idle connection between admin calls, because connecting costs a handshake and about ten statements.
+//!
+//! A call returns its connection only after it succeeded. A failed or cancelled call drops the connection, so the next
+//! call never inherits an open transaction. Concurrent calls open further connections instead of waiting.
+
+use crate::postgres::connection::error::with_timeout;
+use crate::postgres::connection::session::{READ_ONLY_SQL, Role, Session, connect};
+use crate::postgres::schema::migrate;
+use postbox_engine::SourceError;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// An idle connection that takes longer to answer is replaced.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Pool {
+    pub(super) url: String,
+    pub(super) schema: String,
+    idle: Mutex<Option<Session>>,
+}
+
+impl Pool {
+    pub(crate) fn new(url: &str, schema: &str) -> Pool {
+        Pool { url: url.into(), schema: schema.into(), idle: Mutex::default() }
+    }
+
+    /// A working connection. The idle one is reused only if its server still accepts writes, because a demoted primary
+    /// keeps answering with stale data.
+    pub(super) async fn connection(&self) -> Result<Session, SourceError> {
+        if let Some(session) = self.take_idle() {
+            let probe =
+                with_timeout(PROBE_TIMEOUT, "probe the connection", session.query_typed_one(READ_ONLY_SQL, &[]));
+            if probe.await.is_ok_and(|row| row.get::<_, &str>(0) == "off") {
+                return Ok(session);
+            }
+        }
+        connect(&self.url, Role::Admin, |_| ()).await
+    }
+
+    /// A working connection, after checking that this build can use the schema.
+    pub(super) async fn verified(&self) -> Result<Session, SourceError> {
+        let session = self.connection().await?;
+        migrate::require(&session, &self.schema).await?;
+        Ok(session)
+    }
+
+    /// Reuses the idle connection without any check, for a caller that polls and simply tries again after an error.
+    pub(super) async fn for_polling(&self) -> Result<Session, SourceError> {
+        match self.take_idle() {
+            Some(session) => Ok(session),
+            None => self.verified().await,
+        }
+    }
+
+    /// The session must have no open transaction and no changed settings.
+    pub(super) fn release(&self, session: Session) {
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
+    }
+
+    fn take_idle(&self) -> Option<Session> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}

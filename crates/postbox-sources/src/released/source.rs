@@ -1,0 +1,187 @@
+//! The `Source` and `Group` of the built-in outbox log, on any database.
+
+use crate::config::SourceConfig;
+use crate::location::Database;
+use crate::size_limit::UNLIMITED;
+use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Any source of this build; [`crate::Databases`] makes them.
+pub enum AnySource {
+    /// Events made up in memory.
+    Memory(LogSource<crate::memory::MemoryLog>),
+    /// The log on PostgreSQL.
+    #[cfg(feature = "postgres")]
+    Postgres(Box<LogSource<crate::postgres::PostgresLog>>),
+    /// The log on SQLite.
+    #[cfg(feature = "sqlite")]
+    Sqlite(LogSource<crate::sqlite::SqliteLog>),
+}
+
+/// Evaluates an expression with the inner source.
+macro_rules! inner {
+    ($any:expr, $source:ident => $call:expr) => {
+        match $any {
+            AnySource::Memory($source) => $call,
+            #[cfg(feature = "postgres")]
+            AnySource::Postgres($source) => $call,
+            #[cfg(feature = "sqlite")]
+            AnySource::Sqlite($source) => $call,
+        }
+    };
+}
+
+impl Source for AnySource {
+    async fn acquire(&self) -> Result<Duration, SourceError> {
+        // Boxed: it is large on PostgreSQL, and rare.
+        inner!(self, source => Box::pin(source.acquire()).await)
+    }
+    async fn renew(&self) -> Result<Duration, SourceError> {
+        inner!(self, source => source.renew().await)
+    }
+    fn trouble(&self, what: Option<&str>) {
+        inner!(self, source => source.trouble(what));
+    }
+    fn meter(&self) -> Arc<SourceMeter> {
+        inner!(self, source => source.meter())
+    }
+    async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
+        inner!(self, source => source.claim(limit).await)
+    }
+    async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
+        inner!(self, source => source.settle(settlements, sent).await)
+    }
+    async fn write_down(&self) -> Result<(), SourceError> {
+        inner!(self, source => source.write_down().await)
+    }
+    async fn release(&self) -> Result<(), SourceError> {
+        inner!(self, source => source.release().await)
+    }
+}
+
+/// Any stream's group of this build; made by [`crate::Databases::stream`].
+pub enum AnyGroup {
+    /// One shard, which whoever has its lease serves: events made up in memory, and SQLite.
+    Undivided(SourceConfig, Arc<Hands>),
+    /// Shards, shared by the relays that live.
+    #[cfg(feature = "postgres")]
+    Postgres(Box<crate::postgres::PostgresGroup>, SourceConfig, Arc<Hands>),
+}
+
+impl AnyGroup {
+    pub(crate) fn limited_source(&self, shard: u16, shards: u16, hand: ClaimLimit, event_bytes_max: i64) -> AnySource {
+        match self {
+            AnyGroup::Undivided(config, hands) => undivided(config, hand, hands.clone(), event_bytes_max),
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(group, config, hands) => {
+                let log = group.log(shard, shards, hand.events_max).limited(event_bytes_max);
+                AnySource::Postgres(Box::new(
+                    LogSource::new(log, config.policy)
+                        .with_letters(config.letters)
+                        .for_hand(hand)
+                        .beside(hands.clone()),
+                ))
+            }
+        }
+    }
+}
+
+impl Group for AnyGroup {
+    type Source = AnySource;
+
+    async fn look(&self) -> Result<View, SourceError> {
+        match self {
+            #[cfg(feature = "sqlite")]
+            AnyGroup::Undivided(config, _) if config.halts => match config.location.sqlite_path() {
+                Some(path) => crate::sqlite::admin::poll_halted(&path, &config.location.schema, &config.stream).await,
+                None => Ok(View::alone()),
+            },
+            AnyGroup::Undivided(..) => Ok(View::alone()),
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(group, ..) => Box::pin(group.look()).await,
+        }
+    }
+
+    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
+        self.limited_source(shard, shards, hand, UNLIMITED)
+    }
+
+    async fn leave(&self) {
+        match self {
+            #[cfg(feature = "sqlite")]
+            AnyGroup::Undivided(config, _) if config.halts => {
+                if let Some(path) = config.location.sqlite_path() {
+                    // Untold, it counts as dead in a while.
+                    let _ = crate::sqlite::admin::clear_heartbeat(&path, &config.location.schema, &config.stream).await;
+                }
+            }
+            AnyGroup::Undivided(..) => {}
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(group, ..) => group.leave().await,
+        }
+    }
+}
+
+/// The source of a stream that is not divided.
+fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>, event_bytes_max: i64) -> AnySource {
+    match config.location.database() {
+        #[cfg(feature = "sqlite")]
+        Ok(Database::Sqlite(path)) => {
+            let options = crate::sqlite::Options {
+                path,
+                schema: config.location.schema.clone(),
+                stream: config.stream.clone(),
+                relay: config.relay.clone(),
+                lease: config.lease,
+                retention: Some(config.retention),
+                archive: config.archive.clone(),
+                dead_retention: config.dead_retention,
+                begin: config.begin,
+                policy: config.policy,
+                halts: config.halts,
+                told: config.told,
+            };
+            AnySource::Sqlite(
+                LogSource::new(crate::sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
+                    .with_letters(config.letters)
+                    .for_hand(hand)
+                    .beside(hands),
+            )
+        }
+        Ok(Database::Memory { events }) => {
+            AnySource::Memory(LogSource::new(crate::memory::MemoryLog::new(events), config.policy).for_hand(hand))
+        }
+        _ => unreachable!("the URL was looked at, and is neither"),
+    }
+}
+
+/// A stream whose sources do not fetch oversized events; made by [`AnyGroup::with_event_bytes_max`].
+pub struct SizeLimited {
+    group: AnyGroup,
+    bytes_max: i64,
+}
+
+impl AnyGroup {
+    /// Makes every event dead whose payload, headers and names together exceed `bytes`.
+    pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
+        SizeLimited { group: self, bytes_max: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
+    }
+}
+
+impl Group for SizeLimited {
+    type Source = AnySource;
+
+    async fn look(&self) -> Result<View, SourceError> {
+        self.group.look().await
+    }
+
+    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
+        self.group.limited_source(shard, shards, hand, self.bytes_max)
+    }
+
+    async fn leave(&self) {
+        self.group.leave().await;
+    }
+}
