@@ -1,59 +1,59 @@
-//! How a command ends when it does not end well: one line that says what, one that says what mends it, an exit code.
+//! The error of a command: a message, a hint and an exit code.
 
 use crate::config::ConfigError;
-use crate::screen;
+use crate::console;
 use postbox_engine::SourceError;
 use std::error::Error;
 use std::fmt::Display;
 use std::process::ExitCode;
 
-/// The exit codes; `postbox --help` and the guide list them. A second signal ends with 128 + its number.
+/// The exit codes. A second stop signal exits with 128 plus the signal number instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// Something could not be done.
+    /// The command failed.
     Failed = 1,
-    /// The command line or the configuration is wrong, as far as that is known without connecting; nothing was changed.
+    /// The command line or the configuration is invalid. Nothing was changed.
     Usage = 2,
-    /// The command worked, and what it looked at is not well.
+    /// The command ran, but found a problem or no matching event.
     Unwell = 3,
 }
 
-/// Why a command ended, for people and for scripts.
+/// Why a command or an embedded relay failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct Failure {
-    /// What the process exits with.
+    /// The exit code.
     pub code: Code,
-    /// What could not be done, and why.
+    /// The problem.
     pub what: String,
-    /// What mends it, if that is not in `what` already.
+    /// How to fix the problem, unless `what` already contains a hint.
     pub remedy: Option<String>,
 }
 
 impl Failure {
-    /// It was tried, and could not be done.
+    /// A failure with [`Code::Failed`].
     pub fn failed(what: impl Into<String>) -> Failure {
         Failure { code: Code::Failed, what: what.into(), remedy: None }
     }
-    /// It was not tried: command line or configuration are wrong.
+    /// A failure with [`Code::Usage`].
     pub fn usage(what: impl Into<String>) -> Failure {
         Failure { code: Code::Usage, what: what.into(), remedy: None }
     }
-    /// The findings are printed already; this only sets the exit code.
+    /// A failure with [`Code::Unwell`].
     pub fn unwell(what: impl Into<String>) -> Failure {
         Failure { code: Code::Unwell, what: what.into(), remedy: None }
     }
-    /// The same, with what mends it.
+    /// Adds a hint.
     pub fn remedy(mut self, remedy: impl Into<String>) -> Failure {
         self.remedy = Some(remedy.into());
         self
     }
 
-    /// Says it on stderr and gives the exit code.
+    /// Prints the message and the hint to stderr, and returns the exit code.
     pub fn report(&self) -> ExitCode {
-        screen::tell(&format!("postbox: {}", self.what));
+        console::notice(&format!("postbox: {}", self.what));
         if let Some(remedy) = &self.remedy {
-            screen::tell(&format!("  mend: {remedy}"));
+            console::notice(&format!("  hint: {remedy}"));
         }
         ExitCode::from(self.code as u8)
     }
@@ -77,13 +77,13 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-/// The error and its causes on one line, without what is said twice.
+/// Formats an error and its causes on one line, omitting repeated text.
 pub fn with_causes<E: Error + Display>(error: &E) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
         let line = error.to_string();
-        // PostgreSQL's words come again behind "db error" and "ERROR: ", which are the driver's.
+        // The PostgreSQL driver repeats the server's message behind "db error" and "ERROR: ".
         let words = line.rsplit("ERROR: ").next().unwrap_or(&line);
         if words != "db error" && !text.contains(words) {
             text = format!("{text}: {line}");

@@ -1,23 +1,27 @@
-//! The relay and its command line.
+//! The postbox relay and its command line.
 //!
-//! `postbox` the program is [`cli::main`]; a service that wants the relay inside itself calls [`run`] with a
-//! [`config::Config`] and a stop signal. Both run the same engine over the same sources and sinks.
+//! The `postbox` binary is [`cli::main`]. To embed the relay in an application, call [`run_with`] with
+//! [`config::Settings`] and a stop signal, or [`run()`] with a [`config::Config`] that you built in code.
 
 pub mod cli;
 mod commands;
+mod compatibility;
 pub mod config;
-mod database;
+mod console;
 mod demo;
 mod escape;
 pub mod failure;
 mod http;
+mod identity;
 mod live;
+mod monitor;
+#[cfg(test)]
+mod reference_pages;
 mod run;
-mod schema;
-mod schemas;
-mod screen;
+mod service;
 mod signals;
-mod watch;
+mod streams;
+mod validation;
 
 pub use postbox_engine::{Counters, Stopped};
-pub use run::{Runner, migrate, run};
+pub use run::{Runner, migrate, migrate_with, run, run_with};

@@ -1,8 +1,8 @@
 //! What a running relay says about itself: one live line on a terminal, a log line now and then otherwise.
 
 use crate::config::show_duration;
-use crate::screen::{Screen, is_terminal};
-use crate::watch::Watch;
+use crate::console::{Console, is_terminal};
+use crate::monitor::Monitor;
 use postbox_engine::{Closed, Snapshot, StreamCounters};
 use postbox_sources::admin::StreamStatus;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ struct Watched {
 }
 
 /// Tells until the future is dropped.
-pub(crate) async fn tell(screen: Screen, streams: Vec<(Arc<str>, Arc<StreamCounters>)>, watches: Arc<[Watch]>) {
+pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamCounters>)>, monitors: Arc<[Monitor]>) {
     let now = Instant::now();
     let watch = |(name, counters): (Arc<str>, Arc<StreamCounters>)| {
         let before = counters.snapshot();
@@ -34,32 +34,32 @@ pub(crate) async fn tell(screen: Screen, streams: Vec<(Arc<str>, Arc<StreamCount
     };
     let mut streams: Vec<Watched> = streams.into_iter().map(watch).collect();
     if !is_terminal() {
-        return log_now_and_then(&mut streams, &watches).await;
+        return log_now_and_then(&mut streams, &monitors).await;
     }
     for drawn in 0.. {
         tokio::time::sleep(DRAW_EVERY).await;
         let line = |watched: &mut Watched| {
             let (now, rate) = watched.step();
-            live_line(&watched.name, &now, rate, told(&watches, &watched.name).as_ref(), watched.stands())
+            live_line(&watched.name, &now, rate, told(&monitors, &watched.name).as_ref(), watched.stands())
         };
         let lines: Vec<String> = streams.iter_mut().map(line).collect();
         // Streams take turns: cut, a line would not say what matters of the last ones.
-        screen.draw(&clip(&lines[drawn / TURN % lines.len()]));
+        console.draw(&clip(&lines[drawn / TURN % lines.len()]));
     }
 }
 
-async fn log_now_and_then(streams: &mut [Watched], watches: &[Watch]) {
+async fn log_now_and_then(streams: &mut [Watched], monitors: &[Monitor]) {
     loop {
         tokio::time::sleep(LOG_EVERY).await;
         for watched in &mut *streams {
-            log(watched, told(watches, &watched.name).as_ref());
+            log(watched, told(monitors, &watched.name).as_ref());
         }
     }
 }
 
 /// Without an answer of its database the relay's own log line says why, and the counters go on.
-fn told(watches: &[Watch], stream: &str) -> Option<StreamStatus> {
-    watches.iter().find(|watch| watch.served.iter().any(|served| *served.stream == *stream))?.told(stream)
+fn told(monitors: &[Monitor], stream: &str) -> Option<StreamStatus> {
+    monitors.iter().find(|watch| watch.served.iter().any(|served| *served.stream == *stream))?.told(stream)
 }
 
 impl Watched {

@@ -41,7 +41,7 @@ impl Signals {
                 second = self.next().await;
             }
             tracing::warn!(signal = second, "ended at once; what was in flight is sent again by the next relay");
-            crate::screen::flush();
+            crate::console::flush();
             std::process::exit(128 + second);
         });
     }

@@ -32,9 +32,9 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
     let mut others = 0;
     for relay in relays {
         others += relay.count_log_lines(&[
-            "the lease is lost",
-            "the source is out",
-            "the lease was not handed over",
+            "lease lost",
+            "source unavailable",
+            "could not release the lease",
             "may be sent twice",
         ]) as u64;
         relay.stop()?;

@@ -4,13 +4,15 @@ use super::Mutation;
 
 const LANES: &str = "crates/postbox-engine/src/lanes.rs";
 const BACKLOG: &str = "crates/postbox-engine/src/backlog.rs";
-const TENURE: &str = "crates/postbox-engine/src/relay/tenure.rs";
+const TENURE: &str = "crates/postbox-engine/src/relay/lease_term.rs";
 const SIGN: &str = "crates/postbox-sinks/src/webhook/sign.rs";
 const BATCH: &str = "crates/postbox-sinks/src/kafka/batch.rs";
 const SESSION: &str = "crates/postbox-sinks/src/kafka/session.rs";
-const SQL: &str = "crates/postbox-sources/src/postgres/sql.rs";
-const KEPT: &str = "crates/postbox-sources/src/postgres/kept.rs";
-const SQLITE: &str = "crates/postbox-sources/src/sqlite/tenure.rs";
+const SQL: &str = "crates/postbox-sources/src/postgres/log/read_sql.rs";
+const HELD_SQL: &str = "crates/postbox-sources/src/postgres/state/held.rs";
+const SETTLE_SQL: &str = "crates/postbox-sources/src/postgres/state/settle.rs";
+const KEPT: &str = "crates/postbox-sources/src/postgres/retention/held_events.rs";
+const SQLITE: &str = "crates/postbox-sources/src/sqlite/lease.rs";
 const SCHEMA: &str = "crates/postbox/schema/postgres/0001_log.sql";
 
 pub(crate) const MUTATIONS: &[Mutation] = &[
@@ -44,15 +46,15 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation {
         without: "L2: a relay stops before its lease ends",
         file: TENURE,
-        text: "self.send_until = now + proven * 9 / 10;",
-        instead: "self.send_until = now + proven * 11 / 10;",
+        text: "self.send_until = now + valid_for * 9 / 10;",
+        instead: "self.send_until = now + valid_for * 11 / 10;",
         binary: "relay",
         test: "when_no_renewal_succeeds_the_tenure_ends_before_its_lease",
         says: "what came back after the tenure's end is not settled",
     },
     Mutation {
         without: "Q17: a look for what is due reads no event whose time has not come",
-        file: SQL,
+        file: HELD_SQL,
         text: "due_at <= statement_timestamp()",
         instead: "due_at <= clock_timestamp()",
         binary: "it",
@@ -89,8 +91,8 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation {
         without: "O5: the first message of a partition goes alone",
         file: SESSION,
-        text: "None if !topic.may_go(message, &self.firsts) => {",
-        instead: "None if std::hint::black_box(false) && !topic.may_go(message, &self.firsts) => {",
+        text: "None if !topic.admit(message, &self.gate) => {",
+        instead: "None if std::hint::black_box(false) && !topic.admit(message, &self.gate) => {",
         binary: "it",
         test: "case_o5_the_first_batch_of_a_partition_is_refused_while_others_follow",
         says: "of the same key",
@@ -115,7 +117,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     },
     Mutation {
         without: "L2: a settle is fenced by the lease, on PostgreSQL",
-        file: SQL,
+        file: SETTLE_SQL,
         text: "(SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE)",
         instead: "(SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND $3::bigint > 0 FOR SHARE)",
         binary: "it",
@@ -125,8 +127,8 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation {
         without: "L2: a settle is fenced by the lease, on SQLite",
         file: SQLITE,
-        text: "\"record what was sent\", Immediate, |c| {\n            self.fence(c)?;",
-        instead: "\"record what was sent\", Immediate, |c| {",
+        text: "\"record delivery progress\", Immediate, |c| {\n            self.fence(c)?;",
+        instead: "\"record delivery progress\", Immediate, |c| {",
         binary: "it",
         test: "case_l2_takeover_when_the_lease_ends_and_the_fence_holds",
         says: "called `Result::unwrap_err()` on an `Ok` value: ()",

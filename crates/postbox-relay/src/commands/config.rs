@@ -1,17 +1,28 @@
-//! `postbox config`: the reference of all keys, and what is in force.
+//! `postbox config`: prints the default or the effective configuration.
 
-use super::print;
-use crate::config::{self, DEFAULT_TOML};
+use super::output::print;
+use crate::config::{DEFAULT_TOML, Settings, effective_toml};
 use crate::failure::Failure;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub(crate) fn default() -> Result<(), Failure> {
+#[derive(Clone, Copy, Debug, clap::Subcommand)]
+#[command(after_help = "\
+Examples:
+  postbox config default > postbox.toml
+  postbox config print")]
+pub(crate) enum Command {
+    /// Print the default configuration, with every key explained
+    Default,
+    /// Print the effective configuration from the file and the environment, with secrets masked
+    Print,
+}
+
+pub(crate) fn print_default() -> Result<(), Failure> {
     print(DEFAULT_TOML)
 }
 
-/// Only a configuration that can be used is shown.
-pub(crate) fn in_force(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<(), Failure> {
-    config::load(file, environment)?;
-    print(&config::shown(file, environment)?)
+pub(crate) fn print_effective(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<(), Failure> {
+    Settings::load(file, environment)?; // report an invalid configuration instead of printing it
+    print(&effective_toml(file, environment)?)
 }

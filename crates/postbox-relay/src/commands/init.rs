@@ -4,15 +4,14 @@
 mod design;
 mod service;
 
-use crate::cli::InitArgs;
 use crate::config::show_duration;
+use crate::console;
 use crate::failure::Failure;
-use crate::screen;
 use postbox_sources::Location;
 use std::fs::OpenOptions;
 use std::io::{IsTerminal, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The key of the webhooks' signatures.
@@ -43,6 +42,40 @@ pub(crate) enum Language {
     Python,
     Rust,
     Typescript,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Prompts for omitted options. Without a terminal, uses the defaults.
+
+Examples:
+  postbox init
+  postbox init billing --events invoice.issued,invoice.paid --broker kafka --language go
+  postbox init fleet --events delivery.begun --broker webhook --volume 20 --order relaxed --retention 30d")]
+pub(crate) struct InitArgs {
+    /// A new or empty one [default: as the domain is called]
+    folder: Option<PathBuf>,
+    /// What the events are about
+    #[arg(long, value_name = "NAME")]
+    domain: Option<String>,
+    /// AGGREGATE.WHAT_HAPPENED, with commas between them; the service writes the first
+    #[arg(long, value_name = "EVENTS")]
+    events: Option<String>,
+    /// Where events go
+    #[arg(long, value_enum)]
+    broker: Option<Broker>,
+    /// Events a second, at the busiest time
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    volume: Option<u32>,
+    /// What the later events of an aggregate do when one fails for good
+    #[arg(long, value_enum)]
+    order: Option<Order>,
+    /// For how long published events are kept
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    retention: Option<std::time::Duration>,
+    /// Of the service
+    #[arg(long, value_enum)]
+    language: Option<Language>,
 }
 
 /// All that was asked or told.
@@ -78,7 +111,7 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     }
     add(".gitignore", format!("{SECRET}\n.venv\nnode_modules\ntarget\n"));
     write(&folder, &files)?;
-    screen::tell(&format!("{} has {} files; next: {0}/README.md", folder.display(), files.len()));
+    console::notice(&format!("{} has {} files; next: {0}/README.md", folder.display(), files.len()));
     Ok(())
 }
 
@@ -129,14 +162,14 @@ fn answer<T>(
         return Ok(given);
     }
     while std::io::stdin().is_terminal() {
-        screen::tell(&format!("{question} [{usual}]"));
+        console::notice(&format!("{question} [{usual}]"));
         let mut line = String::new();
         if std::io::stdin().read_line(&mut line)? == 0 {
             return Err(Failure::failed("nothing was written"));
         }
         match read(if line.trim().is_empty() { usual } else { line.trim() }) {
             Ok(answer) => return Ok(answer),
-            Err(error) => screen::tell(&error),
+            Err(error) => console::notice(&error),
         }
     }
     read(usual).map_err(Failure::usage)
@@ -175,7 +208,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 fn schema(answers: &Answers) -> Result<String, Failure> {
     let location =
         Location { url: "postgres://localhost/".into(), listen_url: None, password: None, schema: "postbox".into() };
-    let admin = postbox_sources::admin(&location, answers.retention)?;
+    let admin = postbox_sources::open_admin(&location, answers.retention)?;
     let mut sql = String::new();
     for part in ["outbox", "inbox", "requests", "audit"] {
         sql += &admin.migrate_script(part)?;

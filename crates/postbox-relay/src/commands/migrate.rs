@@ -1,124 +1,146 @@
-//! `postbox migrate`: the tables and functions, made or brought up to date, or printed.
+//! `postbox migrate`: creates or upgrades the tables and functions, or prints their SQL.
 
-use super::{agreed, ask, print};
-use crate::cli::{MigrateArgs, YesArgs};
-use crate::config::{Config, SourceSection, show_duration};
-use crate::database::{self, Database};
+use super::confirm::Confirm;
+use super::output::{for_each_database, print};
+use crate::config::{Database, show_duration};
+use crate::console;
 use crate::failure::Failure;
-use crate::screen;
+use crate::service::Service;
 use postbox::schema::MYSQL;
-use postbox_sources::AnyAdmin;
 use postbox_sources::admin::{Migrated, Roles};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-pub(crate) async fn run(config: &Config, args: &MigrateArgs) -> Result<(), Failure> {
-    let name = args.source.as_deref();
-    let chosen = database::chosen(config, name);
-    if let Ok(database) = &chosen
-        && let Some(scripts) = mysql(database.section, args)
-    {
-        return print(&scripts?);
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Migrates every configured database. It is safe to repeat, and to run from several processes at once.
+
+The relay needs only the `outbox` part. The other parts also work without an outbox: `inbox` deduplicates events in a
+consumer, `requests` makes requests idempotent, and `audit` is an append-only audit trail.
+
+`source.schema` (POSTBOX__SOURCE__SCHEMA, default `postbox`) is the schema on PostgreSQL and the table prefix on SQLite.
+With `shop`, the outbox is shop.outbox or shop_outbox.
+
+Examples:
+  postbox migrate
+  DATABASE_URL=postgres://me@db/billing postbox migrate inbox
+  postbox migrate --print > postbox.sql                     # for your own migration tool
+  postbox migrate --print --roles shop,shop_relay | psql    # least privilege for a service and its relay")]
+pub(crate) struct Args {
+    /// The schema parts to install
+    #[arg(value_name = "PART", default_value = "outbox", value_parser = ["outbox", "inbox", "requests", "audit"])]
+    parts: Vec<String>,
+    /// Print the SQL instead of running it
+    #[arg(long)]
+    print: bool,
+    /// PostgreSQL: print the grants for these roles instead. Only the outbox needs a relay role
+    #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
+    roles: Option<Roles>,
+    /// MySQL and MariaDB: print only the migrations after this installed version
+    #[arg(long, requires = "print", value_name = "VERSION", value_parser = clap::value_parser!(i32).range(0..))]
+    from: Option<i32>,
+    /// SQLite: migrate even if the file was last written by a version that is too old for postbox's tables
+    #[arg(long)]
+    yes: bool,
+    /// Migrate only `[sources.NAME]`
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    let selected = service.settings.select_database(args.source.as_deref());
+    if let Some(database) = selected.as_ref().ok().filter(|database| is_mysql(**database)) {
+        return print(&mysql_script(&database.section.schema, args)?);
     }
     if args.from.is_some() {
-        return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("leave it out"));
+        return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("omit --from"));
     }
     if args.print {
-        let admin = chosen?.admin()?;
-        let script = |part: &String| match &args.roles {
-            Some(roles) => admin.roles_script(part, roles).map_err(|error| Failure::usage(error.message)),
-            None => Ok(admin.migrate_script(part)?),
-        };
-        return print(&args.parts.iter().map(script).collect::<Result<String, Failure>>()?);
+        let database = selected?;
+        let scripts = args.parts.iter().map(|part| service.script(database, part, args.roles.as_ref()));
+        return print(&scripts.collect::<Result<String, _>>()?);
     }
-    let databases = if name.is_some() { vec![database::chosen(config, name)?] } else { database::all(config) };
-    let (_, failed) = ask(databases, async |database, admin| {
-        protect_application(database, args)?;
+    let databases = if args.source.is_some() { vec![selected?] } else { service.settings.databases() };
+    for_each_database(service, databases, async |database| {
+        if let Some(warning) = service.install_warning(database).await? {
+            console::notice(&format!("warning: {warning}"));
+            confirm_old_sqlite(database, Confirm { yes: args.yes })?;
+        }
         for part in &args.parts {
-            migrate(&database, &admin, part).await?;
+            report(database, part, service.migrate(database, part).await?);
         }
         Ok(())
     })
-    .await;
-    failed
+    .await
 }
 
-/// Warns before the first change to an application's SQLite file, and asks if its SQLite is known to be too old.
-fn protect_application(database: Database<'_>, args: &MigrateArgs) -> Result<(), Failure> {
+/// Asks for confirmation if the application's SQLite is known to be too old for postbox's tables.
+fn confirm_old_sqlite(database: Database<'_>, confirm: Confirm) -> Result<(), Failure> {
     const SQLITE_MIN: u32 = 3_038_000;
-    let Some(warning) = database.install_warning() else { return Ok(()) };
-    screen::tell(&format!("warning: {warning}"));
     match database.location().sqlite_path().and_then(|path| last_writer_version(&path)) {
         Some(version) if version < SQLITE_MIN => {
             let minor = version / 1_000 % 1_000;
-            agreed(
-                &format!("The file was last written by SQLite 3.{minor}. Upgrade that program first."),
-                YesArgs { yes: args.yes },
-            )
+            confirm.ask(&format!("The file was last written by SQLite 3.{minor}. Upgrade that program first."))
         }
         _ => Ok(()),
     }
 }
 
-/// Bytes 96 to 99 of a SQLite file hold the version of the library that last changed it. No connection may be open in
-/// this process, because closing the file would release that connection's locks.
+/// Bytes 96 to 99 of a SQLite file hold the version of the library that last changed it. Closing the file releases the
+/// locks of every connection in this process, so only this command may read it, and the service layer may not.
 fn last_writer_version(path: &Path) -> Option<u32> {
     let mut header = [0; 100];
     File::open(path).ok()?.read_exact(&mut header).ok()?;
     header.last_chunk().copied().map(u32::from_be_bytes)
 }
 
-/// Where the database is MySQL or MariaDB: what its own client is to run.
-fn mysql(source: &SourceSection, args: &MigrateArgs) -> Option<Result<String, Failure>> {
-    let url = source.url();
-    let url = url.expose_secret().trim_start();
-    if !["mysql://", "mariadb://"].iter().any(|scheme| url.starts_with(scheme)) {
-        return None;
-    }
-    let part = |name: &String| {
-        let part = MYSQL.iter().find(|part| part.name == name);
-        let part = part.ok_or_else(|| Failure::usage(format!("there is no {name} for MySQL and MariaDB")))?;
-        Ok(postbox_sources::mysql::script(&source.schema, part, args.from.unwrap_or(0)))
-    };
-    let scripts = args.parts.iter().map(part).collect::<Result<String, Failure>>();
-    Some(scripts.map_err(|failure| failure.remedy("there are: inbox, requests")).and_then(|scripts| {
-        if args.roles.is_some() {
-            let grant = format!("GRANT EXECUTE ON `{}`.* TO the service's user", source.schema.replace('`', "``"));
-            return Err(Failure::usage("on MySQL and MariaDB one grant is all").remedy(grant));
-        }
-        if !args.print {
-            let command = format!("postbox migrate {} --print | mysql", args.parts.join(" "));
-            return Err(Failure::usage("their own client runs the SQL of MySQL and MariaDB").remedy(command));
-        }
-        Ok(scripts)
-    }))
-}
-
-async fn migrate(database: &Database<'_>, admin: &AnyAdmin, part: &str) -> Result<(), Failure> {
-    let Migrated { from, to, retention_changed } = admin.migrate(part).await?;
-    let tell = |what: String| screen::tell(&database.says(&what));
+fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
+    let notice = |message: String| console::notice(&database.label(&message));
     let next = if part == "outbox" { "; next: postbox check" } else { "" };
     match from {
-        0 => tell(format!("the tables of the {part} are there, at version {to}{next}")),
-        _ if from < to => tell(format!("the tables of the {part} were at version {from} and are at {to} now")),
-        _ if !retention_changed => tell(format!("the tables of the {part} are at version {to} already; nothing to do")),
+        0 => notice(format!("created the {part} tables at version {to}{next}")),
+        _ if from < to => notice(format!("upgraded the {part} tables from version {from} to {to}")),
+        _ if !retention_changed => notice(format!("the {part} tables are at version {to} already; nothing to do")),
         _ => {}
     }
     if retention_changed {
         let retention = show_duration(database.section.retention);
-        tell(format!("published events stay for {retention} from now on; restart the relays that were told otherwise"));
+        notice(format!("published events are now kept for {retention}; restart any relay that has another retention"));
     }
-    Ok(())
 }
 
-/// "WRITER,RELAY" of the command line.
-pub(crate) fn roles(text: &str) -> Result<Roles, String> {
+fn is_mysql(database: Database<'_>) -> bool {
+    let url = database.section.url();
+    ["mysql://", "mariadb://"].iter().any(|scheme| url.expose_secret().trim_start().starts_with(scheme))
+}
+
+/// The binary has no MySQL driver, so it prints a script for the `mysql` client.
+fn mysql_script(schema: &str, args: &Args) -> Result<String, Failure> {
+    let mut script = String::new();
+    for name in &args.parts {
+        let Some(part) = MYSQL.iter().find(|part| part.name == name) else {
+            return Err(Failure::usage(format!("there is no {name} for MySQL and MariaDB"))
+                .remedy("use one of: inbox, requests"));
+        };
+        script += &postbox_sources::mysql::script(schema, part, args.from.unwrap_or(0));
+    }
+    if args.roles.is_some() {
+        let grant =
+            format!("one grant is enough: GRANT EXECUTE ON `{}`.* TO the service's user", schema.replace('`', "``"));
+        return Err(Failure::usage("--roles does not apply to MySQL and MariaDB").remedy(grant));
+    }
+    if !args.print {
+        let command = format!("postbox migrate {} --print | mysql", args.parts.join(" "));
+        return Err(Failure::usage("postbox can only print the SQL for MySQL and MariaDB").remedy(command));
+    }
+    Ok(script)
+}
+
+fn roles(text: &str) -> Result<Roles, String> {
     let (writer, relay) = text.split_once(',').map_or((text, None), |(writer, relay)| (writer, Some(relay)));
     if writer.is_empty() || relay.is_some_and(|relay| relay.is_empty() || relay.contains(',')) {
-        return Err(
-            "two role names with a comma between them, as in shop,shop_relay; one for parts without a relay".into()
-        );
+        return Err("expected two role names, as in shop,shop_relay, or one for parts other than the outbox".into());
     }
     Ok(Roles { writer: writer.into(), relay: relay.map(Into::into) })
 }

@@ -1,39 +1,65 @@
-//! `postbox publish`: one event in a transaction of its own, to try things out and for scripts.
+//! `postbox publish`: writes one event in its own transaction, for experiments and scripts.
 
-use super::{print, print_json};
-use crate::cli::PublishArgs;
-use crate::config::Config;
-use crate::database;
+use super::output::{Format, print, print_json};
 use crate::failure::Failure;
-use crate::schemas;
+use crate::service::Service;
 use postbox::Event;
 use serde_json::json;
 use std::io::Read;
 
-pub(crate) async fn run(config: &Config, args: &PublishArgs) -> Result<(), Failure> {
-    let payload = payload(args)?;
-    if let Some(check) = schemas::read(config)? {
-        let fits = check(&args.event_type, SCHEMA_VERSION, Some(payload.as_bytes()));
-        fits.map_err(|why| Failure::failed(format!("nothing is written: {why}")))?;
-    }
-    let event = event(args, payload);
-    database::chosen(config, args.source.as_deref())?.admin()?.publish(&event).await?;
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Applications should publish inside their own transaction instead, with the SQL function postbox.publish or the Rust crate.
+
+Examples:
+  postbox publish order 42 order.placed '{\"total\": 10}'
+  postbox publish order 42 order.placed - --header tenant_id=7 < order.json")]
+pub(crate) struct Args {
+    /// The kind of entity, such as `order`
+    aggregate_type: String,
+    /// The entity's id. Events of one aggregate are delivered in order
+    aggregate_id: String,
+    /// What happened, such as `order.placed`
+    event_type: String,
+    /// The JSON payload, or `-` to read it from stdin
+    payload: String,
+    /// A header of the event; may be repeated
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
+    /// Use this id instead of generating one
+    #[arg(long, value_name = "UUID")]
+    event_id: Option<uuid::Uuid>,
+    /// Override the route's topic
+    #[arg(long, value_name = "TOPIC")]
+    destination: Option<String>,
+    /// Write to `[sources.NAME]` instead of `[source]`
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+fn header(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(name, _)| !name.is_empty());
+    pair.map(|(name, value)| (name.into(), value.into())).ok_or_else(|| "expected NAME=VALUE, as in tenant_id=7".into())
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    let event = event(args, payload(args)?);
+    service.publish(args.source.as_deref(), &event).await?;
     let id = event.id();
-    let printed = match args.output.json {
+    let printed = match args.format.json {
         true => print_json(&json!({ "event_id": id.to_string() })),
         false => print(&format!("{id}\n")),
     };
-    // A script that takes this for an event that is not there would write it twice.
+    // The message must say that the event exists, or the caller would publish it twice.
     printed.map_err(|failure| {
-        Failure::failed(format!("the event {id} is written and will be published; only {}", failure.what))
+        Failure::failed(format!("the event {id} is written and will be published, but {}", failure.what))
             .remedy("do not publish it again; its id is in the line above")
     })
 }
 
-/// Of what this command writes, and of every event that says nothing else.
-const SCHEMA_VERSION: i32 = 1;
-
-fn payload(args: &PublishArgs) -> Result<String, Failure> {
+fn payload(args: &Args) -> Result<String, Failure> {
     Ok(match args.payload.as_str() {
         "-" => {
             let mut text = String::new();
@@ -45,10 +71,8 @@ fn payload(args: &PublishArgs) -> Result<String, Failure> {
     })
 }
 
-fn event(args: &PublishArgs, payload: String) -> Event {
-    let event = Event::new(&args.aggregate_type, &args.aggregate_id, &args.event_type)
-        .json_text(payload)
-        .schema_version(SCHEMA_VERSION);
+fn event(args: &Args, payload: String) -> Event {
+    let event = Event::new(&args.aggregate_type, &args.aggregate_id, &args.event_type).json_text(payload);
     let event = args.headers.iter().fold(event, |event, (name, value)| event.header(name, value));
     let event = args.event_id.map_or(event.clone(), |id| event.with_id(id));
     args.destination.iter().fold(event, |event, destination| event.destination(destination))

@@ -1,27 +1,37 @@
-//! `postbox rebase`: the outbox goes on where its cursor may not be trusted any more.
+//! `postbox rebase`: resumes an outbox whose cursor relays no longer trust.
 
-use crate::cli::YesArgs;
-use crate::commands::{agreed, ask};
-use crate::config::Config;
+use super::confirm::Confirm;
+use super::output::for_each_database;
+use crate::console;
 use crate::failure::Failure;
-use crate::{database, screen};
+use crate::service::Service;
 
-pub(crate) async fn run(config: &Config, args: YesArgs) -> Result<(), Failure> {
-    let (_, failed) = ask(database::all(config), async |database, admin| {
-        agreed(
-            &database.says(&format!(
-                "The outbox goes on in {}, with all that was not published where it comes from. If the original still runs, its relays \
-                 publish the same events.",
-                database.section.url()
-            )),
-            args,
-        )?;
-        screen::tell(&database.says(&match admin.rebase().await? {
-            None => "nothing to do: relays trust this outbox as it is".into(),
-            Some(pending) => format!("done: {pending} events were pending, and relays may start"),
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Run it when relays refuse the outbox. Stop the relays first, and connect as the tables' owner to the database that takes
+over. Applications may keep writing, and block briefly. Pending events are then published. Events that this database
+records as published are not sent again. A copy for inspection needs no rebase: just start no relay on it.
+
+Examples:
+  postbox rebase
+  postbox rebase --yes")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    for_each_database(service, service.settings.databases(), async |database| {
+        args.confirm.ask(&database.label(&format!(
+            "This resumes the outbox in {}, including all unpublished events. If the original database is still running, \
+             its relays publish the same events.",
+            database.section.url()
+        )))?;
+        console::notice(&database.label(&match service.rebase(database).await? {
+            None => "nothing to do: this outbox needs no rebase".into(),
+            Some(pending) => format!("done: {pending} events were pending; you can start the relays"),
         }));
         Ok(())
     })
-    .await;
-    failed
+    .await
 }

@@ -1,126 +1,140 @@
-//! `postbox relay`: runs until a signal, and says on stderr how it goes.
+//! `postbox relay`: runs the streams until a signal arrives, and reports progress on stderr.
 
-use crate::cli::RelayArgs;
-use crate::config::{Config, DEFAULT_URL, SinkName};
-use crate::database::{self, Database};
+use crate::config::{DEFAULT_URL, Database, Settings};
+use crate::console::Console;
 use crate::failure::Failure;
+use crate::monitor::{self, Monitor};
 use crate::run::Runner;
-use crate::screen::Screen;
+use crate::service::{ErrorKind, Service};
 use crate::signals::Signals;
-use crate::watch::{self, Watch};
 use crate::{demo, http, live};
-use postbox_engine::{SourceErrorKind, Stopped};
+use postbox_engine::Stopped;
 use std::pin::pin;
 use std::time::Duration;
 
-/// From one try to make the tables to the next: as in any outage of the database.
-const TRY_EVERY: Duration = Duration::from_secs(5);
+/// The interval between attempts to create the tables, the same as in any other database outage.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Reading, sending and settling overlap; the sinks' own threads do the rest.
 const WORKERS: usize = 2;
 
-pub(crate) fn run(config: &Config, args: &RelayArgs) -> Result<(), Failure> {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Ctrl-C or SIGTERM lets sends in flight finish (relay.drain_timeout) and releases the leases, so a standby takes over
+immediately. A second signal exits without waiting. If no database is configured, the relay creates and uses postbox.db
+in the working directory. The log goes to stderr; set RUST_LOG=debug for more detail.
+
+Examples:
+  postbox relay --demo
+  DATABASE_URL=postgres://me@db/shop postbox relay --config /etc/postbox.toml")]
+pub(crate) struct Args {
+    /// Also generate sample orders and their events (SQLite only)
+    #[arg(long)]
+    demo: bool,
+}
+
+pub(crate) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build()?;
-    let outcome = runtime.block_on(relay(config, args));
-    // What still runs is a send that was given up, or a worker that waits for a database.
+    let outcome = runtime.block_on(relay(service, args));
+    // Do not wait for abandoned sends, or for workers that are blocked on a database.
     runtime.shutdown_background();
     outcome
 }
 
-async fn relay(config: &Config, args: &RelayArgs) -> Result<(), Failure> {
-    let screen = Screen::new()?;
+async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
+    let settings = &*service.settings;
+    let console = Console::new()?;
     let mut stop = pin!(Signals::new()?.stop());
-    let unnamed = database::all(config).into_iter().find(|database| database.name.is_none());
+    let unnamed = settings.databases().into_iter().find(|database| database.name.is_none());
     let shop = match (args.demo, unnamed.and_then(|database| database.location().sqlite_path())) {
         (true, None) => {
             return Err(Failure::usage(
-                "--demo writes orders into SQLite, and the configuration names another database",
+                "--demo writes orders into SQLite, but the configuration names another database",
             )
-            .remedy("unset source.url and DATABASE_URL, or leave --demo out"));
+            .remedy("unset source.url and DATABASE_URL, or omit --demo"));
         }
         (demo, path) => path.filter(|_| demo),
     };
-    let runner = Runner::new(config)?; // all of the configuration is looked at before anything is made
-    let to_stdout = config.stream.values().all(|stream| stream.sink == SinkName::Stdout);
+    let runner = Runner::from_settings(settings)?; // validates everything before a file is created
+    let to_stdout = settings.stream.values().all(|stream| stream.prints());
     if args.demo && !to_stdout {
         return Err(Failure::usage(
-            "--demo writes orders that nobody placed, and a stream would carry them to its destination",
+            "--demo writes fake orders, which a configured stream would deliver to a real sink",
         )
-        .remedy("run it in an empty folder, or leave --demo out"));
+        .remedy("run it in an empty folder, or omit --demo"));
     }
-    let listener = http::bind(config.http.listen).await?;
+    let listener = http::bind(settings.http.listen).await?;
     if let Some(database) = unnamed.filter(|database| database.section.url.is_none() || args.demo) {
         tokio::select! {
-            biased; // a stop signal wins over a lock that is waited for
+            biased; // a stop signal interrupts the wait for a lock
             () = &mut stop => {
-                screen.say("stopped while it waited for the database file; nothing was sent");
+                console.notice("stopped while waiting for the database file; nothing was sent");
                 return Ok(());
             }
-            made = make_tables(database, &screen) => made?,
+            created = create_tables(service, database, &console) => created?,
         }
     }
-    let shop = shop.map(|path| demo::open(&path, &config.source.schema)).transpose()?;
-    announce(config, &screen, shop.is_some());
+    let shop = shop.map(|path| demo::open(&path, &settings.source.schema)).transpose()?;
+    announce(settings, &console, shop.is_some());
     let counters = runner.counters();
-    let watches = Watch::all(config, &counters);
-    let telling = tokio::spawn(live::tell(screen.clone(), counters.clone(), watches.clone()));
-    let watching = tokio::spawn(watch::keep(watches, listener));
+    let monitors = Monitor::all(service, &counters);
+    let reporting = tokio::spawn(live::report(console.clone(), counters.clone(), monitors.clone()));
+    let watching = tokio::spawn(monitor::keep(monitors, listener));
     let outcome = runner.run(stop).await;
-    telling.abort();
+    reporting.abort();
     watching.abort();
-    screen.clear();
+    console.clear();
     drop(shop);
     match outcome? {
         Stopped::Clean if counters.iter().all(|(_, counters)| counters.snapshot().tenures == 0) => {
-            screen.say("stopped: no lease was ours, and nothing was sent")
+            console.notice("stopped: this relay never held a lease, and nothing was sent")
         }
-        Stopped::Clean => screen.say("stopped: nothing is in hand, and the lease is handed over"),
+        Stopped::Clean => console.notice("stopped: no events are in flight, and the lease is released"),
         Stopped::LeaseKept => {
-            screen.say("stopped, and the database did not take the lease back: it ends by itself; what could not be recorded is sent again")
+            console.notice("stopped, but could not release the lease, which will expire; unrecorded events will be sent again")
         }
-        Stopped::Abandoned { in_flight } => screen.say(&format!(
-            "stopped at relay.drain_timeout: {in_flight} events had no answer yet, or it could not be recorded; the next relay sends them again"
+        Stopped::Abandoned { in_flight } => console.notice(&format!(
+            "stopped at relay.drain_timeout: {in_flight} events were not acknowledged or not recorded; the next relay sends them again"
         )),
     }
     Ok(())
 }
 
-/// The embedded default is ready without a command; a database that somebody named is changed by `migrate` only. A lock
-/// that another process holds is waited for.
-async fn make_tables(database: Database<'_>, screen: &Screen) -> Result<(), Failure> {
+/// Installs the outbox in the default or demo database, waiting for other processes' locks. Any other database is
+/// changed only by `postbox migrate`.
+async fn create_tables(service: &Service, database: Database<'_>, console: &Console) -> Result<(), Failure> {
     let path = database.location().sqlite_path().filter(|path| !path.exists());
-    let admin = database.admin()?;
-    if let Some(warning) = database.install_warning() {
+    if let Some(warning) = service.install_warning(database).await? {
         tracing::warn!("{warning}");
     }
-    while let Err(error) = admin.migrate("outbox").await {
-        if error.kind != SourceErrorKind::Unavailable {
+    while let Err(error) = service.migrate(database, "outbox").await {
+        if error.kind != ErrorKind::Unavailable {
             return Err(error.into());
         }
-        tracing::warn!(%error, "the source is out");
-        tokio::time::sleep(TRY_EVERY).await;
+        tracing::warn!(%error, "source unavailable");
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     if let Some(path) = path {
-        screen.say(&format!("made {}, a SQLite database with the outbox", path.display()));
+        console.notice(&format!("created {}, a SQLite database with the outbox", path.display()));
     }
     Ok(())
 }
 
-fn announce(config: &Config, screen: &Screen, demo: bool) {
-    for (name, stream) in &config.stream {
-        let url = database::of(config, stream).section.url();
-        screen.say(&format!("relay: stream {name}, from {url} to {}; Ctrl-C stops it", stream.sink.as_str()));
+fn announce(settings: &Settings, console: &Console, demo: bool) {
+    for (name, stream) in &settings.stream {
+        let url = settings.database_of(stream).section.url();
+        console.notice(&format!("relay: stream {name}, from {url} to {}; Ctrl-C stops it", stream.sink.name()));
     }
     if demo {
-        screen.say(
-            "demo: a small shop writes orders; each business transaction also writes its event, and here they arrive.\n\
+        console.notice(
+            "demo: a small shop writes orders; each transaction also writes an event, which is printed here.\n\
              In another terminal, in this folder, try:\n  \
              postbox status\n  \
              postbox publish order 42 order.placed '{\"total\": 10}'\n  \
              postbox trace EVENT_ID",
         );
-    } else if config.source.url().expose_secret() == DEFAULT_URL
-        && config.stream.values().all(|s| s.sink == SinkName::Stdout && s.source.is_none())
+    } else if settings.source.url().expose_secret() == DEFAULT_URL
+        && settings.stream.values().all(|s| s.prints() && s.source.is_none())
     {
-        screen.say("this is the embedded default, the file postbox.db in this folder; try: postbox relay --demo");
+        console.notice("using the default database, postbox.db in this folder; try: postbox relay --demo");
     }
 }

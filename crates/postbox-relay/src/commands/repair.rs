@@ -1,24 +1,37 @@
 //! `postbox repair`: recreates dropped tables, and undoes changes that would make relays skip events.
 
-use crate::cli::YesArgs;
-use crate::commands::{agreed, ask};
-use crate::config::Config;
+use super::confirm::Confirm;
+use super::output::for_each_database;
+use crate::console;
 use crate::failure::Failure;
-use crate::{database, screen};
+use crate::service::Service;
 
-pub(crate) async fn run(config: &Config, args: YesArgs) -> Result<(), Failure> {
-    let (_, failed) = ask(database::all(config), async |database, admin| {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Run it as the tables' owner when a relay or `postbox check` asks for it. It restores partitions, column defaults and the
+id sequence, and renumbers pending events whose ids were used before. It never deletes an event. Running relays resume
+by themselves. A recreated table is empty and has no grants: apply `postbox migrate --print --roles WRITER,RELAY` again.
+
+Examples:
+  postbox repair
+  postbox repair --yes")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    for_each_database(service, service.settings.databases(), async |database| {
         let url = database.section.url();
         let notice =
             format!("This repairs the tables in {url}. Writers wait meanwhile. Dropped tables come back empty.");
-        agreed(&database.says(&notice), args)?;
-        let changes = admin.repair().await?;
+        args.confirm.ask(&database.label(&notice))?;
+        let changes = service.repair(database).await?;
         let summary = if changes.is_empty() { "nothing to repair" } else { "repaired; next: postbox check" };
         for line in changes.iter().map(String::as_str).chain([summary]) {
-            screen::tell(&database.says(line));
+            console::notice(&database.label(line));
         }
         Ok(())
     })
-    .await;
-    failed
+    .await
 }

@@ -1,21 +1,35 @@
-//! `postbox reshard`: divides a stream anew, beside running relays and writers.
+//! `postbox reshard`: changes a stream's number of shards while relays and writers keep running.
 
-use crate::cli::ReshardArgs;
-use crate::config::Config;
+use crate::console;
 use crate::failure::Failure;
-use crate::{database, screen};
+use crate::service::Service;
 
-pub(crate) async fn run(config: &Config, args: &ReshardArgs) -> Result<(), Failure> {
-    let ReshardArgs { stream, shards } = args;
-    let before = database::with_stream(config, stream).await?.admin()?.reshard(stream, *shards, screen::tell).await?;
-    screen::tell(&match before == *shards {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Running relays switch to the new shards within seconds. Writers are not affected, and each aggregate's events stay in
+order. A multiple of the current number takes effect without waiting for the backlog.
+
+Examples:
+  postbox reshard main 4")]
+pub(crate) struct Args {
+    /// The stream's name, as in `postbox status`
+    stream: String,
+    /// The new number of shards, 1 to 256
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+    shards: u16,
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    let Args { stream, shards } = args;
+    let before = service.reshard(stream, *shards, &mut console::notice).await?;
+    console::notice(&match before == *shards {
         true => format!("stream {stream} has {shards} shards already"),
-        false => format!("stream {stream}: {before} shards before, {shards} now; its relays go on within seconds"),
+        false => format!("stream {stream}: {before} shards before, {shards} now; its relays resume within seconds"),
     });
-    let configured = config.stream.get(stream).and_then(|section| section.shards);
+    let configured = service.settings.stream.get(stream).and_then(|section| section.shards);
     if configured.is_some_and(|configured| configured != *shards) {
-        screen::tell(&format!(
-            "set stream.{stream}.shards = {shards} before a relay starts anew, or leave the key out"
+        console::notice(&format!(
+            "set stream.{stream}.shards = {shards}, or remove the key, before you restart a relay"
         ));
     }
     Ok(())

@@ -1,53 +1,34 @@
-//! `postbox retire`: a stream that nobody will serve again.
+//! `postbox retire`: deletes the progress of a stream that is no longer needed.
 
-use crate::cli::RetireArgs;
-use crate::commands::agreed;
-use crate::config::Config;
+use super::confirm::Confirm;
+use crate::console;
 use crate::failure::Failure;
-use crate::{database, screen};
+use crate::service::Service;
 
-const REMEDY: &str = "take the stream out of the configuration of its relays and start them anew, then retire it";
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A renamed or removed stream keeps its progress in case it returns. Until you retire it, retention keeps every event that
+the stream has not delivered.
 
-pub(crate) async fn run(config: &Config, args: &RetireArgs) -> Result<(), Failure> {
+Examples:
+  postbox retire old-billing")]
+pub(crate) struct Args {
+    /// The stream's name, as in `postbox status`
+    stream: String,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let stream = &args.stream;
-    let database = match database::with_forgotten(config, stream).await? {
-        Some(database) => database, // also where the stream reads another one now
-        None => database::with_stream(config, stream).await?,
-    };
-    let admin = database.admin()?;
-    let status = admin.status().await?;
-    let shards: Vec<_> = status.iter().filter(|status| status.stream == *stream).collect();
-    let Some(first) = shards.first() else {
-        return Err(
-            Failure::failed(format!("there is no stream {stream}")).remedy("postbox status lists those there are")
-        );
-    };
-    if database.serves(config, stream) {
-        return Err(Failure::failed(format!("stream {stream} is in this configuration")).remedy(REMEDY));
-    }
-    if let Some(owner) = shards.iter().find_map(|shard| shard.owner.as_ref()) {
-        return Err(Failure::failed(format!("relay {owner} serves stream {stream}")).remedy(REMEDY));
-    }
-    let pending = shards.iter().map(|shard| shard.pending).sum::<u64>();
-    let about = if first.pending_is_estimate { "about " } else { "" };
-    agreed(
-        &format!(
-            "Stream {stream} has {about}{pending} events pending. It will not deliver them, its progress is forgotten, \
-             and retention waits for it no longer."
-        ),
-        args.yes,
-    )?;
-    let held = admin.retire(stream).await?;
-    if held > 0 {
-        let give_up = format!("postbox events discard --stream {stream} --state dead,retry,waiting,delayed");
-        let there = format!(", with a configuration that has stream {stream} in {}", database.key());
-        let there = if config.stream.contains_key(stream) { &*there } else { "" }; // here it means another database
-        let what = format!(
-            "stream {stream} holds what was never sent ({held}), and no other stream gets that once it is older than the retention"
-        );
-        let remedy = format!("have it served until that is gone, or give it up: {give_up}{there}");
-        return Err(Failure::failed(what).remedy(remedy));
-    }
-    screen::tell(&format!("stream {stream} is retired"));
+    let plan = service.plan_retire(stream).await?;
+    let about = if plan.pending_is_estimate { "about " } else { "" };
+    args.confirm.ask(&format!(
+        "Stream {stream} has {about}{} events pending, which it will never deliver. Its progress will be deleted, and \
+         retention will no longer wait for it.",
+        plan.pending
+    ))?;
+    service.retire(plan).await?;
+    console::notice(&format!("stream {stream} is retired"));
     Ok(())
 }

@@ -1,24 +1,49 @@
-//! `postbox schema check`: may an event's content change so while services of both versions run?
+//! `postbox schema check`: reports whether two versions of an event can be in use at the same time.
 
-use super::{print, print_json};
-use crate::cli::SchemaCheckArgs;
+use super::output::{Format, print, print_json};
+use crate::compatibility::{Break, Whom, breaks, outside};
 use crate::failure::Failure;
-use crate::schema::{Break, Whom, breaks, outside};
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-pub(crate) fn check(args: &SchemaCheckArgs) -> Result<(), Failure> {
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = "\
+Examples:
+  postbox schema check order.placed.1.json order.placed.2.json")]
+pub(crate) enum Command {
+    /// Check that consumers of either schema version can read events of both
+    Check(Args),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Adding an optional field is compatible. Removing a field, making it required or changing its type is not: use a new event
+type for that. A change that the check cannot judge is reported as unclear, and counts as incompatible.
+
+Examples:
+  postbox schema check order.placed.1.json order.placed.2.json
+  postbox schema check <(git show main:schemas/order.json) schemas/order.json")]
+pub(crate) struct Args {
+    /// The current JSON Schema
+    old: PathBuf,
+    /// The proposed JSON Schema
+    new: PathBuf,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub(crate) fn check(args: &Args) -> Result<(), Failure> {
     let (old, new) = (read(&args.old)?, read(&args.new)?);
     let found = breaks(&old, &new);
-    if args.output.json {
+    if args.format.json {
         print_json(&json!(found))?;
     } else if found.is_empty() {
         print("compatible: consumers of both versions can read events of both\n")?;
     } else {
         print(&found.iter().map(line).collect::<String>())?;
     }
-    for file in outside(&new).into_iter().filter(|_| !args.output.json) {
-        print(&format!("not read: {file}; compare it by itself when it changes\n"))?;
+    for file in outside(&new).into_iter().filter(|_| !args.format.json) {
+        print(&format!("not read: {file}; compare it separately when it changes\n"))?;
     }
     match found.len() {
         0 => Ok(()),
@@ -26,18 +51,18 @@ pub(crate) fn check(args: &SchemaCheckArgs) -> Result<(), Failure> {
             "schema check: {n} {} not compatible",
             if n == 1 { "change is" } else { "changes are" }
         ))
-        .remedy("give the new content an event type of its own, or change it in steps that both versions can read")),
+        .remedy("use a new event type, or make the change in steps that both versions can read")),
     }
 }
 
 /// A schema is an object or a boolean; anything else is some other file.
 fn read(path: &Path) -> Result<Value, Failure> {
-    let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
-    let text = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-    let schema: Value = serde_json::from_slice(&text).map_err(|error| wrong(format!("this is no JSON: {error}")))?;
+    let invalid = |why: String| Failure::usage(format!("{}: {why}", path.display()));
+    let text = std::fs::read(path).map_err(|error| invalid(error.to_string()))?;
+    let schema: Value = serde_json::from_slice(&text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
     match schema {
         Value::Object(_) | Value::Bool(_) => Ok(schema),
-        _ => Err(wrong("this is JSON, and no JSON Schema, which is an object".into())),
+        _ => Err(invalid("not a JSON Schema: expected an object".into())),
     }
 }
 

@@ -1,70 +1,81 @@
-//! `postbox status`: how far each stream is, from its tables; works while no relay runs.
+//! `postbox status`: prints the progress of each stream.
 
-use super::{ask, print, print_json, table};
-use crate::cli::OutputArgs;
-use crate::config::{Config, DeadName, show_duration};
-use crate::database::{self, Database};
+use super::output::{Format, print, print_json, report_errors, table};
+use crate::config::{DeadName, show_duration};
 use crate::failure::Failure;
-use crate::{escape, screen};
+use crate::service::{Partial, Service, ShardStatus};
+use crate::{console, escape};
 use postbox_sources::admin::StreamStatus;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-pub(crate) async fn run(config: &Config, output: OutputArgs) -> Result<(), Failure> {
-    let (told, failed) = ask(database::all(config), async |_, admin| Ok(admin.status().await?)).await;
-    if told.is_empty() {
-        return failed;
-    }
-    let (mut shards, mut unserved) = (Vec::new(), Vec::new());
-    for (database, mut status) in told {
-        let ours = config.stream.keys().filter(|name| database.serves(config, name));
-        unserved.extend(ours.filter(|name| status.iter().all(|shard| shard.stream != **name)));
-        let divided = |stream: &str| status.iter().filter(|shard| shard.stream == stream).count();
-        let refused: Vec<_> = status.iter().map(|s| refusal(config, database, s, divided(&s.stream))).collect();
-        status.iter_mut().zip(refused).for_each(|(s, why)| s.last_error = s.last_error.take().or(why));
-        shards.extend(status.into_iter().map(|status| (database, status)));
-    }
-    if output.json {
-        print_json(&shards.iter().map(|(database, status)| to_json(*database, status)).collect())?;
-        return failed;
-    }
-    if shards.is_empty() {
-        screen::tell("no stream yet: no relay has run on this database; start one with: postbox relay");
-        return failed;
-    }
-    let rows: Vec<_> = shards.iter().map(|(_, status)| row(status)).collect();
-    let words = shards.iter().flat_map(|(database, status)| remarks(config, *database, status));
-    let unserved =
-        unserved.iter().map(|stream| format!("{stream}: no relay has worked for it yet; mend: postbox check\n"));
-    print(&(table(&NAMES, &rows) + &words.chain(unserved).collect::<String>()))?;
-    failed
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Reads the tables, so it works while no relay is running. There is one row per shard.
+
+Columns:
+  RELAY          The relay that holds the lease
+  LAG            Age of the oldest event that is neither published nor dead
+  PENDING        Events that the stream has not reached yet; an estimate above 10,000
+  RETRY          Events that failed and will be retried
+  WAITING        Events behind a failed event of their aggregate
+  DELAYED        Events that are scheduled for later
+  REPLAY         Replayed events that are not sent yet
+  OLDEST HELD    Age of the oldest event in RETRY or WAITING
+  DEAD           Events that need an operator; OLDEST DEAD is the age of the oldest
+  LAST SETTLED   Time since the stream last recorded progress
+  OLDEST BIN     PostgreSQL: age of the oldest retained partition; up to 1.5 times the retention is normal
+
+Examples:
+  postbox status
+  postbox status --json | jq '.[].oldest_unpublished_s'")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    format: Format,
 }
 
-/// Why no relay of this configuration serves the stream, which has so many shards.
-pub(super) fn refusal(config: &Config, database: Database<'_>, status: &StreamStatus, shards: usize) -> Option<String> {
-    let stream = &status.stream;
-    let configured = config.stream.get(stream).filter(|_| database.serves(config, stream))?.shards?;
-    (usize::from(configured) != shards && status.owner.is_none()).then(|| {
-        format!("it has {shards} shards, and stream.{stream}.shards is {configured}, so that no relay takes it: set the key to {shards}, or leave it out; or postbox reshard {stream} {configured}")
-    })
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    let Partial { value, errors } = service.status().await;
+    match value {
+        None => {}
+        Some(status) if args.format.json => print_json(&status.shards.iter().map(to_json).collect())?,
+        Some(status) if status.shards.is_empty() => {
+            console::notice("no stream yet: no relay has run on this database; start one with `postbox relay`");
+        }
+        Some(status) => {
+            let rows: Vec<_> = status.shards.iter().map(|shard| row(&shard.status)).collect();
+            let mut text = table(&NAMES, &rows);
+            text.extend(status.shards.iter().flat_map(remarks));
+            for stream in status.unstarted {
+                text += &format!("{stream}: no relay has started this stream yet; hint: run `postbox check`\n");
+            }
+            print(&text)?;
+        }
+    }
+    report_errors(errors)
 }
 
-/// What the table has no room for.
-fn remarks(config: &Config, database: Database<'_>, status: &StreamStatus) -> Vec<String> {
-    let (name, stream) = (name(status), &status.stream);
+/// The lines below the table.
+fn remarks(ShardStatus { database, status }: &ShardStatus<'_>) -> Vec<String> {
+    let (name, stream, source) = (name(status), &status.stream, database.section);
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
-    let waits = status.retention_waits(database.section.retention).map(|waits| {
-        let waits = roughly(waits);
-        format!("{name}: retention has waited for it for {waits}: it has not passed older events; mend: a relay that serves it, or postbox retire {stream}\n")
+    let retention = status.retention_waits(source.retention).map(roughly).map(|time| {
+        format!(
+            "{name}: retention has waited {time} for this stream to deliver older events; \
+             hint: start its relay, or run `postbox retire {stream}`\n"
+        )
     });
-    let dead = status.oldest_dead.filter(|age| *age > database.section.retention).map(|age| {
-        // A stream that halts has no relay at work that would give it up.
-        let halts = config.stream.get(stream).is_some_and(|stream| stream.dead == DeadName::Halt);
-        let or = database.section.dead_retention.filter(|_| !halts).map(|time| format!(", at most for {}", roughly(time))).unwrap_or_default();
-        let age = roughly(age);
-        format!("{name}: an event of {age} ago is dead, and stays until you decide on it{or}: postbox events list --stream {stream} --state dead\n")
+    let dead = status.oldest_dead.filter(|age| *age > source.retention).map(roughly).map(|age| {
+        // A halted stream has no active relay, so `dead_retention` does not apply.
+        let halts = database.stream(stream).is_some_and(|stream| stream.dead == DeadName::Halt);
+        let limit = source.dead_retention.filter(|_| !halts).map(|time| format!(", at most for {}", roughly(time)));
+        format!(
+            "{name}: an event written {age} ago is dead, and is kept until you retry or discard it{}; \
+             hint: run `postbox events list --stream {stream} --state dead`\n",
+            limit.unwrap_or_default()
+        )
     });
-    error.into_iter().chain(waits).chain(dead).collect()
+    error.into_iter().chain(retention).chain(dead).collect()
 }
 
 const NAMES: [&str; 13] = [
@@ -115,14 +126,14 @@ fn age(age: Option<Duration>) -> String {
     show_duration(if age < Duration::from_secs(1) { age } else { Duration::from_secs(age.as_secs()) })
 }
 
-/// Whole days, hours or minutes, where there are several.
+/// Rounds down to the largest unit that fits at least twice.
 fn roughly(age: Duration) -> String {
     let seconds = age.as_secs();
     let unit = [86_400, 3_600, 60].into_iter().find(|unit| seconds >= 2 * unit).unwrap_or(1);
     show_duration(Duration::from_secs(seconds - seconds % unit))
 }
 
-fn to_json(database: Database<'_>, status: &StreamStatus) -> Value {
+fn to_json(ShardStatus { database, status }: &ShardStatus<'_>) -> Value {
     let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
     json!({
         "source": database.name,

@@ -1,58 +1,38 @@
-//! `postbox trace`: "did we publish event X, and when?"
+//! `postbox trace`: shows whether and when an event was published.
 
-use super::{ask, print, print_json, table};
-use crate::cli::TraceArgs;
-use crate::config::Config;
-use crate::database;
+use super::output::{Format, print, print_json, table};
 use crate::failure::Failure;
-use postbox_sources::AnyAdmin;
+use crate::service::{ErrorKind, Service};
 use postbox_sources::admin::Trace;
 use serde_json::json;
 
-pub(crate) async fn run(config: &Config, args: &TraceArgs) -> Result<(), Failure> {
-    let id = args.event_id.to_string();
-    let (told, failed) = ask(database::all(config), async |_, admin| told(config, &admin, &id).await).await;
-    let traces: Vec<Trace> = told.into_iter().flat_map(|(_, traces)| traces).collect();
-    if traces.is_empty() {
-        failed?; // it may be there
-    }
-    if args.output.json {
-        print_json(&json!(traces))?;
-    }
-    if traces.is_empty() {
-        return Err(unknown(args.event_id));
-    }
-    if args.output.json {
-        return Ok(());
-    }
-    print(&shown(&traces))
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  postbox trace 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b")]
+pub(crate) struct Args {
+    /// The event's UUID, from the `event_id` column or header
+    #[arg(value_name = "EVENT_ID")]
+    event_id: uuid::Uuid,
+    #[command(flatten)]
+    format: Format,
 }
 
-/// What the tables tell, and which streams leave the event out, as their routes are now: to the tables it is published there,
-/// and it may have been sent while other routes were in force, so the times stay.
-pub(super) async fn told(config: &Config, admin: &AnyAdmin, id: &str) -> Result<Vec<Trace>, Failure> {
-    let mut traces = admin.trace(id).await?;
-    if config.stream.values().all(|stream| stream.routes.iter().all(|rule| !rule.ignore)) {
-        return Ok(traces);
+pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    match service.trace(args.event_id).await {
+        Ok(traces) if args.format.json => print_json(&json!(traces)),
+        Ok(traces) => print(&render(&traces)),
+        Err(error) => {
+            if args.format.json && error.kind == ErrorKind::EventNotFound {
+                print_json(&json!([]))?;
+            }
+            Err(error.into())
+        }
     }
-    let Some(event) = admin.show(id).await? else { return Ok(traces) };
-    let ignored = |trace: &Trace| {
-        let stream = config.stream.get(&trace.stream);
-        stream.is_some_and(|s| s.ignores(&event.aggregate_type, &event.event_type, event.destination.as_deref()))
-    };
-    for trace in traces.iter_mut().filter(|trace| trace.state == "published" && ignored(trace)) {
-        trace.state = "ignored".into();
-    }
-    Ok(traces)
 }
 
-pub(super) fn unknown(event_id: uuid::Uuid) -> Failure {
-    Failure::unwell(format!("no event {event_id} is in the outbox"))
-        .remedy("it was never committed, or it was published longer ago than events are kept")
-}
-
-/// One line for each stream.
-pub(super) fn shown(traces: &[Trace]) -> String {
+/// A table with one row per stream.
+pub(super) fn render(traces: &[Trace]) -> String {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
     let rows: Vec<Vec<String>> = traces
         .iter()

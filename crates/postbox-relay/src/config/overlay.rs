@@ -1,5 +1,5 @@
-//! One table out of a file and the environment, in which every value still knows where it came from: values of the
-//! file keep their place in it, values of the environment get a place behind the file's end.
+//! Applies environment variables to the parsed file, and remembers the origin of each value for error messages.
+//! Values from the file keep their span. The n-th variable gets an artificial span n bytes past the end of the file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +17,7 @@ pub(super) struct Variables(Vec<Variable>);
 struct Variable {
     name: String,
     value: String,
-    /// Its value was refused as a string: read as a TOML value (a number, a list, ..) instead.
+    /// The key does not accept a string, so the value is parsed as TOML, for example as a number or a list.
     typed: bool,
 }
 
@@ -46,13 +46,13 @@ impl Variables {
         }
     }
 
-    /// Has the variable at this span read as a TOML value from now on; false when it was already, or is none.
+    /// Marks the variable at this span as typed. Returns false if it already was, or if the span is in the file.
     pub(super) fn retype(&mut self, span: &Range<usize>, length: usize) -> bool {
         let variable = span.start.checked_sub(length + 1).and_then(|n| self.0.get_mut(n));
         variable.is_some_and(|variable| !std::mem::replace(&mut variable.typed, true))
     }
 
-    /// Lays the variables over the table of a file of `length` bytes.
+    /// Applies the variables to the table of a file of `length` bytes.
     pub(super) fn apply<'a>(&'a self, table: &mut DeTable<'a>, length: usize) {
         for (n, variable) in self.0.iter().enumerate() {
             let span = length + 1 + n..length + 2 + n;
@@ -72,7 +72,7 @@ impl Variable {
     fn value(&self, span: &Range<usize>) -> DeValue<'_> {
         let typed = self.typed.then(|| DeValue::parse(&self.value).ok()).flatten();
         match typed {
-            Some(value) => moved(value.into_inner(), span),
+            Some(value) => with_span(value.into_inner(), span),
             None => DeValue::String(self.value.as_str().into()),
         }
     }
@@ -82,7 +82,7 @@ fn name<'a>(text: &str, span: &Range<usize>) -> Spanned<DeString<'a>> {
     Spanned::new(span.clone(), text.to_owned().into())
 }
 
-/// The table of that name inside; made when it is not there, or is something else.
+/// Returns the nested table. Creates it if the key is missing or holds another type.
 fn sub_table<'t, 'a>(table: &'t mut DeTable<'a>, section: &str, span: &Range<usize>) -> &'t mut DeTable<'a> {
     if !table.get(section).is_some_and(|value| value.get_ref().is_table()) {
         table.remove(section);
@@ -90,13 +90,13 @@ fn sub_table<'t, 'a>(table: &'t mut DeTable<'a>, section: &str, span: &Range<usi
     }
     match table.get_mut(section).map(Spanned::get_mut) {
         Some(DeValue::Table(inner)) => inner,
-        _ => unreachable!("a table of this name was just seen or put there"),
+        _ => unreachable!("the table was found or inserted above"),
     }
 }
 
-/// The value with all inside it at one place.
-fn moved<'a>(value: DeValue<'a>, span: &Range<usize>) -> DeValue<'a> {
-    let respan = |value: Spanned<DeValue<'a>>| Spanned::new(span.clone(), moved(value.into_inner(), span));
+/// Assigns one span to a value and all its children.
+fn with_span<'a>(value: DeValue<'a>, span: &Range<usize>) -> DeValue<'a> {
+    let respan = |value: Spanned<DeValue<'a>>| Spanned::new(span.clone(), with_span(value.into_inner(), span));
     match value {
         DeValue::Array(items) => DeValue::Array(items.into_iter().map(respan).collect()),
         DeValue::Table(items) => {

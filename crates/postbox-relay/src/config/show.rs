@@ -1,22 +1,23 @@
-//! `postbox config print`: the values in force, defaults included, secrets masked.
+//! Renders the effective configuration for `postbox config print`, with defaults filled in and secrets masked.
 
-use super::load::{ConfigError, overlaid};
-use super::units::mask_url;
-use super::{DEFAULT_TOML, DEFAULT_URL};
+use super::error::ConfigError;
+use super::load::overlaid;
+use super::reference::DEFAULT_TOML;
+use super::secret::mask_url;
+use super::settings::DEFAULT_URL;
+use postbox_sinks::registry::SinkType;
 use std::collections::BTreeMap;
 use std::path::Path;
 use toml::{Table, Value};
 
-/// What a key's name ends with when its value is nobody's business. A test holds it against the types.
+/// Suffixes of secret keys. A test checks that they cover every value that `Debug` hides.
 const SECRET: [&str; 6] = ["password", "secret", "token", "key", "authorization", "dead_webhook"];
-/// What names a place, though it ends like a secret.
-const PLACE: [&str; 2] = ["_file", "_path"];
 
-/// The configuration in force as a file. The tables of sinks that a stream does not use are left out.
-///
-/// # Errors
-/// As [`super::load`].
-pub(crate) fn shown(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<String, ConfigError> {
+/// The effective configuration as TOML, without unused sink tables.
+pub(crate) fn effective_toml(
+    file: Option<&Path>,
+    environment: &BTreeMap<String, String>,
+) -> Result<String, ConfigError> {
     let mut given = overlaid(file, environment)?;
     let mut defaults: Table = DEFAULT_TOML.parse().expect("a test reads the default file");
     if let (Some(Value::Table(streams)), Some(Value::Table(known))) =
@@ -32,7 +33,7 @@ pub(crate) fn shown(file: Option<&Path>, environment: &BTreeMap<String, String>)
     }
     merge(&mut defaults, given);
     let mut config = defaults;
-    // One that no stream reads is not in force.
+    // `[source]` has no effect if no stream reads it.
     if config["stream"].as_table().is_some_and(|streams| streams.values().all(|stream| stream.get("source").is_some()))
     {
         config.remove("source");
@@ -47,10 +48,10 @@ pub(crate) fn shown(file: Option<&Path>, environment: &BTreeMap<String, String>)
         streams.iter_mut().for_each(|(_, stream)| leave_out_unused(stream));
     }
     mask("", &mut config);
-    Ok(toml::to_string_pretty(&config).expect("a table has a form in TOML"))
+    Ok(toml::to_string_pretty(&config).expect("a TOML table serializes"))
 }
 
-/// Lays `over` on top; lists are replaced whole.
+/// Merges `over` into `under`. Lists are replaced, not merged.
 fn merge(under: &mut Table, over: Table) {
     for (key, value) in over {
         match (under.get_mut(&key), value) {
@@ -63,7 +64,7 @@ fn merge(under: &mut Table, over: Table) {
 fn leave_out_unused(stream: &mut Value) {
     let Value::Table(stream) = stream else { return };
     let sink = stream.entry("sink").or_insert_with(|| "stdout".into()).as_str().unwrap_or_default().to_owned();
-    stream.retain(|key, value| !value.is_table() || key == "retry" || *key == sink);
+    stream.retain(|key, _| SinkType::named(key).is_none() || *key == sink);
 }
 
 fn mask(key: &str, table: &mut Table) {
@@ -72,7 +73,7 @@ fn mask(key: &str, table: &mut Table) {
     }
 }
 
-/// Paths and queries of webhooks often are secrets.
+/// Masks the path and query of an HTTP URL, which often contain a token.
 fn origin(url: &str) -> String {
     let url = mask_url(url);
     let host = url.find("://").map_or(0, |at| at + 3);
@@ -84,8 +85,8 @@ fn origin(url: &str) -> String {
 
 fn mask_value(key: &str, value: &mut Value) {
     let key = key.to_lowercase();
-    let free = key.contains(".options."); // a sink's free options: what they hold is unknown
-    let secret = free || SECRET.iter().any(|end| key.ends_with(end)) && !PLACE.iter().any(|end| key.ends_with(end));
+    let free = key.contains(".options."); // a sink's free-form options may contain anything
+    let secret = free || SECRET.iter().any(|end| key.ends_with(end));
     match value {
         Value::Table(table) => mask(&key, table),
         Value::Array(items) => items.iter_mut().for_each(|item| mask_value(&key, item)),

@@ -1,38 +1,58 @@
-//! The default file is the reference, so it may not drift from the code; and what is wrong is named with its place.
+//! Checks the default file against the code, and the errors for invalid configurations.
 
 use super::load::parse;
+use super::reference::{Entry, entries};
 use super::*;
+use postbox_sinks::registry::SinkType;
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
-/// Every key that holds a secret is masked, whichever is added later: a value that Debug hides must not be printed.
+fn sink_of(table: &str) -> Option<SinkType> {
+    SinkType::named(table.strip_prefix("stream.main.")?)
+}
+
+/// The tables of the default file, without the sinks that this build lacks.
+fn tables() -> impl Iterator<Item = &'static str> {
+    let headers = entries().into_iter().filter(|entry| entry.setting.is_none());
+    headers.map(|entry| entry.table).filter(|table| sink_of(table).is_none_or(SinkType::is_built))
+}
+
+/// A table with the chosen keys of the default file uncommented.
+fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
+    let lines = entries().into_iter().filter_map(|Entry { table: name, setting, description }| {
+        let (key, value) = setting?;
+        (name == table && choose(key, &description)).then(|| format!("{key} = {value}\n"))
+    });
+    let sink = sink_of(table).map(|sink| format!("[stream.main]\nsink = {:?}\n", sink.name()));
+    format!("{}[{table}]\n{}", sink.unwrap_or_default(), lines.collect::<String>())
+}
+
+/// Covers future keys too: a value that `Debug` hides must be masked by `postbox config print`.
 #[cfg(all(feature = "kafka", feature = "webhook"))]
 #[test]
 fn what_a_type_hides_is_not_printed_either() {
     let mut hidden = 0;
-    let sections = ["source", "sources.billing", "relay", "http", "heartbeat", "stream.main", "stream.main.kafka"];
-    for section in sections.into_iter().chain(["stream.main.webhook"]) {
-        let (sink, needed) = match section.rsplit_once('.') {
-            Some((_, "kafka")) => ("kafka", "brokers = \"127.0.0.1:9092\"\n"),
-            Some((_, "webhook")) => ("webhook", ""),
-            _ => ("stdout", ""),
-        };
-        for key in known_keys(section) {
-            let needed = if key == "brokers" { "" } else { needed };
-            let text = format!("[{section}]\n{key} = \"canary\"\n{needed}");
-            let text = if sink == "stdout" { text } else { format!("[stream.main]\nsink = \"{sink}\"\n{text}") };
+    for table in tables() {
+        for key in known_keys(table) {
+            let required = table_with(table, |other, about| about.starts_with("Required.") && other != key);
+            let text = format!("{required}{key} = \"canary\"\n");
             let Ok(config) = read(&text, &[]) else { continue };
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), &text).unwrap();
             if !format!("{config:?}").contains("canary") {
                 hidden += 1;
-                assert!(!shown(Some(file.path()), &BTreeMap::new()).unwrap().contains("canary"), "{section}.{key}");
+                assert!(
+                    !effective_toml(Some(file.path()), &BTreeMap::new()).unwrap().contains("canary"),
+                    "{table}.{key}"
+                );
             }
         }
     }
-    assert!(hidden >= 3, "{hidden}"); // passwords of database and Kafka, the secret of webhooks
+    assert!(hidden >= 5, "{hidden}");
 }
 
-fn read(text: &str, environment: &[(&str, &str)]) -> Result<Config, ConfigError> {
+fn read(text: &str, environment: &[(&str, &str)]) -> Result<Settings, ConfigError> {
     let environment = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
     parse(text, Path::new("postbox.toml"), &environment)
 }
@@ -44,29 +64,27 @@ fn refused(text: &str, environment: &[(&str, &str)]) -> String {
 
 #[test]
 fn the_default_file_equals_the_codes_defaults() {
-    let default = format!("{:#?}", Config::default());
+    let default = format!("{:#?}", Settings::default());
     assert_eq!(format!("{:#?}", read(DEFAULT_TOML, &[]).unwrap()), default);
     assert_eq!(format!("{:#?}", read("", &[]).unwrap()), default);
 }
 
 #[test]
 fn the_default_file_names_every_key() {
-    let sections = ["source", "relay", "http", "heartbeat", "schemas", "stream.main", "stream.main.retry"];
-    for section in sections {
-        let text = DEFAULT_TOML.split_once(&format!("\n[{section}]")).expect(section).1;
-        let text = text.split("\n[").next().unwrap();
-        for key in known_keys(section) {
-            let named = |line: &str| line.trim_start_matches("# ").starts_with(&format!("{key} = "));
-            let table = DEFAULT_TOML.contains(&format!("[{section}.{key}]"));
-            assert!(table || text.lines().any(named), "{section}.{key} is not in the default file");
+    // `[sources.billing]` refers to the keys of `[source]`.
+    for table in tables().filter(|table| *table != "sources.billing") {
+        let text = table_with(table, |_, _| true);
+        for key in known_keys(table) {
+            let is_table = key == "stdout" || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
+            assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");
         }
     }
 }
 
-/// As the error for an unknown key lists them.
+/// The keys that the error for an unknown key lists.
 fn known_keys(section: &str) -> Vec<String> {
     let error = refused(&format!("[{section}]\nno_such_key_at_all = 1\n"), &[]);
-    let known = error.split_once("known here: ").expect(&error).1;
+    let known = error.split_once("expected one of: ").expect(&error).1;
     known.split(", ").map(str::to_owned).collect()
 }
 
@@ -77,87 +95,61 @@ fn what_is_printed_is_in_force_and_holds_no_secret() {
         .into();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "[stream.orders]\nsink = \"stdout\"\ndead = \"block\"\n").unwrap();
-    let printed = shown(Some(file.path()), &environment).unwrap();
+    let printed = effective_toml(Some(file.path()), &environment).unwrap();
     assert!(printed.contains("lease = \"20s\"") && printed.contains("password = \"***\""), "{printed}");
     let again = format!("{:?}", read(&printed, &[]).unwrap());
-    assert_eq!(again, format!("{:?}", load(Some(file.path()), &environment).map(with_url).unwrap()));
+    assert_eq!(again, format!("{:?}", Settings::load(Some(file.path()), &environment).map(with_url).unwrap()));
     assert!(printed.contains("[stream.orders]") && !printed.contains("[stream.main"), "{printed}");
     assert!(!printed.contains("word\""), "{printed}");
 }
 
-fn with_url(mut config: Config) -> Config {
+fn with_url(mut config: Settings) -> Settings {
     config.source.url = Some(config.source.url());
     config
 }
 
-/// The lines of a sink's commented table, in force.
-#[cfg(all(feature = "kafka", feature = "webhook"))]
-fn sink_table(sink: &str) -> Vec<&'static str> {
-    let start = format!("# [stream.main.{sink}]");
-    let lines = DEFAULT_TOML.lines().skip_while(|line| !line.starts_with(&start)).take_while(|line| !line.is_empty());
-    lines.map(|line| line.strip_prefix("# ").unwrap()).collect()
-}
-
-#[cfg(all(feature = "kafka", feature = "webhook"))]
 #[test]
 fn the_sinks_tables_equal_the_codes_defaults() {
-    // What has no default stands there as an example.
-    let examples = [
-        "security",
-        "ca_file",
-        "certificate_file",
-        "key_file",
-        "user",
-        "password",
-        "password_file",
-        "url",
-        "secret",
-        "secret_file",
-    ];
-    let is_example = |line: &&&str| examples.iter().any(|key| line.starts_with(&format!("{key} = ")));
-    for (sink, needed) in [("kafka", "brokers = \"127.0.0.1:9092\""), ("webhook", "")] {
-        let table = sink_table(sink);
-        let written: Vec<&str> = table.iter().filter(|line| !is_example(line)).copied().collect();
-        let shown = |text: &str| {
-            let stream = &read(text, &[]).unwrap().stream["main"];
-            format!("{:#?} {:#?}", stream.kafka, stream.webhook)
-        };
-        assert_eq!(shown(&written.join("\n")), shown(&format!("[stream.main.{sink}]\n{needed}\n")));
-        for key in known_keys(&format!("stream.main.{sink}")) {
-            let named = table.iter().any(|line| line.starts_with(&format!("{key} = ")));
-            assert!(named, "stream.main.{sink}.{key} is not in the default file");
-        }
+    for table in tables() {
+        let parsed = |text: String| format!("{:#?}", read(&text, &[]).unwrap());
+        let documented = table_with(table, |_, about| !about.contains("Default: "));
+        assert_eq!(parsed(documented), parsed(table_with(table, |_, about| about.starts_with("Required."))));
     }
+}
+
+#[test]
+fn the_released_config_converts_without_loss() {
+    for table in tables().filter(|table| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name())))
+    {
+        let text = table_with(table, |_, _| true);
+        // Through JSON, because programs may deserialize `Config` from any format.
+        let json = serde_json::to_value(text.parse::<toml::Table>().unwrap()).unwrap();
+        let released: Config = serde_json::from_value(json).unwrap();
+        assert_eq!(format!("{:#?}", Settings::from(released)), format!("{:#?}", read(&text, &[]).unwrap()));
+    }
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn sink_tables_keep_positions_and_typed_variables() {
+    let error = refused("[stream.main]\n\n[stream.main.kafak]\n", &[]);
+    assert!(error.starts_with("postbox.toml:3: unknown key `kafak` | did you mean `kafka`?"), "{error}");
+    let text = "[stream.main.kafka]\nbrokers = \"localhost:9092\"\n";
+    let error = refused(&format!("{text}usr = \"a\"\n"), &[]);
+    assert!(error.starts_with("postbox.toml:3: unknown key `usr` | did you mean `user`?"), "{error}");
+    let settings = read(text, &[("POSTBOX__STREAM__MAIN__KAFKA__MESSAGE_BYTES_MAX", "50000000")]).unwrap();
+    assert_eq!(settings.stream["main"].event_bytes_limit(), 50_000_000);
 }
 
 #[test]
 fn what_the_default_file_has_commented_out_is_known_too() {
-    // `# key = value` is a key; talk begins with a capital or has no `=`.
-    let mut checked = 0;
-    let mut section = String::new();
-    for line in DEFAULT_TOML.split("\n# [").next().unwrap().lines() {
-        if line.starts_with('[') {
-            section = line.to_owned();
-        }
-        let Some(setting) = line.strip_prefix("# ").filter(|s| s.split_once(" = ").is_some_and(|(k, _)| is_key(k)))
-        else {
-            continue;
-        };
-        if setting.ends_with('[') {
-            continue; // the example of several lines, checked below
-        }
-        read(&format!("{section}\n{setting}\n"), &[]).unwrap_or_else(|error| panic!("{line}: {error}"));
-        checked += 1;
+    for table in tables() {
+        read(&table_with(table, |_, _| true), &[]).unwrap_or_else(|error| panic!("{table}: {error}"));
     }
-    assert!(checked >= 5, "only {checked} commented keys found");
     let example: Vec<&str> = DEFAULT_TOML.lines().skip_while(|line| *line != "# routes = [").collect();
-    let example: Vec<&str> = example.iter().take_while(|l| l.starts_with('#')).map(|l| &l[2..]).collect();
+    let example: Vec<&str> = example.iter().take_while(|l| l.starts_with("# ")).map(|l| &l[2..]).collect();
     let config = read(&format!("[stream.main]\n{}", example.join("\n")), &[]).unwrap();
     assert_eq!(config.stream["main"].routes.len(), 4);
-}
-
-fn is_key(text: &str) -> bool {
-    text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
 }
 
 #[test]
@@ -179,7 +171,7 @@ fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
 #[test]
 fn wrong_values_are_named_with_their_place() {
     let error = refused("[relay]\nlease = \"soon\"\n", &[]);
-    assert!(error.contains("postbox.toml:2: \"soon\" is no duration"), "{error}");
+    assert!(error.contains("postbox.toml:2: \"soon\" is not a duration"), "{error}");
     let error = refused("[relay]\nlease = 30\n", &[]);
     assert!(error.contains("postbox.toml:2:") && error.contains("integer `30`"), "{error}");
     let error = refused("[relay\n", &[]);
@@ -199,7 +191,7 @@ fn names_can_be_seen() {
         "[stream.\"a\\u0000\"]",
         "[stream.\"\\u200B\"]",
     ] {
-        let said = super::load::check(&read(text, &[]).unwrap()).unwrap_err().what;
+        let said = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
         assert!(said.starts_with("relay.name is \"") || said.starts_with("the name of a stream is \""), "{said}");
     }
 }
@@ -222,20 +214,20 @@ fn every_kind_of_key_is_set_by_the_environment() {
     assert_eq!((config.relay.events_max, config.relay.bytes_max), (99, 1 << 20));
     assert_eq!(config.relay.lease, Duration::from_secs(20));
     let main = &config.stream["main"];
-    assert_eq!((main.sink, main.routes[0].topic.as_str(), main.retry.attempts_max), (SinkName::Kafka, "all", 3));
+    assert_eq!((main.sink.name(), main.routes[0].topic.as_str(), main.retry.attempts_max), ("kafka", "all", 3));
 }
 
 #[cfg(feature = "webhook")]
 #[test]
 fn a_webhook_must_time_out_before_its_send() {
     let text = "[relay]\nsend_timeout = \"5s\"\n[stream.main.webhook]\nurl = \"https://example.com\"\n";
-    let said = super::load::check(&read(text, &[]).unwrap()).unwrap_err().what;
+    let said = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
     assert!(said.contains("webhook.timeout") && said.contains("relay.send_timeout"), "{said}");
 }
 
 #[test]
 fn absurd_numbers_are_refused_with_key_and_range() {
-    let wrong = |text: &str| super::load::check(&read(text, &[]).unwrap()).err().map(|error| error.what);
+    let wrong = |text: &str| Settings::validate(&read(text, &[]).unwrap()).err().map(|error| error.what);
     for (section, key, bad, range) in [
         ("source", "retention", &["\"0s\"", "\"3651d\""][..], "1s to 3650d"),
         ("source", "dead_retention", &["\"0s\"", "\"3651d\""], "1s to 3650d"),
@@ -275,7 +267,7 @@ fn a_configuration_made_by_a_program_is_checked_too() {
     config.relay.events_max = 1_000_000_000_000;
     let failure = crate::Runner::new(&config).err().expect("it is refused");
     assert_eq!(failure.code, crate::failure::Code::Usage);
-    assert!(failure.what.contains("relay.events_max is 1000000000000; it can be 1 to 1000000"), "{failure}");
+    assert!(failure.what.contains("relay.events_max is 1000000000000; the allowed range is 1 to 1000000"), "{failure}");
 }
 
 #[test]
@@ -284,7 +276,7 @@ fn the_database_is_named_by_the_key_then_by_database_url() {
     let url = |text: &str, environment: &[(&str, &str)]| {
         std::fs::write(file.path(), text).unwrap();
         let environment = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        load(Some(file.path()), &environment).unwrap().source.url().to_string()
+        Settings::load(Some(file.path()), &environment).unwrap().source.url().to_string()
     };
     let set = "[source]\nurl = \"sqlite:a.db\"\n";
     assert_eq!(url("", &[]), DEFAULT_URL);
@@ -299,7 +291,7 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
     let load = |text: &str, environment: &[(&str, &str)]| {
         std::fs::write(file.path(), text).unwrap();
         let environment = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        load(Some(file.path()), &environment)
+        Settings::load(Some(file.path()), &environment)
     };
     let stream = "[stream.b]\nsink = \"stdout\"\nsource = \"billing\"\n";
     let (both, url) = (format!("[stream.main]\n{stream}"), [("POSTBOX__SOURCES__BILLING__URL", "sqlite:b.db")]);
@@ -326,8 +318,9 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
         let said = format!("{} | {}", error.what, error.remedy);
         assert!(words.iter().all(|word| said.contains(word)), "{said}");
     }
-    // Its last stream may have gone: only the relay cannot do with it, and says what ends the rest.
-    let unread = unread(&load("[sources.billing]\nurl = \"sqlite:b.db\"\n", &[]).unwrap()).unwrap_err();
+    // A source without streams loads, but the relay refuses it.
+    let unread =
+        Settings::refuse_unread_sources(&load("[sources.billing]\nurl = \"sqlite:b.db\"\n", &[]).unwrap()).unwrap_err();
     assert!(
         unread.what == "no stream reads [sources.billing]" && unread.remedy.contains("postbox retire"),
         "{unread:?}"
@@ -335,27 +328,27 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
     // DATABASE_URL is for [source], where a stream reads it; and what is printed can be used again.
     let alone = load(stream, &[url[0], ("DATABASE_URL", "sqlite:a.db")]).unwrap();
     assert!(alone.source.url.is_none());
-    let printed = shown(Some(file.path()), &[(url[0].0.to_owned(), url[0].1.to_owned())].into()).unwrap();
+    let printed = effective_toml(Some(file.path()), &[(url[0].0.to_owned(), url[0].1.to_owned())].into()).unwrap();
     assert!(printed.contains("[sources.billing]") && printed.contains("retention = \"7d\""), "{printed}");
     assert_eq!(format!("{:?}", load(&printed, &[]).unwrap()), format!("{alone:?}"));
 }
 
 #[test]
-fn case_t2_secrets_come_from_files_and_are_not_shown() {
+fn case_t2_secrets_come_from_files_and_are_not_effective_toml() {
     let folder = tempfile::tempdir().unwrap();
     let (config, secret) = (folder.path().join("c.toml"), folder.path().join("secret"));
     std::fs::write(&secret, "p@ss:/%word\n").unwrap();
     let text = format!("[source]\nurl = \"postgres://u@h/d\"\npassword_file = {secret:?}\n");
     std::fs::write(&config, &text).unwrap();
-    let loaded = load(Some(&config), &Default::default()).unwrap();
+    let loaded = Settings::load(Some(&config), &Default::default()).unwrap();
     assert_eq!(loaded.source.password.as_ref().unwrap().expose_secret(), "p@ss:/%word");
     let debug = format!("{loaded:?}");
     assert!(debug.contains("***") && !debug.contains("%word"), "{debug}");
     std::fs::write(&config, format!("{text}password = \"other\"\n")).unwrap();
-    let error = load(Some(&config), &Default::default()).unwrap_err();
+    let error = Settings::load(Some(&config), &Default::default()).unwrap_err();
     assert_eq!(error.what, "source.password and source.password_file are both set");
     std::fs::write(&config, "[source]\npassword_file = \"/nowhere/pw\"\n").unwrap();
-    assert!(load(Some(&config), &Default::default()).unwrap_err().what.contains("/nowhere/pw"));
+    assert!(Settings::load(Some(&config), &Default::default()).unwrap_err().what.contains("/nowhere/pw"));
     // A secret where something else is expected is not shown by the error either.
     let error = refused("[source.password]\na = 1\n", &[("POSTBOX__RELAY", "p@ss:/%word")]);
     assert!(!error.contains("word"), "{error}");

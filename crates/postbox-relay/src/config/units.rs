@@ -1,12 +1,11 @@
-//! The secrets of the configuration, which show themselves to nobody; and its units.
+//! Deserializers for durations and sizes.
 
 pub(crate) use postbox_sinks::units::{duration, show_duration, show_size, size};
-use secrecy::{ExposeSecret, SecretString};
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
-/// Where a stream begins: "oldest", "now", or so long ago.
+/// Where a stream begins: "oldest", "now", or an age.
 ///
 /// # Errors
 /// The text is none of these.
@@ -19,130 +18,12 @@ pub(crate) fn beginning<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Dur
     }
 }
 
-/// A duration that may be left out.
+/// An optional duration.
 pub(crate) fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     duration(from).map(Some)
 }
 
-/// A size that may be left out.
+/// An optional size.
 pub(crate) fn some_size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
     size(from).map(Some)
-}
-
-/// A value that may be read by the code that needs it and is `***` for everybody else: logs and errors.
-#[derive(Clone, Deserialize)]
-#[serde(from = "String")]
-pub struct Secret(SecretString);
-
-impl Secret {
-    /// The value itself; the name is long so that each use stands out.
-    pub fn expose_secret(&self) -> &str {
-        self.0.expose_secret()
-    }
-}
-
-impl From<String> for Secret {
-    fn from(value: String) -> Secret {
-        Secret(value.into())
-    }
-}
-
-impl From<&str> for Secret {
-    fn from(value: &str) -> Secret {
-        Secret(value.into())
-    }
-}
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("***")
-    }
-}
-
-/// A database URL: the password in it is a secret, the rest is shown.
-#[derive(Clone, Deserialize)]
-#[serde(from = "String")]
-pub struct DatabaseUrl(Secret);
-
-impl DatabaseUrl {
-    /// The URL with its password.
-    pub fn expose_secret(&self) -> &str {
-        self.0.expose_secret()
-    }
-}
-
-impl From<String> for DatabaseUrl {
-    fn from(value: String) -> DatabaseUrl {
-        DatabaseUrl(value.into())
-    }
-}
-
-impl From<&str> for DatabaseUrl {
-    fn from(value: &str) -> DatabaseUrl {
-        DatabaseUrl(value.into())
-    }
-}
-
-impl std::fmt::Display for DatabaseUrl {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&mask_url(self.expose_secret()))
-    }
-}
-
-impl std::fmt::Debug for DatabaseUrl {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{self}")
-    }
-}
-
-/// Hides the password of a URL or of a keyword string, also of one too odd to parse: whatever stands between the
-/// user's colon and the last `@` goes, and all from a `password=` on, since a quoted value may hold anything.
-pub(super) fn mask_url(url: &str) -> String {
-    let (shown, cut) = match password_key(url) {
-        Some(at) => (&url[..at], "password=***"),
-        None => (url, ""),
-    };
-    let Some((scheme, rest)) = shown.split_once("://") else { return format!("{shown}{cut}") };
-    match rest.rsplit_once('@') {
-        Some((user, host)) => match user.split_once(':') {
-            Some((name, _)) => format!("{scheme}://{name}:***@{host}{cut}"),
-            None => format!("{scheme}://{user}@{host}{cut}"),
-        },
-        // Behind the cut there may be an `@` that makes what is before it a password.
-        None if !cut.is_empty() && rest.contains(':') => {
-            format!("{scheme}://{}:***{cut}", rest.split(':').next().unwrap_or_default())
-        }
-        None => format!("{scheme}://{rest}{cut}"),
-    }
-}
-
-/// Where a `password=` parameter begins.
-fn password_key(text: &str) -> Option<usize> {
-    let lower = text.to_ascii_lowercase();
-    let begins = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
-    lower.match_indices("password").map(|(at, _)| at).find(begins)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn case_t2_no_password_is_shown_however_odd() {
-        for (url, shown) in [
-            ("postgres://u:p%40ss@h:5432/db", "postgres://u:***@h:5432/db"),
-            ("postgres://u:p@ss:/%word@h/db", "postgres://u:***@h/db"),
-            ("postgres://u@h/db", "postgres://u@h/db"),
-            ("postgres://u:mypassword@h/db", "postgres://u:***@h/db"),
-            ("postgres://h/db?user=u&password=p@x", "postgres://h/db?user=u&password=***"),
-            ("postgres://h:1/db?password=p@x", "postgres://h:***password=***"),
-            ("host=h password='p@ss:/%word' user=u", "host=h password=***"),
-            ("sqlite:postbox.db", "sqlite:postbox.db"),
-        ] {
-            let url = DatabaseUrl::from(url);
-            assert_eq!(url.to_string(), shown);
-            assert_eq!(format!("{url:?}"), shown);
-        }
-        assert_eq!(format!("{:?}", Secret::from("p@ss:/%word")), "***");
-    }
 }

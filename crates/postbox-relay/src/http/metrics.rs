@@ -1,8 +1,8 @@
 //! `/metrics`, in Prometheus's text format. What the database knows is as old as its last answer, however often it is read.
 //! Labels are bounded: stream, shard and sink, never a key or an id.
 
-use super::{Arc, CONTENT_TYPE, IntoResponse, State, Watch};
-use crate::watch::{Seen, Served, locked};
+use super::{Arc, CONTENT_TYPE, IntoResponse, Monitor, State};
+use crate::monitor::{Seen, Served, locked};
 use postbox_engine::{Counters, Histogram, Snapshot, SourceMeter};
 use postbox_sources::admin::StreamStatus;
 use prometheus_client::collector::Collector;
@@ -89,8 +89,8 @@ struct Own<'a> {
 }
 
 impl Own<'_> {
-    fn all(watches: &[Watch]) -> Vec<Own<'_>> {
-        let shards = watches.iter().flat_map(|watch| &watch.served).flat_map(|served| {
+    fn all(monitors: &[Monitor]) -> Vec<Own<'_>> {
+        let shards = monitors.iter().flat_map(|watch| &watch.served).flat_map(|served| {
             let shards = served.counters.shards().into_iter();
             shards.map(move |(shard, counters)| (served, shard, counters))
         });
@@ -109,7 +109,7 @@ impl Own<'_> {
 
 /// What a database told, and which one it was.
 struct Database<'a> {
-    watch: &'a Watch,
+    watch: &'a Monitor,
     seen: Seen,
 }
 
@@ -150,15 +150,15 @@ fn age(age: Option<Duration>) -> f64 {
     age.unwrap_or_default().as_secs_f64()
 }
 
-pub(super) async fn metrics(State(watches): State<Arc<[Watch]>>) -> impl IntoResponse {
+pub(super) async fn metrics(State(monitors): State<Arc<[Monitor]>>) -> impl IntoResponse {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(Scrape(watches)));
+    registry.register_collector(Box::new(Scrape(monitors)));
     let mut text = String::new();
     prometheus_text::encode(&mut text, &registry).expect("a string takes any text");
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
-struct Scrape(Arc<[Watch]>);
+struct Scrape(Arc<[Monitor]>);
 
 impl std::fmt::Debug for Scrape {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

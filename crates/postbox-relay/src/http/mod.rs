@@ -6,7 +6,7 @@ mod metrics;
 
 use crate::config::Listen;
 use crate::failure::Failure;
-use crate::watch::{Reason, Watch};
+use crate::monitor::{Monitor, Reason};
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -58,20 +58,20 @@ async fn first_free() -> Result<TcpListener, Failure> {
 }
 
 /// Answers until the future is dropped.
-pub(crate) async fn serve(listener: TcpListener, watches: Arc<[Watch]>) {
+pub(crate) async fn serve(listener: TcpListener, monitors: Arc<[Monitor]>) {
     let routes = Router::new()
         .route("/metrics", get(metrics::metrics))
         .route("/readyz", get(readyz))
         .route("/livez", get(async || "the relay runs\n"))
-        .with_state(watches);
+        .with_state(monitors);
     if let Err(error) = axum::serve(few::Few::new(listener, CONNECTIONS_MAX), routes).await {
         tracing::warn!(%error, "HTTP has ended");
     }
 }
 
 /// 200, or 503 with one reason for each stream whose events do not flow.
-async fn readyz(State(watches): State<Arc<[Watch]>>) -> impl IntoResponse {
-    let reasons: Vec<Reason> = watches.iter().flat_map(|watch| watch.seen().reasons).collect();
+async fn readyz(State(monitors): State<Arc<[Monitor]>>) -> impl IntoResponse {
+    let reasons: Vec<Reason> = monitors.iter().flat_map(|watch| watch.seen().reasons).collect();
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let text = format!("{:#}\n", serde_json::json!({ "ready": reasons.is_empty(), "reasons": reasons }));
     (status, [(CONTENT_TYPE, "application/json")], text)

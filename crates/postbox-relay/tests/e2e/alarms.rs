@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 const RULES: &str = include_str!("../../../../deploy/alerts/postbox.yml");
-const GUIDE: &str = include_str!("../../../../docs/guide/relay.md");
+const GUIDE: &str = include_str!("../../../../docs/reference/metrics.md");
 const RECOVERY: &str = include_str!("../../../../docs/guide/recovery.md");
 
 #[test]
@@ -43,8 +43,7 @@ fn alarms_and_guide_name_the_metrics_that_are_exported() {
     let rules: String = RULES.lines().filter(|line| !line.trim().starts_with('#')).collect::<Vec<_>>().join("\n");
     let unknown: Vec<_> = names(&rules).into_iter().filter(|name| !exported.contains(name)).collect();
     assert!(unknown.is_empty(), "no relay exports {unknown:?}");
-    let watching = GUIDE.split("\n## Watching it\n").nth(1).unwrap().split("\n## ").next().unwrap();
-    let told: BTreeSet<&str> = names(watching).into_iter().collect();
-    assert_eq!(told, exported, "docs/guide/relay.md lists them");
+    let told: BTreeSet<&str> = names(GUIDE).into_iter().collect();
+    assert_eq!(told, exported, "docs/reference/metrics.md lists them");
     relay.stop();
 }

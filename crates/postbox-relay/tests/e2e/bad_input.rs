@@ -32,7 +32,7 @@ fn a_wrong_url_names_the_place_and_what_to_look_at() {
     let folder = Folder::new().env("DATABASE_URL", &format!("postgres://me:s3cret@{nobody}/shop"));
     checked(&folder, 1, &unreachable);
     let relay = folder.relay(&[]);
-    let line = relay.stderr.wait_for("the source is out"); // and goes on trying
+    let line = relay.stderr.wait_for("source unavailable"); // and goes on trying
     assert!(unreachable.iter().all(|word| line.contains(word)) && !line.contains("s3cret"), "{line}");
     relay.stop();
 
@@ -42,11 +42,11 @@ fn a_wrong_url_names_the_place_and_what_to_look_at() {
     checked(&Folder::new().env("DATABASE_URL", &plain), 1, &["does not support TLS", "sslmode=disable"]);
     let nowhere = Folder::new().env("DATABASE_URL", "sqlite:/no/such/folder/shop.db");
     checked(&nowhere, 1, &["/no/such/folder/shop.db", "postbox migrate"]);
-    nowhere.run(&["migrate"]).failed_with(1, &["/no/such/folder/shop.db", "Correct the path"]);
+    nowhere.run(&["migrate"]).failed_with(1, &["/no/such/folder/shop.db", "correct the path"]);
     nowhere.ended_relay(&[]).failed_with(1, &["/no/such/folder/shop.db"]);
     let folder = Folder::new().env("DATABASE_URL", "sqlite:text.db");
     std::fs::write(folder.file("text.db"), "no database. ".repeat(100)).unwrap();
-    folder.ended_relay(&[]).failed_with(1, &["text.db", "no SQLite database", "Correct the path"]);
+    folder.ended_relay(&[]).failed_with(1, &["text.db", "not a SQLite database", "correct the path"]);
     let folder = Folder::new().env("DATABASE_URL", "sqlite:pipe.db");
     let made = std::process::Command::new("mkfifo").arg(folder.file("pipe.db")).status().unwrap();
     assert!(made.success());

@@ -160,7 +160,7 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
                 "stream.main",
                 "(h:9092)",
                 "set security = \"ssl\"",
-                "security = \"plaintext\" if plain text is really meant",
+                "security = \"plaintext\" if you accept unencrypted traffic",
             ],
         ),
         (format!("[stream.main]\n{kafka}\"localhost:9092\"\noptions = {{ no_such = \"1\" }}\n"), &["no_such"]),
@@ -173,7 +173,7 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
             &["stream.main.routes", "\"my shop.\""],
         ),
         ("[stream.main]\nroutes = [{ topic = \"{no_such}\" }]\n".into(), &["stream.main.routes", "{no_such}"]),
-        ("[stream.main]\nroutes = [{ topic = \"t\", ignore = true }]\n".into(), &["stream.main.routes", "take one"]),
+        ("[stream.main]\nroutes = [{ topic = \"t\", ignore = true }]\n".into(), &["stream.main.routes", "remove one"]),
         (
             "[heartbeat]\nevery = \"1m\"\n[stream.main]\nroutes = [{ ignore = true }]\n".into(),
             &["stream.main.routes", "heartbeat"],

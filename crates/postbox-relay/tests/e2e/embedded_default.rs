@@ -119,7 +119,7 @@ fn a_file_that_was_away_is_gone_on_with() {
     let relay = folder.leading_relay();
     let (file, away) = (folder.file("postbox.db"), folder.file("away.db"));
     std::fs::rename(&file, &away).unwrap();
-    relay.stderr.wait_for("no such file");
+    relay.stderr.wait_for("the file does not exist");
     std::fs::rename(&away, &file).unwrap();
     let id = folder.ok(&["publish", "order", "42", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
@@ -135,10 +135,10 @@ fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named() {
     let relay = folder.relay(&[]);
     relay.stderr.wait_for("postbox.db: waiting for the write lock, which another connection holds");
     let migrate = folder.run(&["migrate"]); // it gives up after half a minute
-    migrate.failed_with(1, &["postbox.db", "write lock", "Look for a long transaction"]);
-    relay.stderr.wait_for("the source is out"); // and goes on trying
+    migrate.failed_with(1, &["postbox.db", "write lock", "look for a long transaction"]);
+    relay.stderr.wait_for("source unavailable"); // and goes on trying
     hog.execute_batch("COMMIT").unwrap();
-    relay.stderr.wait_for("the lease is ours");
+    relay.stderr.wait_for("lease acquired");
     relay.stop();
 
     let folder = Folder::new();
@@ -153,7 +153,7 @@ fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named() {
 fn case_l4_sigterm_drains_and_ends_with_0() {
     let folder = Folder::new();
     let relay = folder.relay(&[]);
-    relay.stderr.wait_for("the lease is ours");
+    relay.stderr.wait_for("lease acquired");
     let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout;
     let line = relay.stdout.wait_for(id.trim());
     assert!(line.contains("\"payload\":{\"total\": 10}"), "{line}");
@@ -237,9 +237,9 @@ dd if=/dev/zero of=filler bs=1k 2>/dev/null || true # full again: it fails as ab
 "$1" status || echo 'a relay less, and the same' >&2"#;
     let folder = Folder::new();
     let mut relay = folder.in_a_namespace(SCRIPT);
-    relay.stderr.wait_for("the lease is ours");
+    relay.stderr.wait_for("lease acquired");
     relay.say("fill it");
-    relay.stderr.wait_for("the source is out");
+    relay.stderr.wait_for("source unavailable");
     relay.stderr.wait_for("the disk is full");
     relay.say("write");
     relay.stderr.wait_for("postbox: "); // the writer is told

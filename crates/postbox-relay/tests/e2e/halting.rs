@@ -23,7 +23,7 @@ fn a_dead_event_halts_its_stream_until_it_is_given_up() {
         let elsewhere = folder.file("elsewhere.toml");
         std::fs::write(&elsewhere, "[stream.other]\nsink = \"stdout\"\n").unwrap();
         let retire = ["retire", "main", "--yes", "--config", elsewhere.to_str().unwrap()];
-        folder.run(&retire).failed_with(1, &["has stream main"]);
+        folder.run(&retire).failed_with(1, &["stream main is in use by"]);
         folder.ok(&["events", "discard", &dead, "--yes"]);
         relay.stdout.wait_for(&waits);
         until("it is recorded", || state(&waits) == "published");

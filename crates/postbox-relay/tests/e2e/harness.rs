@@ -140,13 +140,13 @@ impl Folder {
     /// Starts `postbox relay` and waits until it owns its lease.
     pub(crate) fn leading_relay(&self) -> Running {
         let relay = self.relay(&[]);
-        relay.stderr.wait_for("the lease is ours");
+        relay.stderr.wait_for("lease acquired");
         relay
     }
 }
 
 fn relay_has_tried(lines: &[String]) -> bool {
-    lines.iter().any(|line| line.contains("the source is out") || line.contains("mend:") || line.contains("postbox: "))
+    lines.iter().any(|line| line.contains("source unavailable") || line.contains("mend:") || line.contains("postbox: "))
 }
 
 /// How a command ended.

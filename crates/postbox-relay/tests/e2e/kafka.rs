@@ -211,7 +211,7 @@ fn case_o5_what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     let error = trace()["error"].as_str().unwrap().to_owned();
-    let size = format!("its body has {} bytes", big.len() + 2);
+    let size = format!("message body has {} bytes", big.len() + 2);
     assert!(error.contains(&topic) && error.contains(&size), "{error}");
     Reader::new(&broker.bootstrap(), &topic).until_in_order(40);
     relay.stop();
@@ -245,11 +245,11 @@ fn a_broker_address_where_nobody_listens_is_named() {
     let (folder, _) = to_topic(&place, "orders", "", "");
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&place), "{check:?}");
-    assert!(check.stdout.contains("are address and credentials right?"), "{check:?}");
+    assert!(check.stdout.contains("address and credentials are correct"), "{check:?}");
     let relay = folder.leading_relay();
     folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
-    let line = relay.stderr.wait_for("the destination is out");
-    assert!(line.contains(&place) && line.contains("are address and credentials right?"), "{line}");
+    let line = relay.stderr.wait_for("sink unavailable");
+    assert!(line.contains(&place) && line.contains("address and credentials are correct"), "{line}");
     until("status tells it, too", || {
         main_status(&folder)["last_error"].as_str().is_some_and(|error| error.contains(&place))
     });
@@ -289,7 +289,7 @@ fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards() {
     reader.until_in_order(1_000);
     first.signal("STOP");
     assert!(main_status(&folder)["pending"] != 0, "it was paused too late to show anything");
-    second.stderr.wait_for("the lease is ours");
+    second.stderr.wait_for("lease acquired");
     write(&database, 20, 40_001, 45_000);
     reader.until_in_order(45_000);
     first.signal("CONT");

@@ -81,7 +81,7 @@ impl<'a> Scene<'a> {
         self.reader.until_in_order(events);
         self.until_settled();
         assert_eq!(execute(&self.database, "SELECT count(*) FROM postbox.held")[0][0].as_deref(), Some("0"));
-        assert_eq!(self.said("the lease is ours"), 1);
+        assert_eq!(self.said("lease acquired"), 1);
         self.relay.stop();
     }
 }
@@ -96,13 +96,13 @@ fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat() {
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Refuse);
     write(&scene.database, 100, 2, 20_000);
-    scene.until_said(": paused", 1);
+    scene.until_said("pausing the stream", 1);
     let before = scene.relay.resident_bytes();
     for n in 1..5 {
         write(&scene.database, 100, n * 20_000 + 1, (n + 1) * 20_000);
     }
-    let so_far = scene.said(": paused");
-    scene.until_said(": paused", so_far + 2);
+    let so_far = scene.said("pausing the stream");
+    scene.until_said("pausing the stream", so_far + 2);
     let grown = scene.relay.resident_bytes().saturating_sub(before);
     assert!(grown < 8 << 20, "{grown} bytes more in memory for 80,000 events more");
     let status = main_status(&scene.folder);
@@ -119,7 +119,7 @@ fn case_k2_a_broker_slower_than_the_lease_is_waited_for() {
     write(&scene.database, 10, 2, 50);
     scene.until_settled();
     proxy(&broker).set(Mode::Pass);
-    assert_eq!((scene.said(": paused"), scene.reader.there()), (0, 50), "nothing is sent twice");
+    assert_eq!((scene.said("pausing the stream"), scene.reader.there()), (0, 50), "nothing is sent twice");
     scene.end_with(50);
 }
 
@@ -133,12 +133,12 @@ fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient() {
     proxy(&broker).set(Mode::Pass);
     write(&scene.database, 10, 2, 20);
     scene.until_settled();
-    let (paused, there) = (scene.said(": paused"), scene.reader.there());
+    let (paused, there) = (scene.said("pausing the stream"), scene.reader.there());
     proxy(&broker).set(Mode::Delay(Duration::from_secs(3))); // there and back
     write(&scene.database, 10, 21, 40);
     scene.until_settled();
     proxy(&broker).set(Mode::Pass);
-    assert_eq!((scene.said(": paused"), scene.reader.there()), (paused, there + 20), "nothing is sent twice");
+    assert_eq!((scene.said("pausing the stream"), scene.reader.there()), (paused, there + 20), "nothing is sent twice");
     scene.end_with(40);
 }
 
@@ -231,9 +231,9 @@ fn case_l1_a_relay_that_stands_by_is_ready_to_send() {
     let connections = proxy(&broker).accepted();
     proxy(&broker).cut();
     until("both are connected again", || proxy(&broker).accepted() >= connections + 2);
-    assert!(!standby.stderr.text().contains("the lease is ours"));
+    assert!(!standby.stderr.text().contains("lease acquired"));
     scene.relay.kill();
-    standby.stderr.wait_for("the lease is ours");
+    standby.stderr.wait_for("lease acquired");
     let ids = proxy(&broker).asked(Api::InitProducerId);
     write(&scene.database, 10, 2, 50);
     scene.reader.until_in_order(50);
@@ -247,9 +247,9 @@ fn case_k2_a_frozen_broker_pauses_the_stream_and_nothing_overtakes() {
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Silent);
     write(&scene.database, 10, 2, 2_000);
-    scene.until_said(": paused", 1);
+    scene.until_said("pausing the stream", 1);
     write(&scene.database, 10, 2_001, 4_000);
-    scene.until_said(": paused", 2);
+    scene.until_said("pausing the stream", 2);
     proxy(&broker).set(Mode::Pass);
     scene.end_with(4_000);
 }
@@ -272,9 +272,9 @@ fn case_k3_what_is_accepted_after_the_timeout_comes_again_with_the_same_id() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "1s");
     proxy(&broker).set(Mode::Delay(Duration::from_millis(1_500)));
-    let paused = scene.said(": paused"); // 1 s may be too little for a busy machine
+    let paused = scene.said("pausing the stream"); // 1 s may be too little for a busy machine
     write(&scene.database, 10, 2, 20);
-    scene.until_said(": paused", paused + 1);
+    scene.until_said("pausing the stream", paused + 1);
     until("the late request is accepted", || scene.reader.there() >= 20);
     proxy(&broker).set(Mode::Pass);
     scene.until_settled();

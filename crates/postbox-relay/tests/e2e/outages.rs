@@ -165,7 +165,7 @@ fn case_l5_a_server_without_a_free_connection_is_told_and_not_pestered() {
     server.restart().unwrap();
     writer.writes();
     not_ready(&relay, "database", &["SQLSTATE 53300", "raise max_connections"]);
-    let tries = relay.stderr.all().iter().filter(|line| line.contains("the source is out")).count();
+    let tries = relay.stderr.all().iter().filter(|line| line.contains("source unavailable")).count();
     assert!((1..60).contains(&tries), "{tries} tries");
     server.execute("postgres", "ALTER SYSTEM RESET max_connections").unwrap();
     server.restart().unwrap();

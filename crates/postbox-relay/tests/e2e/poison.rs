@@ -73,7 +73,7 @@ fn relays_ended(folder: &Folder, poisoned: &Receiver<()>, poison: &str) -> usize
             let trace = traces.as_array().unwrap().iter().find(|trace| trace["stream"] == "main").cloned();
             if trace.as_ref().is_some_and(|trace| trace["state"] == "dead") {
                 let error = trace.unwrap()["error"].as_str().unwrap().to_owned();
-                assert!(error.contains("the relay ended 3 times without a word"), "{error}");
+                assert!(error.contains("the relay ended 3 times without a clean shutdown"), "{error}");
                 until("all others are published", || {
                     let status = folder.json(&["status", "--json"]);
                     status.as_array().unwrap().iter().all(|stream| stream["pending"] == 0 && stream["waiting"] == 0)

@@ -271,10 +271,10 @@ fn a_server_that_is_not_there_yet_is_waited_for() {
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}", proxy.port());
     let through = Folder::new().env("DATABASE_URL", &url);
     let relay = through.relay(&[]);
-    relay.stderr.wait_for("the source is out");
+    relay.stderr.wait_for("source unavailable");
     through.run(&["status"]).failed_with(1, &["connect"]);
     proxy.set(Mode::Pass);
-    relay.stderr.wait_for("the lease is ours");
+    relay.stderr.wait_for("lease acquired");
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
     relay.stop();
@@ -290,7 +290,7 @@ fn a_clean_stop_hands_over_at_once() {
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     first.stdout.wait_for(id.trim());
     first.stop();
-    second.stderr.wait_for("the lease is ours");
+    second.stderr.wait_for("lease acquired");
     let id = folder.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
     second.stdout.wait_for(id.trim());
     assert_eq!(second.stdout.all().len(), 1, "the first one's event was settled before the hand-over");

@@ -15,7 +15,7 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
     };
     let bad = publish("\"secret\""); // before there was a rule
     schema(r#"{"properties": {"total": {"type": "integer"}}}"#);
-    let rule = "the payload does not fit order.placed.1.json: /properties/total/type";
+    let rule = "the payload does not match order.placed.1.json: /properties/total/type";
     publish("\"other\"").failed_with(1, &["nothing is written", rule]);
     assert_eq!(publish("10").code, Some(0));
 
@@ -31,6 +31,11 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
 
     schema(r#"{"type": "strnig"}"#);
     let check = folder.run(&["check"]);
-    assert!(check.code == Some(2) && check.stdout.contains("order.placed.1.json is no JSON Schema"), "{check:?}");
-    folder.ended_relay(&[]).failed_with(2, &["order.placed.1.json is no JSON Schema", "mend the file"]);
+    assert!(
+        check.code == Some(2) && check.stdout.contains("order.placed.1.json is not a valid JSON Schema"),
+        "{check:?}"
+    );
+    folder
+        .ended_relay(&[])
+        .failed_with(2, &["order.placed.1.json is not a valid JSON Schema", "fix or remove the file"]);
 }

@@ -114,7 +114,7 @@ fn case_l3_a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
     until("it is settled", || trace()["state"] == "published");
     assert_eq!(trace()["attempts"], 1);
     assert!(hook.requests.try_recv().is_err(), "it was sent once");
-    assert!(!second.stderr.text().contains("the lease is ours"));
+    assert!(!second.stderr.text().contains("lease acquired"));
     relay.stop();
     second.stop();
 }
@@ -158,7 +158,7 @@ fn case_k9_a_receiver_that_one_event_names_is_out_and_the_others_flow() {
         hook.answers.send("204 No Content").unwrap();
         assert_eq!(hook.requests.recv_timeout(DEADLINE).unwrap(), n.to_string());
     }
-    assert!(!relay.stderr.text().contains(": paused"), "{}", relay.stderr.text());
+    assert!(!relay.stderr.text().contains("pausing the stream"), "{}", relay.stderr.text());
     let late = Hook::on(port);
     late.answers.send("204 No Content").unwrap();
     until("it is published", || trace()["state"] == "published");
@@ -193,7 +193,7 @@ fn status_tells_why(folder: Folder) {
     let relay = folder.leading_relay();
     hook.answers.send("422 Unprocessable Content").unwrap();
     until("its error is told, now that the receiver is back", || says("422"));
-    relay.stderr.wait_for("held, to be tried again");
+    relay.stderr.wait_for("event held for retry");
     assert!(status()["oldest_unpublished_s"].is_number(), "a held event is not published: {}", status());
     let shown = folder.ok(&["status"]).stdout;
     let (names, row) = (shown.lines().next().unwrap(), shown.lines().nth(1).unwrap());
@@ -269,7 +269,7 @@ fn case_l7_a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
     let (fast, slow) = (shifted("3600"), shifted("-3600"));
     let (first, second) = (fast.leading_relay(), slow.relay(&[]));
     let hour = |line: String| line.split(':').next().unwrap().to_owned(); // 2026-11-30T15
-    assert_ne!(hour(first.stderr.wait_for("the lease is ours")), hour(second.stderr.wait_for("standing by")));
+    assert_ne!(hour(first.stderr.wait_for("lease acquired")), hour(second.stderr.wait_for("standing by")));
 
     let later = "SELECT postbox.publish('order', '1', 'delayed', '1', available_at => now() + interval '30 minutes')";
     execute(&database, later);
@@ -287,9 +287,9 @@ fn case_l7_a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
     until("the delay is kept", || status()["delayed"] == 1);
     let left = "SELECT until - clock_timestamp() BETWEEN interval '0' AND interval '2 seconds' FROM postbox.lease";
     until("the lease ends soon by the database's clock", || execute(&database, left)[0][0].as_deref() == Some("t"));
-    assert!(!second.stderr.text().contains("the lease is ours"), "the slow one waits for its turn");
+    assert!(!second.stderr.text().contains("lease acquired"), "the slow one waits for its turn");
     first.signal("KILL");
-    second.stderr.wait_for("the lease is ours");
+    second.stderr.wait_for("lease acquired");
     let next = folder.ok(&["publish", "order", "2", "order.paid", "3"]).stdout;
     second.stdout.wait_for(next.trim());
     assert!(status()["delayed"] == 1 && second.stdout.all().iter().all(|line| !line.contains("delayed")));

@@ -131,7 +131,7 @@ fn migrating_under_load_loses_nothing() {
     writer.all_comes(&[&relay.stdout]);
     relay.stdout.wait_for("slow");
     assert!(!folder.ok(&["check"]).stdout.contains("warning"));
-    assert_eq!(relay.stderr.text().matches("the lease is ours").count(), 1, "the relay was interrupted");
+    assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1, "the relay was interrupted");
 }
 
 fn a_checksum_mismatch_is_reported(outbox: &Outbox) {

@@ -300,7 +300,7 @@ fn case_w6_the_relay_tells_of_numbers_that_go_back() {
     }
     let relay = folder.leading_relay();
     relay.stdout.wait_until(|lines| lines.len() == 5);
-    assert!(relay.stderr.wait_for("its writers count wrongly").contains("aggregate=\"order/42\""));
+    assert!(relay.stderr.wait_for("aggregate_seq did not increase").contains("aggregate=\"order/42\""));
     let told = metrics(&address(&relay));
     let count = |name: &str| told[&format!("postbox_sequence_{name}_total{OWN}")];
     assert_eq!((count("gaps"), count("returns")), (1.0, 2.0));

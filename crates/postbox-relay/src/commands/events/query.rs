@@ -1,36 +1,60 @@
 //! `postbox events list`, `show` and `log`: read only.
 
-use super::{ListArgs, LogArgs, ShowArgs};
-use crate::commands::{ask, print, print_json, table, trace};
-use crate::config::Config;
-use crate::database::{self, Database};
+use super::selection::SelectionArgs;
+use crate::commands::output::{Format, print, print_json, report_errors, table};
+use crate::commands::trace;
 use crate::failure::Failure;
-use crate::{escape, screen};
+use crate::service::{Partial, Service};
+use crate::{console, escape};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use postbox_sources::acts::{Listed, Payload, Record, Shown};
+use postbox_sources::acts::{Payload, Shown};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 
-pub(super) async fn list(config: &Config, args: &ListArgs) -> Result<(), Failure> {
-    let selection = args.selection.selection();
-    let databases = match &selection.stream {
-        Some(stream) => vec![database::with_stream(config, stream).await?],
-        None => database::all(config),
-    };
-    let (listed, failed) = ask(databases, async |_, admin| Ok(admin.list(&selection, args.limit).await?)).await;
-    let events: Vec<Listed> = newest(listed, args.limit, |event| &event.written_at);
-    if args.output.json {
+#[derive(Debug, clap::Args)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// The maximum number of rows
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ShowArgs {
+    /// The event's UUID, from the `event_id` column or header
+    #[arg(value_name = "EVENT_ID")]
+    event_id: uuid::Uuid,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct LogArgs {
+    /// The maximum number of rows
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
+    let Partial { value: events, errors } = service.list(&args.selection.selection(), args.limit).await?;
+    let failed = report_errors(errors);
+    if args.format.json {
         print_json(&json!(events))?;
         return failed;
     }
     if events.is_empty() {
         failed?;
-        screen::tell("no such event");
+        console::notice("no matching event");
         return Ok(());
     }
     if events.len() == args.limit {
-        screen::tell(&format!("the newest {}; --limit shows more", args.limit));
+        console::notice(&format!("showing the newest {}; raise --limit for more", args.limit));
     }
     let rows = events.into_iter().map(|e| {
         let aggregate = format!("{}/{}", e.aggregate_type, e.aggregate_id);
@@ -42,32 +66,12 @@ pub(super) async fn list(config: &Config, args: &ListArgs) -> Result<(), Failure
     failed
 }
 
-/// Of what each database told, the newest first, the newest of all.
-fn newest<T>(told: Vec<(Database<'_>, Vec<T>)>, limit: usize, at: fn(&T) -> &str) -> Vec<T> {
-    let several = told.len() > 1;
-    let mut all: Vec<T> = told.into_iter().flat_map(|(_, rows)| rows).collect();
-    if several {
-        all.sort_by(|a, b| at(b).cmp(at(a))); // else they are in an order of their own already
-    }
-    all.truncate(limit);
-    all
-}
-
-/// A terminal gets so much of a payload; a file or a pipe gets all.
+/// The characters of a payload that a terminal gets. A file or a pipe gets all of it.
 const SHOWN_MAX: usize = 4_000;
 
-pub(super) async fn show(config: &Config, args: &ShowArgs) -> Result<(), Failure> {
-    let id = args.event_id.to_string();
-    let (shown, failed) = ask(database::all(config), async |_, admin| {
-        let Some(event) = admin.show(&id).await? else { return Ok(None) };
-        Ok(Some((event, trace::told(config, &admin, &id).await?)))
-    })
-    .await;
-    let Some((event, traces)) = shown.into_iter().find_map(|(_, shown)| shown) else {
-        failed?; // it may be there
-        return Err(trace::unknown(args.event_id));
-    };
-    if args.output.json {
+pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failure> {
+    let (event, traces) = service.show(args.event_id).await?;
+    if args.format.json {
         return print_json(&to_json(&event, &json!(traces)));
     }
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
@@ -82,13 +86,13 @@ pub(super) async fn show(config: &Config, args: &ShowArgs) -> Result<(), Failure
         ("headers", event.headers.clone()),
     ];
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
-    print(&format!("{fields}\n{}\n{}\n", trace::shown(&traces), payload(&event, std::io::stdout().is_terminal())))
+    print(&format!("{fields}\n{}\n{}\n", trace::render(&traces), payload(&event, std::io::stdout().is_terminal())))
 }
 
 fn payload(event: &Shown, cut: bool) -> String {
     match &event.payload {
         None => "no payload: a tombstone".into(),
-        Some(Payload::Binary(bytes)) => format!("{} bytes that are no JSON; --json has them as base64", bytes.len()),
+        Some(Payload::Binary(bytes)) => format!("{} bytes of binary data; --json prints them as base64", bytes.len()),
         Some(Payload::Json(text)) => match text.char_indices().nth(SHOWN_MAX).filter(|_| cut) {
             None => escape::json(text),
             Some((end, _)) => {
@@ -121,22 +125,22 @@ fn to_json(event: &Shown, traces: &Value) -> Value {
     })
 }
 
-pub(super) async fn log(config: &Config, args: &LogArgs) -> Result<(), Failure> {
-    let (told, failed) = ask(database::all(config), async |_, admin| Ok(admin.records(args.limit).await?)).await;
-    let records: Vec<Record> = newest(told, args.limit, |record| &record.at);
-    if args.output.json {
+pub(super) async fn log(service: &Service, args: &LogArgs) -> Result<(), Failure> {
+    let Partial { value: records, errors } = service.operation_log(args.limit).await;
+    let failed = report_errors(errors);
+    if args.format.json {
         print_json(&json!(records))?;
         return failed;
     }
     if records.is_empty() {
         failed?;
-        screen::tell("nobody has retried, discarded or replayed an event yet");
+        console::notice("no event has been retried, discarded or replayed yet");
         return Ok(());
     }
     let rows = records.into_iter().map(|r| {
         let (id, events, why) = (r.id.to_string(), r.events.to_string(), r.why.unwrap_or_else(|| "-".into()));
         vec![id, r.at, r.verb, events, r.stream, r.who, why, r.selection]
     });
-    print(&table(&["RECORD", "AT", "VERB", "EVENTS", "STREAM", "WHO", "WHY", "WHICH"], &rows.collect::<Vec<_>>()))?;
+    print(&table(&["RECORD", "AT", "VERB", "EVENTS", "STREAM", "WHO", "WHY", "SELECTION"], &rows.collect::<Vec<_>>()))?;
     failed
 }

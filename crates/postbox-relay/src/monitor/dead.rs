@@ -1,11 +1,11 @@
 //! Dead events, told to people in a chat (`dead_webhook`): as many as there are in one word, by one relay of each stream.
 //! What was told is in memory alone, so who takes over tells again of those that are still dead.
 
-use super::{ASK_EVERY, Served, Watch};
+use super::{ASK_EVERY, Monitor, Served};
 use crate::escape;
 use postbox_engine::Closed;
-use postbox_sources::AnyAdmin;
 use postbox_sources::acts::{Listed, Selection};
+use postbox_sources::admin::Admin;
 use std::collections::HashSet;
 use tokio::time::sleep;
 
@@ -21,20 +21,20 @@ struct Told {
     died: u64,
 }
 
-pub(super) async fn tell(watch: &Watch, admin: AnyAdmin) {
+pub(super) async fn tell(watch: &Monitor, admin: &dyn Admin) {
     let wanted = |served: &&Served| served.chat.is_some();
     let mut streams: Vec<(&Served, Told)> = watch.served.iter().filter(wanted).map(|s| (s, Told::default())).collect();
     while !streams.is_empty() {
         sleep(ASK_EVERY).await;
         for (served, told) in &mut streams {
-            if let Err(error) = look(watch, served, told, &admin).await {
+            if let Err(error) = look(watch, served, told, admin).await {
                 tracing::warn!(stream = %served.stream, %error, "nobody could be told of dead events: trying again");
             }
         }
     }
 }
 
-async fn look(watch: &Watch, served: &Served, told: &mut Told, admin: &AnyAdmin) -> Result<(), String> {
+async fn look(watch: &Monitor, served: &Served, told: &mut Told, admin: &dyn Admin) -> Result<(), String> {
     // Of several relays the one with the first shard. Of a stream that halts no relay has one, and each says so.
     let leads = served.counters.shards().into_iter().any(|(shard, own)| shard == 0 && own.snapshot().leading);
     let first = leads || served.counters.closed() == Some(Closed::Halted);
@@ -53,7 +53,7 @@ async fn look(watch: &Watch, served: &Served, told: &mut Told, admin: &AnyAdmin)
     if !news.is_empty() || dead > told.dead || dead > 0 && died > told.died {
         let text = words(&served.stream, dead, &news);
         let url = served.chat.as_ref().map(|url| url.expose_secret()).unwrap_or_default();
-        postbox_sinks::webhook::say(url, &text).await?;
+        postbox_sinks::notify::send(url, &text).await?;
     }
     *told = Told { ids: listed.into_iter().map(|event| event.event_id).collect(), dead, died };
     Ok(())

@@ -2,7 +2,6 @@
 //! at the counters each second and asks the database now and then; who wants to know more often gets the same answer.
 //! Each database has a watch of its own, so that one that is silent keeps no other waiting.
 
-#[cfg(feature = "webhook")]
 mod dead;
 mod heartbeat;
 mod judge;
@@ -10,15 +9,13 @@ mod reason;
 
 pub(crate) use reason::Reason;
 
-use crate::config::Config;
-use crate::database;
-use crate::database::Database;
+use crate::config::Database;
 use crate::http;
+use crate::service::Service;
 use heartbeat::Beat;
 use judge::{Facts, History, Trouble};
 use postbox_engine::{Closed, Snapshot, StreamCounters};
-use postbox_sources::admin::{Finding, StreamStatus};
-use postbox_sources::{AnyAdmin, Watcher};
+use postbox_sources::admin::{Admin, Finding, StreamStatus};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -48,16 +45,15 @@ pub(crate) struct Served {
     histories: Mutex<BTreeMap<Option<i16>, History>>,
     pub(crate) beat: Mutex<Beat>,
     /// Where people are told of dead events.
-    #[cfg(feature = "webhook")]
     chat: Option<crate::config::Secret>,
 }
 
 /// One database and the streams that read it; see the module.
-pub(crate) struct Watch {
+pub(crate) struct Monitor {
     /// The database's name, if it has one.
     pub(crate) source: Option<String>,
     /// None where events are made up in memory.
-    admin: Option<AnyAdmin>,
+    admin: Option<Arc<dyn Admin>>,
     pub(crate) served: Vec<Served>,
     pub(crate) retention: Duration,
     /// How often a heartbeat is written.
@@ -80,31 +76,30 @@ pub(crate) struct Seen {
     finding: Option<Finding>,
 }
 
-impl Watch {
+impl Monitor {
     /// One for each database of the configuration.
-    pub(crate) fn all(config: &Config, counters: &[(Arc<str>, Arc<StreamCounters>)]) -> Arc<[Watch]> {
-        database::all(config).into_iter().map(|database| Watch::new(config, database, counters)).collect()
+    pub(crate) fn all(service: &Service, counters: &[(Arc<str>, Arc<StreamCounters>)]) -> Arc<[Monitor]> {
+        service.settings.databases().into_iter().map(|database| Monitor::new(service, database, counters)).collect()
     }
 
-    fn new(config: &Config, database: Database<'_>, all: &[(Arc<str>, Arc<StreamCounters>)]) -> Watch {
-        let ours = all.iter().filter(|(stream, _)| database.serves(config, stream));
+    fn new(service: &Service, database: Database<'_>, all: &[(Arc<str>, Arc<StreamCounters>)]) -> Monitor {
+        let ours = all.iter().filter(|(stream, _)| database.stream(stream).is_some());
         let served = ours.map(|(stream, counters)| Served {
             stream: stream.clone(),
-            sink: config.stream[&**stream].sink.as_str(),
+            sink: service.settings.stream[&**stream].sink.name(),
             counters: counters.clone(),
             histories: Mutex::default(),
             beat: Mutex::default(),
-            #[cfg(feature = "webhook")]
-            chat: config.stream[&**stream].dead_webhook.clone(),
+            chat: service.settings.stream[&**stream].dead_webhook.clone(),
         });
-        let admin = database.admin().ok();
+        let admin = service.admin(database).ok();
         let answered = admin.as_ref().map(|_| Instant::now());
-        Watch {
+        Monitor {
             source: database.name.map(str::to_owned),
             admin,
             served: served.collect(),
             retention: database.section.retention,
-            beats: config.heartbeat.every,
+            beats: service.settings.heartbeat.every,
             seen: Mutex::new(Seen { answered, ..Seen::default() }),
         }
     }
@@ -127,18 +122,17 @@ impl Watch {
     /// Looks and asks until the future is dropped.
     pub(crate) async fn run(&self) {
         let asking = async {
-            if let Some(admin) = self.admin.clone() {
-                self.ask(admin.watcher()).await;
+            if let Some(admin) = self.admin.as_deref() {
+                self.ask(admin).await;
             }
         };
         let beating = async {
-            if let (Some(every), Some(admin)) = (self.beats, self.admin.clone()) {
+            if let (Some(every), Some(admin)) = (self.beats, self.admin.as_deref()) {
                 heartbeat::beat(self, every, admin).await;
             }
         };
         let telling = async {
-            #[cfg(feature = "webhook")]
-            if let Some(admin) = self.admin.clone() {
+            if let Some(admin) = self.admin.as_deref() {
                 Box::pin(dead::tell(self, admin)).await; // large, and for few
             }
         };
@@ -155,12 +149,12 @@ impl Watch {
         }
     }
 
-    async fn ask(&self, mut watcher: Watcher) {
+    async fn ask(&self, admin: &dyn Admin) {
         tokio::time::sleep(ASK_FROM).await;
         let mut told = false;
         loop {
             let asked = Instant::now();
-            let answer = tokio::time::timeout(ANSWER_MAX, watcher.status()).await;
+            let answer = tokio::time::timeout(ANSWER_MAX, admin.poll_status()).await;
             let took = asked.elapsed();
             {
                 let mut seen = self.lock();
@@ -186,7 +180,7 @@ impl Watch {
             }
             let troubled = self.lock().reasons.iter().any(Reason::is_the_databases);
             self.lock().finding = match troubled {
-                true => tokio::time::timeout(2 * ANSWER_MAX, watcher.obstacle()).await.ok().flatten(),
+                true => tokio::time::timeout(2 * ANSWER_MAX, admin.blocking_problem()).await.ok().flatten(),
                 false => None,
             };
             tokio::time::sleep((took * ASK_COST).clamp(ASK_EVERY, ASK_EVERY_MAX)).await;
@@ -195,14 +189,14 @@ impl Watch {
 }
 
 /// Looks after the streams, and tells who asks over HTTP, until the future is dropped.
-pub(crate) async fn keep(watches: Arc<[Watch]>, listener: Option<TcpListener>) {
+pub(crate) async fn keep(monitors: Arc<[Monitor]>, listener: Option<TcpListener>) {
     let mut looking = JoinSet::new();
-    for n in 0..watches.len() {
-        let watches = watches.clone();
-        looking.spawn(async move { watches[n].run().await });
+    for n in 0..monitors.len() {
+        let monitors = monitors.clone();
+        looking.spawn(async move { monitors[n].run().await });
     }
     if let Some(listener) = listener {
-        http::serve(listener, watches).await;
+        http::serve(listener, monitors).await;
     }
     looking.join_all().await;
 }

@@ -1,9 +1,9 @@
 //! An event that makes the whole way: written like any other, carried through each stream, told by the tables when it has
 //! arrived. Written only while this relay works for a shard, so that those who stand by add none.
 
-use super::{LOOK_EVERY, Served, Watch, locked};
+use super::{LOOK_EVERY, Monitor, Served, locked};
 use postbox::Event;
-use postbox_sources::{AnyAdmin, Watcher};
+use postbox_sources::admin::Admin;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -36,8 +36,7 @@ impl Beat {
     }
 }
 
-pub(super) async fn beat(watch: &Watch, every: Duration, admin: AnyAdmin) {
-    let mut watcher = admin.watcher();
+pub(super) async fn beat(watch: &Monitor, every: Duration, admin: &dyn Admin) {
     for n in 0.. {
         while !watch.served.iter().any(|served| served.counters.membership().leading) {
             forget(watch); // another relay writes its own
@@ -48,8 +47,8 @@ pub(super) async fn beat(watch: &Watch, every: Duration, admin: AnyAdmin) {
         for served in &watch.served {
             locked(&served.beat).missing.get_or_insert((begun, event.id()));
         }
-        match watcher.admin().publish(&event).await {
-            Ok(()) => arrive(watch, &mut watcher, event.id(), begun).await,
+        match admin.publish(&event).await {
+            Ok(()) => arrive(watch, admin, event.id(), begun).await,
             Err(error) => {
                 tracing::warn!(%error, "no heartbeat could be written");
                 forget(watch); // what is not there cannot arrive
@@ -59,18 +58,18 @@ pub(super) async fn beat(watch: &Watch, every: Duration, admin: AnyAdmin) {
     }
 }
 
-fn forget(watch: &Watch) {
+fn forget(watch: &Monitor) {
     watch.served.iter().for_each(|served| locked(&served.beat).missing = None);
 }
 
 /// Waits until it has arrived in each stream, or an older one that is late.
-async fn arrive(watch: &Watch, watcher: &mut Watcher, newest: uuid::Uuid, begun: Instant) {
+async fn arrive(watch: &Monitor, admin: &dyn Admin, newest: uuid::Uuid, begun: Instant) {
     while begun.elapsed() < LATE {
         sleep(LOOK_EVERY).await;
         let missing = |served: &Served| locked(&served.beat).missing.map(|(_, id)| id);
         let under_way: BTreeSet<_> = watch.served.iter().filter_map(missing).chain([newest]).collect();
         for id in under_way {
-            for (stream, took) in watcher.round_trips(&id.to_string()).await.unwrap_or_default() {
+            for (stream, took) in admin.latencies(&id.to_string()).await.unwrap_or_default() {
                 let waits = |served: &&Served| missing(served).is_some_and(|oldest| id == oldest || id == newest);
                 for served in watch.served.iter().filter(|served| *served.stream == *stream).filter(waits) {
                     *locked(&served.beat) = Beat { missing: None, took: Some(took) };

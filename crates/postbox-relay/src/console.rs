@@ -18,16 +18,16 @@ const CLEAR: &str = "\r\x1b[2K";
 
 /// The live line drawn now, empty without one. Log lines clear it, write themselves, and draw it again.
 #[derive(Clone, Default)]
-pub(crate) struct Screen(Arc<Mutex<String>>);
+pub(crate) struct Console(Arc<Mutex<String>>);
 
-impl Screen {
+impl Console {
     /// Sends the log to stderr.
     ///
     /// # Errors
     /// See [`log_filter`].
-    pub(crate) fn new() -> Result<Screen, Failure> {
-        let screen = Screen::default();
-        let writer = screen.clone();
+    pub(crate) fn new() -> Result<Console, Failure> {
+        let console = Console::default();
+        let writer = console.clone();
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
         let fields = debug_fn(|out, field, value| {
             let value = escape::line(&format!("{value:?}"));
@@ -36,7 +36,7 @@ impl Screen {
         let lines = lines.fmt_fields(fields.delimited(" ")).with_writer(move || writer.clone());
         // A second call in one process (tests) keeps the first log.
         let _ = tracing_subscriber::registry().with(lines).with(log_filter()?).try_init();
-        Ok(screen)
+        Ok(console)
     }
 
     fn line(&self) -> MutexGuard<'_, String> {
@@ -60,7 +60,7 @@ impl Screen {
     }
 
     /// A line of talk for people.
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn notice(&self, text: &str) {
         let _ = writeln!(self.clone(), "{text}");
     }
 }
@@ -97,7 +97,7 @@ pub(crate) fn is_terminal() -> bool {
 }
 
 /// A line for people on stderr, where no relay runs.
-pub(crate) fn tell(text: &str) {
+pub(crate) fn notice(text: &str) {
     put(&format!("{}\n", escape::line(text)));
 }
 
@@ -161,7 +161,7 @@ pub(crate) fn flush() {
     }
 }
 
-impl Write for Screen {
+impl Write for Console {
     /// The log writes each of its lines with one call. Never fails: see `put`.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (line, text) = (self.line(), String::from_utf8_lossy(bytes));

@@ -1,0 +1,105 @@
+//! `postbox events retry`, `discard` and `replay`: previews the operation, asks for confirmation, and reports the result.
+
+use super::selection::{SelectionArgs, rate};
+use crate::commands::confirm::Confirm;
+use crate::commands::output::{Format, print, print_json};
+use crate::failure::Failure;
+use crate::service::{OperationRequest, Service};
+use crate::{console, identity};
+use postbox_sources::acts::{Counts, Done, PIECE, Verb};
+use serde_json::json;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChangeArgs {
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    confirm: Confirm,
+    /// Count the events and change nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// The reason to record in `postbox events log`
+    #[arg(long, value_name = "TEXT")]
+    why: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ReplayOptions {
+    /// Send to this existing stream instead of the one that published the events
+    #[arg(long, value_name = "STREAM")]
+    to: Option<String>,
+    /// Read the events from the archive (source.archive)
+    #[arg(long)]
+    archive: bool,
+    /// Limit the rate. Events that become due during an outage are sent at once after it
+    #[arg(long, value_name = "N/s", value_parser = rate)]
+    rate: Option<f64>,
+}
+
+pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
+    let request = OperationRequest {
+        verb,
+        selection: args.selection.selection(),
+        to: replay.to,
+        rate: replay.rate,
+        from_archive: replay.archive,
+        operator: identity::operator(),
+        reason: args.why,
+    };
+    let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
+    let total: u64 = plan.affected.values().sum();
+    let mut preview = format!("{}: {}", verb.name(), by_state(&plan.affected));
+    if let Some(skipped) = plan.unaffected.get("skipped") {
+        preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
+    }
+    if let Some(stream) = &plan.ignoring_stream {
+        preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
+    }
+    let (execute, mut done) = (total > 0 && !args.dry_run, Done::default());
+    if execute {
+        args.confirm.ask(&preview)?;
+        done = plan.execute(&mut |n| report_progress("done", n, Some(total))).await?;
+    }
+    let outdated = execute && done.events == 0;
+    if args.format.json {
+        print_json(&json!({
+            "verb": verb.name(),
+            "meant": plan.affected,
+            "others": plan.unaffected,
+            "changed": done.events,
+            "record": (done.record > 0).then_some(done.record),
+        }))?;
+    } else if done.record > 0 {
+        print(&format!("done: {}, record {} in postbox events log\n", events(done.events), done.record))?;
+    } else if !outdated {
+        print(&format!("{preview}\n"))?;
+    }
+    let problem = match total {
+        0 if plan.unaffected.is_empty() => "no matching event".into(),
+        0 => format!("no matching event; the selection has {} in other states", by_state(&plan.unaffected)),
+        _ if outdated => "nothing was changed: the counted events are in other states by now".into(),
+        _ => return Ok(()),
+    };
+    Err(Failure::unwell(problem)
+        .remedy("`postbox events list` shows each event's state, and --state selects other states"))
+}
+
+/// For example "3 events (2 dead, 1 retry)".
+fn by_state(counts: &Counts) -> String {
+    let parts: Vec<String> = counts.iter().map(|(state, n)| format!("{n} {state}")).collect();
+    if parts.is_empty() { events(0) } else { format!("{} ({})", events(counts.values().sum()), parts.join(", ")) }
+}
+
+fn events(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "event" } else { "events" })
+}
+
+/// Stays silent for an operation that fits into one batch.
+fn report_progress(step: &str, count: u64, total: Option<u64>) {
+    if count >= PIECE as u64 {
+        let total = total.map(|total| format!(" of {total}")).unwrap_or_default();
+        console::notice(&format!("{step}: {count}{total}"));
+    }
+}

@@ -1,0 +1,78 @@
+//! The filters and value parsers that `postbox events` subcommands share.
+
+use crate::config::duration;
+use postbox_sources::acts::{Moment, Selection};
+use serde::de::IntoDeserializer;
+use serde::de::value::Error;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SelectionArgs {
+    /// Only these events
+    #[arg(value_name = "EVENT_ID")]
+    events: Vec<uuid::Uuid>,
+    /// Filter by event type; `*` matches any text
+    #[arg(long = "type", value_name = "TYPE")]
+    event_type: Option<String>,
+    /// Filter by aggregate, as in `order` or `order/42`
+    #[arg(long, value_name = "TYPE[/ID]")]
+    aggregate: Option<String>,
+    /// Written at or after: 2h (ago), or 2026-12-17T09:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    since: Option<Moment>,
+    /// Written before: 2h (ago), or 2026-12-17T09:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    until: Option<Moment>,
+    /// Filter by state; separate several by commas
+    #[arg(long, value_delimiter = ',', value_parser = STATES)]
+    state: Vec<String>,
+    /// Filter by stream
+    #[arg(long)]
+    stream: Option<String>,
+}
+
+const STATES: [&str; 9] =
+    ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
+
+/// Parses an age or a timestamp.
+fn moment(text: &str) -> Result<Moment, String> {
+    let ago = duration(IntoDeserializer::<Error>::into_deserializer(text));
+    let at = || text.parse::<jiff::Timestamp>().map(|time| Moment::At(time.as_microsecond()));
+    let hint = "expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z";
+    ago.map(Moment::Ago).or_else(|error| at().map_err(|_| format!("{hint} ({error})")))
+}
+
+pub(super) fn rate(text: &str) -> Result<f64, String> {
+    let rate = text.strip_suffix("/s").and_then(|number| number.parse::<f64>().ok());
+    rate.filter(|rate| rate.is_finite() && *rate >= 0.001)
+        .ok_or_else(|| "expected events per second, as in 200/s".into())
+}
+
+impl SelectionArgs {
+    pub(super) fn selection(&self) -> Selection {
+        Selection {
+            events: self.events.clone(),
+            event_type: self.event_type.clone(),
+            aggregate: self.aggregate.clone(),
+            since: self.since,
+            until: self.until,
+            states: self.state.clone(),
+            stream: self.stream.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn times_are_points_or_how_long_ago() {
+        assert_eq!(moment("2h"), Ok(Moment::Ago(Duration::from_secs(7_200))));
+        assert_eq!(moment("1970-01-01T00:00:01Z"), Ok(Moment::At(1_000_000)));
+        assert_eq!(moment("1970-01-01T01:00:01+01:00"), Ok(Moment::At(1_000_000)));
+        assert!(moment("yesterday").unwrap_err().contains("2h"));
+        assert_eq!(rate("0.5/s"), Ok(0.5));
+        assert!(["5", "0/s", "-1/s", "x/s", "inf/s"].iter().all(|text| rate(text).is_err()));
+    }
+}

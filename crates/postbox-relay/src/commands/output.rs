@@ -1,0 +1,79 @@
+//! Prints the results of commands: text, tables, JSON, and the errors of several databases.
+
+use crate::config::Database;
+use crate::escape;
+use crate::failure::Failure;
+use crate::service::Service;
+use std::io::Write;
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(super) struct Format {
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Prints all errors but the last, which is returned and sets the exit code.
+pub(super) fn report_errors(mut errors: Vec<impl Into<Failure>>) -> Result<(), Failure> {
+    let last = errors.pop();
+    for error in errors {
+        error.into().report();
+    }
+    last.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Runs a task on each database, even if an earlier one fails, and then reports the failures.
+pub(super) async fn for_each_database<'a>(
+    service: &Service,
+    databases: Vec<Database<'a>>,
+    task: impl AsyncFn(Database<'a>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for database in databases {
+        // An invalid URL is reported before the task asks for confirmation.
+        let result = match service.admin(database) {
+            Ok(_) => task(database).await,
+            Err(error) => Err(error.into()),
+        };
+        failures.extend(result.err().map(|failure| Failure { what: database.label(&failure.what), ..failure }));
+    }
+    report_errors(failures)
+}
+
+/// Writes to stdout. A closed pipe, as with `| head`, is not an error.
+pub(super) fn print(text: &str) -> Result<(), Failure> {
+    let mut stdout = std::io::stdout().lock();
+    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+        other => Ok(other?),
+    }
+}
+
+/// Writes one JSON value, for scripts.
+pub(super) fn print_json(value: &serde_json::Value) -> Result<(), Failure> {
+    print(&escape::json(&format!("{value:#}\n")))
+}
+
+/// Formats rows as aligned columns under a header.
+pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).chain([names[column].len()]).max();
+    let widths: Vec<usize> = (0..names.len()).map(|column| width(column).unwrap_or_default()).collect();
+    let line = |cells: Vec<&str>| {
+        // Not a format width, which panics above 65,535.
+        let padded =
+            cells.iter().zip(&widths).map(|(cell, width)| [*cell, &" ".repeat(width - cell.chars().count())].concat());
+        padded.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
+    };
+    let body = rows.iter().map(|row| line(row.iter().map(String::as_str).collect()));
+    line(names.to_vec()) + &body.collect::<String>()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn columns_line_up() {
+        let rows = vec![vec!["main".into(), "1".into()], vec!["a".into(), "é22".into()]];
+        assert_eq!(super::table(&["stream", "n"], &rows), "stream  n\nmain    1\na       é22\n");
+    }
+}

@@ -1,0 +1,122 @@
+//! Configuration values that must not appear in logs or errors.
+
+use secrecy::{ExposeSecret, SecretString};
+use serde::Deserialize;
+
+/// A string whose `Debug` output is `***`.
+#[derive(Clone, Deserialize)]
+#[serde(from = "String")]
+pub struct Secret(SecretString);
+
+impl Secret {
+    /// The secret value. The name is long so that each use stands out.
+    pub fn expose_secret(&self) -> &str {
+        self.0.expose_secret()
+    }
+}
+
+impl From<String> for Secret {
+    fn from(value: String) -> Secret {
+        Secret(value.into())
+    }
+}
+
+impl From<&str> for Secret {
+    fn from(value: &str) -> Secret {
+        Secret(value.into())
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("***")
+    }
+}
+
+/// A database URL. `Display` and `Debug` mask its password.
+#[derive(Clone, Deserialize)]
+#[serde(from = "String")]
+pub struct DatabaseUrl(Secret);
+
+impl DatabaseUrl {
+    /// The URL with its password.
+    pub fn expose_secret(&self) -> &str {
+        self.0.expose_secret()
+    }
+}
+
+impl From<String> for DatabaseUrl {
+    fn from(value: String) -> DatabaseUrl {
+        DatabaseUrl(value.into())
+    }
+}
+
+impl From<&str> for DatabaseUrl {
+    fn from(value: &str) -> DatabaseUrl {
+        DatabaseUrl(value.into())
+    }
+}
+
+impl std::fmt::Display for DatabaseUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&mask_url(self.expose_secret()))
+    }
+}
+
+impl std::fmt::Debug for DatabaseUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+/// Masks the password of a URL or keyword string, even a malformed one. It masks the text between the user's colon and
+/// the last `@`, and all text from `password=` on, because a quoted value may contain anything.
+pub(super) fn mask_url(url: &str) -> String {
+    let (shown, cut) = match password_key(url) {
+        Some(at) => (&url[..at], "password=***"),
+        None => (url, ""),
+    };
+    let Some((scheme, rest)) = shown.split_once("://") else { return format!("{shown}{cut}") };
+    match rest.rsplit_once('@') {
+        Some((user, host)) => match user.split_once(':') {
+            Some((name, _)) => format!("{scheme}://{name}:***@{host}{cut}"),
+            None => format!("{scheme}://{user}@{host}{cut}"),
+        },
+        // The removed part may contain an `@`, which would make the text after the colon a password.
+        None if !cut.is_empty() && rest.contains(':') => {
+            format!("{scheme}://{}:***{cut}", rest.split(':').next().unwrap_or_default())
+        }
+        None => format!("{scheme}://{rest}{cut}"),
+    }
+}
+
+/// Where a `password=` parameter begins.
+fn password_key(text: &str) -> Option<usize> {
+    let lower = text.to_ascii_lowercase();
+    let begins = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
+    lower.match_indices("password").map(|(at, _)| at).find(begins)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn case_t2_no_password_is_shown_however_odd() {
+        for (url, shown) in [
+            ("postgres://u:p%40ss@h:5432/db", "postgres://u:***@h:5432/db"),
+            ("postgres://u:p@ss:/%word@h/db", "postgres://u:***@h/db"),
+            ("postgres://u@h/db", "postgres://u@h/db"),
+            ("postgres://u:mypassword@h/db", "postgres://u:***@h/db"),
+            ("postgres://h/db?user=u&password=p@x", "postgres://h/db?user=u&password=***"),
+            ("postgres://h:1/db?password=p@x", "postgres://h:***password=***"),
+            ("host=h password='p@ss:/%word' user=u", "host=h password=***"),
+            ("sqlite:postbox.db", "sqlite:postbox.db"),
+        ] {
+            let url = DatabaseUrl::from(url);
+            assert_eq!(url.to_string(), shown);
+            assert_eq!(format!("{url:?}"), shown);
+        }
+        assert_eq!(format!("{:?}", Secret::from("p@ss:/%word")), "***");
+    }
+}

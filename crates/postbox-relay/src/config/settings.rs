@@ -1,0 +1,89 @@
+//! The top level of the configuration, and the `[source]` table. New tables and source keys are added here.
+
+use super::secret::{DatabaseUrl, Secret};
+use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
+use super::stream::StreamSettings;
+use super::units;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The database that is used when the configuration names none.
+pub const DEFAULT_URL: &str = "sqlite:postbox.db";
+
+/// A complete configuration, for any sink. The fields are private, so that new keys break no program.
+///
+/// Create it with [`Settings::load`], convert it from a [`Config`](super::Config), or deserialize it. Only `load` reads
+/// the environment and `url_file`.
+///
+/// ```
+/// let settings: postbox_relay::config::Settings = toml::from_str("source.url = 'sqlite:shop.db'")?;
+/// let runner = postbox_relay::Runner::from_settings(&settings)?;
+/// assert_eq!(&*runner.counters()[0].0, "main");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Settings {
+    pub(crate) source: SourceSettings,
+    pub(crate) sources: BTreeMap<String, SourceSettings>,
+    pub(crate) relay: RelaySection,
+    pub(crate) http: HttpSection,
+    pub(crate) heartbeat: HeartbeatSection,
+    pub(crate) schemas: SchemasSection,
+    pub(crate) stream: BTreeMap<String, StreamSettings>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            source: SourceSettings::default(),
+            sources: BTreeMap::new(),
+            relay: RelaySection::default(),
+            http: HttpSection::default(),
+            heartbeat: HeartbeatSection::default(),
+            schemas: SchemasSection::default(),
+            stream: BTreeMap::from([("main".into(), StreamSettings::default())]),
+        }
+    }
+}
+
+/// `[source]` or `[sources.NAME]`. `default.toml` describes the keys.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct SourceSettings {
+    pub(crate) url: Option<DatabaseUrl>,
+    pub(crate) url_file: Option<PathBuf>,
+    pub(crate) listen_url: Option<DatabaseUrl>,
+    pub(crate) password: Option<Secret>,
+    pub(crate) password_file: Option<PathBuf>,
+    pub(crate) schema: String,
+    #[serde(deserialize_with = "units::duration")]
+    pub(crate) retention: Duration,
+    pub(crate) archive: Option<PathBuf>,
+    #[serde(deserialize_with = "units::some_duration")]
+    pub(crate) dead_retention: Option<Duration>,
+}
+
+impl Default for SourceSettings {
+    fn default() -> SourceSettings {
+        SourceSettings {
+            url: None,
+            url_file: None,
+            listen_url: None,
+            password: None,
+            password_file: None,
+            schema: "postbox".into(),
+            retention: Duration::from_secs(7 * 24 * 3600),
+            archive: None,
+            dead_retention: None,
+        }
+    }
+}
+
+impl SourceSettings {
+    pub(crate) fn url(&self) -> DatabaseUrl {
+        self.url.clone().unwrap_or_else(|| DEFAULT_URL.into())
+    }
+}

@@ -1,0 +1,166 @@
+//! Checks a parsed configuration: value ranges, names, and rules that involve several keys. Nothing here connects.
+
+use super::error::{ConfigError, invalid, suggest};
+use super::sections::{DeadName, RelaySection, RetrySection};
+use super::settings::Settings;
+use super::stream::{Routing, StreamSettings};
+use super::units::{show_duration, show_size};
+use postbox_sinks::connector::{RelayContext, check_range};
+use postbox_sinks::notify;
+use std::time::Duration;
+
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+impl Settings {
+    /// The checks that every command needs.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        if self.stream.is_empty() {
+            return Err(invalid("no stream is configured", "add a table [stream.main]"));
+        }
+        check_ranges(self)?;
+        if self.schemas.dir.is_some() && !cfg!(feature = "schemas") {
+            let hint = "rebuild with `cargo build --release --features schemas`";
+            return Err(invalid("schemas.dir: this build lacks schema validation", hint));
+        }
+        check_sources(self)?;
+        check_distinct_outboxes(self)?;
+        if let Some(name) = &self.relay.name {
+            check_name("relay.name", name)?;
+        }
+        self.stream.iter().try_for_each(|(name, stream)| check_stream(self, name, stream))
+    }
+
+    /// Refuses a source that no stream reads. Only the relay checks this, because `postbox retire` needs such a source.
+    pub(crate) fn refuse_unread_sources(&self) -> Result<(), ConfigError> {
+        let Some(name) = self.sources.keys().find(|name| !self.is_read(Some(name))) else { return Ok(()) };
+        Err(invalid(
+            format!("no stream reads [sources.{name}]"),
+            format!(
+                "set source = {name:?} in a stream, or run `postbox retire` for its old streams and remove the table"
+            ),
+        ))
+    }
+}
+
+fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Result<(), ConfigError> {
+    check_name("the name of a stream", name)?;
+    if stream.routes.is_empty() {
+        let hint = "add a rule, as in: routes = [{ topic = \"{aggregate_type}\" }]";
+        return Err(invalid(format!("stream.{name}.routes is empty, so no event has a destination"), hint));
+    }
+    let problem = match settings.heartbeat.every.and_then(|_| stream.routing("postbox", "postbox.heartbeat", None)) {
+        Some(Routing::Ignored) => Some("ignore the heartbeat, which must reach the sink"),
+        Some(Routing::Unroutable) if stream.dead == DeadName::Halt => {
+            Some("have no rule for the heartbeat: the first one would be dead, and halt the stream")
+        }
+        _ => None,
+    };
+    if let Some(problem) = problem {
+        let hint = "add a first rule such as { event_type = \"postbox.heartbeat\", topic = \"heartbeats\" }";
+        return Err(invalid(format!("stream.{name}.routes {problem}"), hint));
+    }
+    if let Some(url) = &stream.dead_webhook {
+        notify::validate(&format!("stream.{name}.dead_webhook"), url.expose_secret())?;
+    }
+    let relay = RelayContext::new(settings.relay.send_timeout);
+    for (sink, table) in &stream.sink_tables {
+        if let Some(Err(error)) = table.options().map(|options| options.validate(&relay)) {
+            return Err(invalid(format!("stream.{name}.{}.{error}", sink.name()), error.hint));
+        }
+    }
+    Ok(())
+}
+
+fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
+    let known: Vec<&str> = settings.sources.keys().map(String::as_str).collect();
+    for (stream, section) in &settings.stream {
+        let Some(name) = section.source.as_deref().filter(|name| !known.contains(name)) else { continue };
+        let hint = match known[..] {
+            [] => "add the table with its url, or remove the key to read [source]".into(),
+            _ => suggest(name, &known),
+        };
+        return Err(invalid(
+            format!("stream.{stream}.source is {name:?}, but there is no table [sources.{name}]"),
+            hint,
+        ));
+    }
+    if settings.source.url.is_some() && !settings.is_read(None) {
+        return Err(invalid("no stream reads [source]", "remove its url, or add a stream without the key `source`"));
+    }
+    for (name, section) in &settings.sources {
+        check_name("the name of a source", name)?;
+        if section.url.is_none() {
+            return Err(invalid(format!("sources.{name} has no url"), "set url or url_file"));
+        }
+    }
+    Ok(())
+}
+
+/// Two names for one outbox would give it two retention periods, and commands would find its streams twice.
+fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
+    let all = settings.databases();
+    for (n, one) in all.iter().enumerate() {
+        if let Some(other) = all[..n].iter().find(|other| other.location().is_same(&one.location())) {
+            let hint = "let the streams read one source, or give the second outbox a different schema";
+            return Err(invalid(format!("{} and {} are the same outbox", other.key(), one.key()), hint));
+        }
+        let archive = &one.section.archive;
+        if let Some(other) = all[..n].iter().find(|other| archive.is_some() && other.section.archive == *archive) {
+            let problem = format!("{}.archive and {}.archive are the same folder", other.key(), one.key());
+            return Err(invalid(problem, "give each outbox its own folder, because a replay reads every file there"));
+        }
+    }
+    Ok(())
+}
+
+/// Names are database keys and appear in logs, so they must be visible.
+fn check_name(subject: &str, name: &str) -> Result<(), ConfigError> {
+    // Control characters, zero-width and directional marks, and the byte order mark.
+    let hidden = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+    };
+    if name.trim().is_empty() || name.contains(hidden) {
+        return Err(invalid(format!("{subject} is {name:?}"), "use a non-empty name of visible characters"));
+    }
+    Ok(())
+}
+
+/// A value outside these ranges is more likely a typo than a choice.
+fn check_ranges(settings: &Settings) -> Result<(), ConfigError> {
+    let RelaySection { lease, events_max, bytes_max, send_timeout, drain_timeout, .. } = settings.relay;
+    for database in settings.databases() {
+        let key = format!("{}.retention", database.key());
+        check_range(&key, database.section.retention, SECOND..=3650 * DAY, show_duration)?;
+        if let Some(kept) = database.section.dead_retention {
+            check_range(&format!("{}.dead_retention", database.key()), kept, SECOND..=3650 * DAY, show_duration)?;
+        }
+    }
+    check_range("relay.lease", lease, SECOND..=HOUR, show_duration)?;
+    check_range("relay.events_max", events_max, 1..=1_000_000, |n| n.to_string())?;
+    check_range("relay.bytes_max", bytes_max, 1..=1 << 30, show_size)?;
+    check_range("relay.send_timeout", send_timeout, SECOND..=HOUR, show_duration)?;
+    check_range("relay.drain_timeout", drain_timeout, Duration::ZERO..=HOUR, show_duration)?;
+    if let Some(every) = settings.heartbeat.every {
+        check_range("heartbeat.every", every, SECOND..=DAY, show_duration)?;
+    }
+    for (name, stream) in &settings.stream {
+        let key = |key: &str| format!("stream.{name}.{key}");
+        // Keys hash into 256 slots, and each shard needs at least one.
+        check_range(&key("shards"), stream.shards.unwrap_or(1), 1..=256, |n| n.to_string())?;
+        if let Some(max) = stream.event_bytes_max {
+            check_range(&key("event_bytes_max"), max, 1 << 10..=1 << 30, show_size)?;
+        }
+        let RetrySection { base, pause_max, attempts_max, failing_max } = stream.retry;
+        check_range(&key("retry.base"), base, MS..=DAY, show_duration)?;
+        check_range(&key("retry.pause_max"), pause_max, MS..=30 * DAY, show_duration)?;
+        check_range(&key("retry.attempts_max"), attempts_max, 1..=1_000_000, |n| n.to_string())?;
+        if let Some(max) = failing_max {
+            check_range(&key("retry.failing_max"), max, SECOND..=3650 * DAY, show_duration)?;
+        }
+    }
+    Ok(())
+}

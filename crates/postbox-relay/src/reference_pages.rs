@@ -1,0 +1,50 @@
+//! Generates the manual's command and configuration references, and fails if the committed pages differ.
+
+use crate::cli::Cli;
+use crate::config::reference::{Entry, entries};
+use clap::CommandFactory;
+use std::path::Path;
+
+const UPDATE: &str = "UPDATE_DOCS=1 cargo test -p postbox-relay --lib reference_pages";
+const MARKER: &str = "<!-- The rest of this page is generated. See CONTRIBUTING.md. -->\n";
+
+/// Compares the part of the page after the marker. The introduction before it is not generated.
+fn assert_current(page: &str, generated: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(page);
+    let text = std::fs::read_to_string(&path).unwrap();
+    let (introduction, committed) = text.split_once(MARKER).unwrap();
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, [introduction, MARKER, generated].concat()).unwrap();
+    } else {
+        assert!(committed == generated, "{page} is outdated; hint: run `{UPDATE}`");
+    }
+}
+
+fn help_sections(command: &mut clap::Command) -> String {
+    let help: String = command.render_help().to_string().lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
+    let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
+    section + &command.get_subcommands_mut().map(help_sections).collect::<String>()
+}
+
+#[test]
+fn commands() {
+    let mut cli = Cli::command();
+    cli.build();
+    assert_current("commands.md", &help_sections(&mut cli));
+}
+
+#[test]
+fn configuration() {
+    let lines = entries().into_iter().map(|Entry { table, setting, description }| {
+        let Some((key, value)) = setting else {
+            return format!("\n## `[{table}]`\n\n{description}\n\n| Key | Default | Description |\n|---|---|---|\n");
+        };
+        match (description.split_once(" Default: "), description.strip_prefix("Required. ").map(|d| (d, "required"))) {
+            (Some((about, default)), _) | (_, Some((about, default))) => {
+                format!("| `{key}` | {default} | {about} Example: `{value}` |\n")
+            }
+            _ => format!("| `{key}` | `{value}` | {description} |\n"),
+        }
+    });
+    assert_current("configuration.md", &lines.collect::<String>());
+}

@@ -1,0 +1,127 @@
+//! Connects to every database and sink, and reports what would keep the relay from working.
+
+use super::sources::Service;
+use super::status::shard_count_mismatch;
+use crate::config::{Database, StreamSettings};
+use crate::failure::{Code, Failure};
+use crate::streams;
+use crate::validation::Validator;
+use postbox_sinks::connector::{Destinations, Diagnosis};
+use postbox_sources::admin::{Finding, StreamStatus};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+#[derive(Default)]
+pub(crate) struct CheckReport {
+    pub(crate) findings: Vec<Finding>,
+    /// At least one problem is in the configuration itself.
+    pub(crate) misconfigured: bool,
+}
+
+impl CheckReport {
+    /// Adds the findings of one check, or the error that ended it.
+    pub(crate) fn add(&mut self, result: Result<Vec<Finding>, Failure>) {
+        match result {
+            Ok(findings) => self.findings.extend(findings),
+            Err(Failure { code, what, remedy }) => {
+                self.misconfigured |= code == Code::Usage;
+                self.findings.push(Finding { ok: false, what, remedy });
+            }
+        }
+    }
+
+    pub(crate) fn problems(&self) -> usize {
+        self.findings.iter().filter(|finding| !finding.ok).count()
+    }
+}
+
+impl Service {
+    pub(crate) async fn check(&self) -> CheckReport {
+        let mut report = CheckReport::default();
+        report.add(self.blocking(Validator::load).await.map(|_| Vec::new()).map_err(Failure::from));
+        for database in self.settings.databases() {
+            let first = report.findings.len();
+            report.add(self.check_source(database).await);
+            report.findings[first..].iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
+        }
+        for (name, stream) in &self.settings.stream {
+            report.add(check_unused_sink_table(name, stream));
+            report.add(self.check_sink(name, stream).await);
+        }
+        if report.problems() == 0 {
+            // Parts that are valid on their own may still conflict.
+            report.add(self.blocking(|settings| streams::build_all(settings).map(|_| Vec::new())).await);
+        }
+        report
+    }
+
+    async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
+        let admin = self.admin(database)?;
+        let mut findings = admin.check().await;
+        if let Some(folder) = database.section.archive.clone() {
+            findings.push(self.blocking(move |_| check_archive(&folder)).await);
+        }
+        if findings.iter().all(|finding| finding.ok) {
+            let status = admin.status().await?;
+            let streams: BTreeSet<&str> = status.iter().map(|shard| &*shard.stream).collect();
+            findings.extend(streams.into_iter().filter_map(|stream| check_stored_stream(database, stream, &status)));
+        }
+        Ok(findings)
+    }
+
+    async fn check_sink(&self, name: &str, stream: &StreamSettings) -> Result<Vec<Finding>, Failure> {
+        let key = name.to_owned();
+        let (sink, route) =
+            self.blocking(move |settings| streams::sink_and_route(&key, &settings.stream[&key])).await?;
+        let fixed = route.fixed_topics().chain(stream.dead_topic.as_deref()).collect();
+        let results = sink.diagnose(&Destinations::new(fixed, route.has_templates())).await;
+        let warning = sink.warning().map(|warning| Diagnosis::passed(format!("warning: {warning}")));
+        let finding = |Diagnosis { ok, message, .. }| Finding {
+            ok,
+            what: format!("stream {name}: sink {}: {message}", stream.sink.name()),
+            remedy: None,
+        };
+        Ok(warning.into_iter().chain(results).map(finding).collect())
+    }
+}
+
+/// An unwritable archive stalls retention, but only days later, when the first events expire.
+fn check_archive(folder: &Path) -> Finding {
+    let probe = folder.join(format!(".check-{}", uuid::Uuid::now_v7()));
+    // The probe has content, because a full disk still accepts an empty file.
+    match std::fs::write(&probe, [0; 1 << 16]).and(std::fs::remove_file(&probe)) {
+        Ok(()) => Finding { ok: true, what: format!("archive {}: can be written", folder.display()), remedy: None },
+        Err(error) => Finding {
+            ok: false,
+            what: format!("archive {}: {error}", folder.display()),
+            remedy: Some("create the folder, mount its disk, or free some space; see source.archive".into()),
+        },
+    }
+}
+
+/// Reports a stored stream that relays refuse, or that was renamed or removed and now holds up retention.
+fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamStatus]) -> Option<Finding> {
+    let mut shards = status.iter().filter(|shard| shard.stream == stream);
+    if database.stream(stream).is_some() {
+        let problem = shard_count_mismatch(database, shards.next()?, status)?;
+        return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
+    }
+    shards.all(|shard| shard.owner.is_none()).then(|| Finding {
+        ok: false,
+        what: format!(
+            "stream {stream}: no relay serves it and it is not configured, but retention keeps events for it"
+        ),
+        remedy: Some(format!(
+            "start its relay or, if the stream was renamed or removed, run `postbox retire {stream}`"
+        )),
+    })
+}
+
+/// An unused table fails the check if events would be printed instead. Beside a real sink it is only a warning.
+fn check_unused_sink_table(name: &str, stream: &StreamSettings) -> Result<Vec<Finding>, Failure> {
+    match stream.unused_sink_table(name) {
+        None => Ok(Vec::new()),
+        Some(unused) if stream.prints() => Err(unused.into()),
+        Some(unused) => Ok(vec![Finding { ok: true, what: format!("warning: {unused}"), remedy: Some(unused.remedy) }]),
+    }
+}

@@ -1,0 +1,92 @@
+//! Tasks that change a schema or a whole stream: migrate, repair, rebase, reshard and retire.
+
+use super::error::{Error, ErrorKind};
+use super::sources::Service;
+use crate::config::Database;
+use postbox_sources::admin::{Migrated, Roles, StatusUpdates};
+
+const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
+
+/// A stream that passed the guards of `retire`. Nothing has been changed yet.
+pub(crate) struct RetirePlan<'a> {
+    /// The events that the stream will never deliver.
+    pub(crate) pending: u64,
+    pub(crate) pending_is_estimate: bool,
+    database: Database<'a>,
+    stream: &'a str,
+}
+
+impl Service {
+    /// Reports how a first migration could affect the application that owns the database.
+    pub(crate) async fn install_warning(&self, database: Database<'_>) -> Result<Option<String>, Error> {
+        Ok(self.admin(database)?.install_warning().await)
+    }
+
+    pub(crate) async fn migrate(&self, database: Database<'_>, part: &str) -> Result<Migrated, Error> {
+        Ok(self.admin(database)?.migrate(part).await?)
+    }
+
+    /// The SQL that installs a schema part or, with `roles`, grants access to it.
+    pub(crate) fn script(&self, database: Database<'_>, part: &str, roles: Option<&Roles>) -> Result<String, Error> {
+        let admin = self.admin(database)?;
+        match roles {
+            Some(roles) => admin.roles_script(part, roles).map_err(|e| Error { kind: ErrorKind::Invalid, ..e.into() }),
+            None => Ok(admin.migrate_script(part)?),
+        }
+    }
+
+    /// Returns one line per change.
+    pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
+        Ok(self.admin(database)?.repair().await?)
+    }
+
+    /// Returns the number of pending events, or `None` if no rebase was needed.
+    pub(crate) async fn rebase(&self, database: Database<'_>) -> Result<Option<u64>, Error> {
+        Ok(self.admin(database)?.rebase().await?)
+    }
+
+    /// Returns the previous number of shards.
+    pub(crate) async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, Error> {
+        Ok(self.admin(self.database_of_stream(stream).await?)?.reshard(stream, shards, updates).await?)
+    }
+
+    /// Refuses a stream that is still configured or running.
+    pub(crate) async fn plan_retire<'a>(&'a self, stream: &'a str) -> Result<RetirePlan<'a>, Error> {
+        // Leftovers come first: a stream that moved to another database is retired in the old one.
+        let database = match self.database_with_leftovers(stream).await? {
+            Some(database) => database,
+            None => self.database_of_stream(stream).await?,
+        };
+        let mut shards = self.admin(database)?.status().await?;
+        shards.retain(|shard| shard.stream == stream);
+        let Some(status) = shards.into_iter().reduce(|all, shard| all.and(shard)) else {
+            return Err(Error::refused(format!("there is no stream {stream}"), "`postbox status` lists the streams"));
+        };
+        if database.stream(stream).is_some() {
+            return Err(Error::refused(format!("stream {stream} is in this configuration"), REMOVE_FIRST));
+        }
+        if let Some(owner) = status.owner {
+            return Err(Error::refused(format!("relay {owner} serves stream {stream}"), REMOVE_FIRST));
+        }
+        Ok(RetirePlan { pending: status.pending, pending_is_estimate: status.pending_is_estimate, database, stream })
+    }
+
+    /// Deletes the stream's progress, unless the stream holds events that were never sent.
+    pub(crate) async fn retire(&self, RetirePlan { database, stream, .. }: RetirePlan<'_>) -> Result<(), Error> {
+        let held = self.admin(database)?.retire(stream).await?;
+        if held == 0 {
+            return Ok(());
+        }
+        let mut hint = format!(
+            "run the stream until they are published, or run \
+             `postbox events discard --stream {stream} --state dead,retry,waiting,delayed`"
+        );
+        if self.settings.stream.contains_key(stream) {
+            // With this configuration, the command would address the stream's new database.
+            hint += &format!(", with a configuration that has stream {stream} in {}", database.key());
+        }
+        let problem =
+            format!("stream {stream} holds events that were never sent ({held}), which retention would then delete");
+        Err(Error::refused(problem, hint))
+    }
+}

@@ -1,0 +1,20 @@
+//! The service layer: every operator task, across all configured databases, with its safety guards.
+//!
+//! The command line sits above this layer, and each source's `Admin` sits below it. The service takes typed requests and
+//! returns typed results. It never prints or prompts, and never blocks the runtime. A task that needs a preview has two
+//! steps: `plan_..` applies the guards and returns a plan, and only that plan can be executed.
+
+mod check;
+mod error;
+mod events;
+mod maintenance;
+mod operations;
+mod sources;
+mod status;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use error::ErrorKind;
+pub(crate) use operations::OperationRequest;
+pub(crate) use sources::{Partial, Service};
+pub(crate) use status::ShardStatus;

@@ -1,0 +1,125 @@
+//! Retry, discard and replay: validates the request, counts the affected events, and applies the operation.
+
+use super::error::Error;
+use super::sources::Service;
+use crate::config::{Database, show_duration};
+use postbox_sources::acts::{Act, Counts, Done, Moment, Selection, Verb};
+use postbox_sources::admin::{Admin, Progress};
+use std::sync::Arc;
+
+pub(crate) struct OperationRequest {
+    pub(crate) verb: Verb,
+    pub(crate) selection: Selection,
+    /// Replay only: the target stream, if it is not the one that published the events.
+    pub(crate) to: Option<String>,
+    /// Replay only: events per second.
+    pub(crate) rate: Option<f64>,
+    /// Replay only: read the events from the archive.
+    pub(crate) from_archive: bool,
+    /// The operator and the reason, for the log of admin operations.
+    pub(crate) operator: String,
+    pub(crate) reason: Option<String>,
+}
+
+/// A validated operation and its preview. Nothing has been changed yet.
+pub(crate) struct OperationPlan {
+    /// The events that the operation would change, by state.
+    pub(crate) affected: Counts,
+    /// The selected events in other states.
+    pub(crate) unaffected: Counts,
+    /// The target of a replay, if its routes ignore some events.
+    pub(crate) ignoring_stream: Option<String>,
+    admin: Arc<dyn Admin>,
+    act: Act,
+}
+
+impl Service {
+    pub(crate) async fn plan_operation(
+        &self,
+        request: OperationRequest,
+        progress: Progress<'_>,
+    ) -> Result<OperationPlan, Error> {
+        let OperationRequest { verb, selection, to, rate, from_archive, operator, reason } = request;
+        validate(verb, &selection)?;
+        let database = self.single_database(selection.stream.as_deref().or(to.as_deref())).await?;
+        if let Some(to) =
+            to.as_ref().filter(|to| self.settings.stream.contains_key(*to) && database.stream(to).is_none())
+        {
+            let problem = format!("stream {to} reads another database than these events are in; nothing was changed");
+            return Err(Error::invalid(problem, "set --to to a stream of the same outbox"));
+        }
+        let archive = database.section.archive.clone().filter(|_| from_archive);
+        if from_archive && archive.is_none() {
+            let hint = "set it to the folder that the relays of this outbox archive into";
+            return Err(Error::invalid(format!("{}.archive is not set", database.key()), hint));
+        }
+        let target = to.as_ref().or(selection.stream.as_ref());
+        let ignoring = self.settings.stream.iter().find(|(name, stream)| {
+            verb == Verb::Replay && target.is_none_or(|target| target == *name) && stream.has_ignore_rule()
+        });
+        let words = describe(&selection) + if from_archive { " --archive" } else { "" };
+        let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
+        let (admin, states) = (self.admin(database)?, act.states());
+        let counts = admin.count(&act, progress).await?;
+        let (affected, unaffected) = counts.into_iter().partition(|(state, _)| states.contains(state));
+        Ok(OperationPlan { affected, unaffected, ignoring_stream: ignoring.map(|(name, _)| name.clone()), admin, act })
+    }
+
+    /// An operation changes exactly one outbox, and is recorded there.
+    async fn single_database(&self, stream: Option<&str>) -> Result<Database<'_>, Error> {
+        match (stream, &self.settings.databases()[..]) {
+            (Some(stream), _) => self.database_of_stream(stream).await,
+            (None, [only]) => Ok(*only),
+            (None, _) => {
+                let streams = self.settings.stream.keys().cloned().collect::<Vec<_>>().join(", ");
+                let problem = "the configuration has several databases; nothing was changed";
+                Err(Error::invalid(problem, format!("add --stream with one of {streams}")))
+            }
+        }
+    }
+}
+
+impl OperationPlan {
+    /// Applies the operation to the events that match now, which may differ from the preview.
+    pub(crate) async fn execute(&self, progress: Progress<'_>) -> Result<Done, Error> {
+        Ok(self.admin.apply(&self.act, progress).await?)
+    }
+}
+
+/// Only a retry may select all events, because it neither loses nor duplicates any.
+fn validate(verb: Verb, selection: &Selection) -> Result<(), Error> {
+    if let Some(state) = selection.states.iter().find(|state| !verb.states().contains(&state.as_str())) {
+        let problem = format!("cannot {} events in the state {state}", verb.name());
+        return Err(Error::invalid(problem, format!("use one of these states: {}", verb.states().join(", "))));
+    }
+    let selects_all = Selection { stream: None, ..selection.clone() } == Selection::default();
+    if selects_all && verb != Verb::Retry {
+        let problem = format!("specify which events to {}; nothing was changed", verb.name());
+        return Err(Error::invalid(problem, "list event ids, or add --type, --aggregate, --since, --until or --state"));
+    }
+    Ok(())
+}
+
+/// The selection as command-line arguments, for the log of admin operations.
+fn describe(selection: &Selection) -> String {
+    const IDS_MAX: usize = 20;
+    let Selection { events, event_type, aggregate, since, until, states, stream } = selection.clone();
+    let mut words: Vec<String> = events.iter().take(IDS_MAX).map(ToString::to_string).collect();
+    if events.len() > IDS_MAX {
+        words.push(format!("and {} more", events.len() - IDS_MAX));
+    }
+    let time = |moment: Moment| match moment {
+        Moment::Ago(age) => show_duration(age),
+        Moment::At(micros) => jiff::Timestamp::from_microsecond(micros).map(|t| t.to_string()).unwrap_or_default(),
+    };
+    let filters = [
+        ("type", event_type),
+        ("aggregate", aggregate),
+        ("since", since.map(time)),
+        ("until", until.map(time)),
+        ("state", (!states.is_empty()).then(|| states.join(","))),
+        ("stream", stream),
+    ];
+    words.extend(filters.into_iter().filter_map(|(name, value)| Some(format!("--{name} {}", value?))));
+    words.join(" ")
+}

@@ -1,0 +1,69 @@
+//! Calls the service without the command line, from a spawned task as a server would.
+
+use super::{ErrorKind, OperationRequest, Service};
+use crate::config::Settings;
+use postbox_sources::acts::{Selection, Verb};
+use std::path::Path;
+
+async fn service(folder: &Path, extra: &str) -> Service {
+    let text = format!("source.url = 'sqlite:{}/a.db'\n{extra}", folder.display());
+    let settings: Settings = toml::from_str(&text).unwrap();
+    let service = Service::new(&settings);
+    service.migrate(settings.databases()[0], "outbox").await.unwrap();
+    service
+}
+
+fn request(verb: Verb, selection: Selection) -> OperationRequest {
+    OperationRequest {
+        verb,
+        selection,
+        to: None,
+        rate: None,
+        from_archive: false,
+        operator: "test".into(),
+        reason: None,
+    }
+}
+
+#[tokio::test]
+async fn guards_apply_without_the_command_line() {
+    let task = tokio::spawn(async {
+        let folder = tempfile::tempdir().unwrap();
+        let service = service(folder.path(), "").await;
+        let published = Selection { states: vec!["published".into()], ..Selection::default() };
+        for request in [
+            request(Verb::Discard, Selection::default()),
+            request(Verb::Replay, Selection::default()),
+            request(Verb::Discard, published.clone()),
+            OperationRequest { from_archive: true, ..request(Verb::Replay, published) },
+        ] {
+            assert_eq!(service.plan_operation(request, &mut |_| ()).await.err().unwrap().kind, ErrorKind::Invalid);
+        }
+        let plan = service.plan_operation(request(Verb::Retry, Selection::default()), &mut |_| ()).await.unwrap();
+        assert_eq!(plan.execute(&mut |_| ()).await.unwrap().events, 0);
+        assert!(service.operation_log(10).await.value.is_empty());
+        assert_eq!(service.plan_retire("main").await.err().unwrap().kind, ErrorKind::Refused);
+        assert_eq!(service.trace(uuid::Uuid::nil()).await.unwrap_err().kind, ErrorKind::EventNotFound);
+        assert_eq!(service.check().await.problems(), 0);
+    });
+    task.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_failed_database_does_not_hide_the_others() {
+    let task = tokio::spawn(async {
+        let folder = tempfile::tempdir().unwrap();
+        let missing = format!("sources.b.url = 'sqlite:{}/missing.db'", folder.path().display());
+        let service = service(folder.path(), &missing).await;
+        let event = postbox::Event::new("order", "1", "order.placed").json_text("{}");
+        service.publish(None, &event).await.unwrap();
+
+        let listed = service.list(&Selection::default(), 10).await.unwrap();
+        assert_eq!((listed.value.len(), listed.errors.len()), (1, 1));
+        assert_eq!(service.status().await.value.unwrap().unstarted, ["main"]);
+        assert_eq!(service.show(event.id()).await.unwrap().0.event_type, "order.placed");
+        // The event could be in the database that failed, so it is not reported as missing.
+        assert_eq!(service.show(uuid::Uuid::nil()).await.unwrap_err().kind, ErrorKind::Refused);
+    });
+    task.await.unwrap();
+}
