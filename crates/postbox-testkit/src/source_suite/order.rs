@@ -171,7 +171,11 @@ pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
         }
         let seen = of_key(&seen, key);
         assert!(sequence(key, 11).ends_with(&seen), "key {key} has a gap or is out of order: {seen:?}");
-        let at_least = if key == "a" { 6 } else { 10 }; // a1 to a5 were published, d1 is dead
+        let at_least = match key {
+            "a" => 6,  // a1 to a5 were published
+            "d" => 10, // d1 is dead
+            _ => 11,
+        };
         assert!(seen.len() >= at_least, "key {key} lost events, claimed only {seen:?}");
     }
     assert_remaining(&outbox, &source, &[]).await;
