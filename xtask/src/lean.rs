@@ -34,7 +34,7 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
             },
             Unsupported {
                 config: "[schemas]\ndir = \"schemas\"\n",
-                lacks: "this build cannot look into events",
+                lacks: "this build lacks schema validation",
                 feature: "--features schemas",
             },
         ],

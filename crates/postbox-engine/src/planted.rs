@@ -14,23 +14,23 @@ pub enum Bug {
     UnknownIsSuccess,
     /// The outcomes of a batch come back in the wrong order.
     OutcomesReversed,
-    /// An outage of the destination is taken for an answer about the event.
+    /// An outage of the destination uses an attempt.
     OutageCostsAttempt,
-    /// A lane goes on with the events behind a failed one.
+    /// A lane continues with the events behind a failed one.
     LaneGoesOn,
-    /// Draining reports what it never sent as published.
+    /// Draining reports unsent events as published.
     DrainPublishes,
-    /// The relay goes on sending when it cannot prove its lease any more.
+    /// The relay keeps sending after its lease deadline.
     LeaseDeadlineIgnored,
-    /// Claims are answered while verdicts on their keys are still on their way.
+    /// Claims are answered while verdicts on their keys are not yet settled.
     VerdictsLate,
-    /// What is released counts as published.
+    /// Released events count as published.
     ReleaseIsPublished,
     /// The cursor passes a page while events in it are undecided.
     CursorPassesUndecided,
     /// Fresh events go before released ones.
     FreshBeforeAgain,
-    /// Events that wait behind a key are forgotten when it opens.
+    /// Events that wait behind a key are forgotten when the key unblocks.
     WaitingForgotten,
     /// A failed event is tried again before its time.
     RetryBeforeDue,
@@ -38,31 +38,31 @@ pub enum Bug {
     DelayIgnored,
     /// Held rows are claimed as they stand in the database while newer verdicts on them are unwritten.
     HeldRowsStale,
-    /// A released held event is not asked for again.
+    /// A released held event is never claimed again.
     ReleasedHeldForgotten,
     /// After a failed write, which may take effect late, the next one of the same epoch follows.
     WritesAfterFailure,
-    /// A relay that is stopped while the source is out keeps its lease.
+    /// A relay that is stopped while the source is unavailable keeps its lease.
     StopKeepsLease,
-    /// The keys in trouble are not loaded when a tenure begins.
+    /// Blocked keys are not loaded when a lease term begins.
     TroubleNotLoaded,
     /// The first held row alone says whether a key is blocked.
     FirstRowDecides,
-    /// An operator's act on held rows is not noticed.
+    /// An admin operation on held rows is not noticed.
     ActsIgnored,
-    /// A verdict on a held event is written over what an operator has done with it meanwhile.
+    /// A verdict on a held event overwrites a concurrent admin operation.
     ActOverwritten,
     /// The database records verdicts of a relay that lost its lease.
     SettleNotFenced,
-    /// The fence asks who has the lease, not since when: a relay's late verdicts are recorded in its next tenure.
+    /// The fence checks the owner but not the epoch, so late verdicts are recorded in the relay's next lease term.
     FenceByOwner,
     /// The lease is given to another relay before it has run out.
     LeaseTakenEarly,
-    /// A relay gives back a lease that is another's by now.
+    /// A relay releases a lease that another relay has acquired.
     ReleaseNotFenced,
-    /// When a stream is divided anew, what some shards had not passed is forgotten.
+    /// Resharding forgets the events that some shards had not reached.
     DivisionForgets,
-    /// A stream that is to stand still for a dead event goes on.
+    /// A stream that should halt for a dead event continues.
     HaltIgnored,
     /// The log leaves out the first event of a page in the middle of a window.
     PageSkipsEvent,

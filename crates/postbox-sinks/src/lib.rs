@@ -20,3 +20,7 @@ pub mod units;
 
 pub use any::{AnySink, SinkConfig, build};
 pub use error::BuildError;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/extending.md")]
+struct ExtendingGuide;

@@ -1,10 +1,10 @@
-//! What is taken out, crate by crate, so that little is compiled again. `cargo x tidy` finds a text that has moved.
+//! The mutations, grouped by crate to limit recompilation. `cargo x tidy` reports a text that no longer matches.
 
 use super::Mutation;
 
 const LANES: &str = "crates/postbox-engine/src/lanes.rs";
 const BACKLOG: &str = "crates/postbox-engine/src/backlog.rs";
-const TENURE: &str = "crates/postbox-engine/src/relay/lease_term.rs";
+const LEASE_TERM: &str = "crates/postbox-engine/src/relay/lease_term.rs";
 const SIGN: &str = "crates/postbox-sinks/src/webhook/sign.rs";
 const BATCH: &str = "crates/postbox-sinks/src/kafka/batch.rs";
 const SESSION: &str = "crates/postbox-sinks/src/kafka/session.rs";
@@ -17,7 +17,7 @@ const SCHEMA: &str = "crates/postbox/schema/postgres/0001_log.sql";
 
 pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation {
-        without: "O4: what is behind a failed event is sent after it",
+        without: "O4: events behind a failed event are sent after it",
         file: LANES,
         text: "_ => Verdict::Release,",
         instead: "_ => Verdict::Published,",
@@ -36,7 +36,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     },
     Mutation {
         without: "K1: an outage costs no attempt",
-        file: TENURE,
+        file: LEASE_TERM,
         text: "matches!(kind, SendErrorKind::Unavailable | SendErrorKind::Unknown)",
         instead: "matches!(kind, SendErrorKind::Unknown)",
         binary: "relay",
@@ -45,7 +45,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     },
     Mutation {
         without: "L2: a relay stops before its lease ends",
-        file: TENURE,
+        file: LEASE_TERM,
         text: "self.send_until = now + valid_for * 9 / 10;",
         instead: "self.send_until = now + valid_for * 11 / 10;",
         binary: "relay",
@@ -53,7 +53,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
         says: "what came back after the tenure's end is not settled",
     },
     Mutation {
-        without: "Q17: a look for what is due reads no event whose time has not come",
+        without: "Q17: a poll for due events reads no future event",
         file: HELD_SQL,
         text: "due_at <= statement_timestamp()",
         instead: "due_at <= clock_timestamp()",
@@ -98,7 +98,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
         says: "of the same key",
     },
     Mutation {
-        without: "R1: a transaction that was running is looked for again",
+        without: "R1: a transaction that was running is checked again",
         file: SQL,
         text: "x WHERE pg_visible_in_snapshot(x, s.s2) OFFSET 0) t",
         instead: "x WHERE false OFFSET 0) t",

@@ -1,9 +1,9 @@
-//! The rule about crates: `postbox ◄ engine ◄ {sources, sinks} ◄ relay`; testkit and sim know the engine only.
+//! Checks the dependencies between the workspace's crates.
 
 use super::Tree;
 
-/// Which crates of ours each may use: in its code, and in its tests.
-const ARROWS: &[(&str, &[&str], &[&str])] = &[
+/// Each crate, the workspace crates that its code may use, and those that its tests may also use.
+const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("postbox", &[], &["postbox-testkit"]),
     ("postbox-consumer", &["postbox"], &["postbox-testkit"]),
     ("postbox-engine", &[], &[]),
@@ -19,19 +19,19 @@ const ARROWS: &[(&str, &[&str], &[&str])] = &[
 
 /// Our crates.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    ARROWS.iter().map(|(name, ..)| *name)
+    ALLOWED.iter().map(|(name, ..)| *name)
 }
 
-/// No crate uses another than its arrows say.
-pub(super) fn arrows(tree: &Tree) -> Vec<String> {
+/// No crate has a dependency that `ALLOWED` omits.
+pub(super) fn dependencies(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in tree.ending("/Cargo.toml") {
         let name = text.lines().find_map(|l| l.strip_prefix("name = \"")).map_or("", |n| n.trim_end_matches('"'));
-        let Some((_, code, tests)) = ARROWS.iter().find(|(crate_, ..)| *crate_ == name) else {
-            problems.push(format!("{path}:1: the crate `{name}` has no place; give it one in {}", file!()));
+        let Some((_, code, tests)) = ALLOWED.iter().find(|(crate_, ..)| *crate_ == name) else {
+            problems.push(format!("{path}:1: the crate `{name}` is not listed; hint: add it to {}", file!()));
             continue;
         };
-        for (n, in_tests, used) in ours(text) {
+        for (n, in_tests, used) in workspace_dependencies(text) {
             // A crate's tests may ask for its own features.
             let allowed = code.contains(&used) || in_tests && (tests.contains(&used) || used == name);
             if !allowed {
@@ -43,7 +43,7 @@ pub(super) fn arrows(tree: &Tree) -> Vec<String> {
 }
 
 /// Our own crates that a manifest depends on: line, whether for tests only, name.
-fn ours(manifest: &str) -> Vec<(usize, bool, &str)> {
+fn workspace_dependencies(manifest: &str) -> Vec<(usize, bool, &str)> {
     let (mut section, mut found) = ("", Vec::new());
     for (n, line) in manifest.lines().enumerate() {
         if line.starts_with('[') {
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     fn manifest(name: &str, rest: &str) -> Vec<String> {
-        arrows(&tree(&[("crates/x/Cargo.toml", &format!("[package]\nname = \"{name}\"\n{rest}"))]))
+        dependencies(&tree(&[("crates/x/Cargo.toml", &format!("[package]\nname = \"{name}\"\n{rest}"))]))
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! The house's rules that a compiler does not know, as pure functions over the tree's text. Each rule names the
-//! file, the line and the remedy, and has a test with a planted violation.
+//! Project rules that the compiler cannot check, as pure functions over the repository's text. Each rule reports the
+//! file, the line and a fix, and has a test with a planted violation.
 
 mod crates;
 mod documents;
+mod layers;
 mod mutations;
 mod requirements;
 mod text;
@@ -19,7 +20,7 @@ pub(crate) use documents::{join, targets};
 pub(crate) struct Tree(BTreeMap<String, String>);
 
 impl Tree {
-    /// All files that git knows or would take, as they stand on the disk; binary ones are left out.
+    /// Reads all text files that git tracks or does not ignore.
     pub(crate) fn of_repository() -> Result<Tree> {
         let list = shell::output(shell::command("git", &["ls-files", "-co", "--exclude-standard", "-z"]))?;
         let read = |path: &str| Some((path.to_string(), std::fs::read_to_string(shell::root().join(path)).ok()?));
@@ -49,14 +50,15 @@ impl Tree {
     }
 }
 
-/// All rules; a problem is "path:line: what; remedy".
+/// Runs all rules. Each problem starts with its path and line.
 pub(crate) fn check(tree: &Tree) -> Vec<String> {
     let rules = [
         text::size,
         text::header,
         text::words,
         text::sleeps,
-        crates::arrows,
+        crates::dependencies,
+        layers::check,
         documents::changelog,
         documents::decisions,
         documents::links,
