@@ -1,38 +1,38 @@
-//! What a change of an event's JSON Schema breaks. While a new version rolls out, consumers of both read events of both, so
-//! a change must hold in both directions. Pure: two schemas in, what breaks out.
+//! Finds the breaking changes between two versions of an event's JSON Schema, for `postbox schema check`. During a
+//! rollout, consumers of both versions read events of both, so a change must be compatible in both directions.
 //!
-//! `json-schema-diff` 0.1.8 was tried instead: it overflows the stack where a schema refers to itself, and looks one way only.
+//! `json-schema-diff` 0.1.8 is unsuitable: it overflows the stack on recursive schemas, and checks only one direction.
 
 use serde::Serialize;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
-/// One thing that a consumer would stumble over.
+/// A change that can break a consumer. The field names are the keys of the command's JSON output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Break {
-    /// Where, as in `customer.addresses[].city`; empty for the event as a whole.
+pub(crate) struct BreakingChange {
+    /// The field's path, such as `customer.addresses[].city`. Empty for the event as a whole.
     pub(crate) field: String,
     pub(crate) what: String,
-    pub(crate) breaks: Whom,
+    pub(crate) breaks: Affected,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Whom {
-    /// Those that know the old version only, and get new events.
+pub(crate) enum Affected {
+    /// Consumers of the old version that receive new events.
     OldConsumers,
-    /// Those of the new version, which still get old events.
+    /// Consumers of the new version that receive old events.
     NewConsumers,
-    /// What a program cannot judge; never taken for harmless.
+    /// The check cannot determine the effect, so the change counts as incompatible.
     Unclear,
 }
 
 const REFERENCES: [&str; 3] = ["$ref", "$dynamicRef", "$recursiveRef"];
 
-/// By these a schema takes fields from others.
+/// Keywords through which a schema includes fields from other schemas.
 const COMPOSING: [&str; 6] = ["$ref", "allOf", "anyOf", "oneOf", "if", "dependentSchemas"];
-/// Keywords that are compared below.
-const JUDGED: [&str; 12] = [
+/// Keywords that the comparison understands. A change to any other validation keyword is reported as unclear.
+const COMPARED: [&str; 12] = [
     "$ref",
     "type",
     "enum",
@@ -46,8 +46,8 @@ const JUDGED: [&str; 12] = [
     "anyOf",
     "oneOf",
 ];
-/// Those that say nothing of the values.
-const SILENT: [&str; 13] = [
+/// Keywords that do not constrain values.
+const NON_VALIDATING: [&str; 13] = [
     "$schema",
     "$id",
     "$anchor",
@@ -63,34 +63,34 @@ const SILENT: [&str; 13] = [
     "writeOnly",
 ];
 
-/// What breaks when events change from the old schema to the new one; nothing where both can be on their way at once.
-pub(crate) fn breaks(old: &Value, new: &Value) -> Vec<Break> {
+/// Lists the breaking changes from `old` to `new`. An empty list means that both versions can be in use at once.
+pub(crate) fn breaking_changes(old: &Value, new: &Value) -> Vec<BreakingChange> {
     let mut comparison = Comparison { documents: (old, new), seen: BTreeSet::new(), found: Vec::new() };
     comparison.compare("", old, new);
     if bundled(old) != bundled(new) {
         comparison.add(
             "",
-            Whom::Unclear,
-            "a schema within it has an `$id`, and references from there are not followed: compare it by itself",
+            Affected::Unclear,
+            "references inside a subschema with its own `$id` are not followed; hint: compare that subschema separately",
         );
     }
     comparison.found
 }
 
-/// Parts with an address of their own, from which their references count.
+/// Subschemas that have their own `$id` and contain references relative to it.
 fn bundled(schema: &Value) -> Vec<&Value> {
     let refers = |part: &Value| part.get("$ref").and_then(Value::as_str).is_some_and(|to| to.starts_with('#'));
     let named = parts(schema).into_iter().skip(1).filter(|part| part.get("$id").is_some_and(Value::is_string));
     named.filter(|part| parts(part).into_iter().any(refers)).collect()
 }
 
-/// Other files that a schema refers to: nothing here reads them.
-pub(crate) fn outside(schema: &Value) -> BTreeSet<&str> {
+/// References to other files, which the comparison does not read.
+pub(crate) fn external_references(schema: &Value) -> BTreeSet<&str> {
     let references = parts(schema).into_iter().filter_map(|part| part.get("$ref")?.as_str());
-    references.filter(|to| !within(schema, to)).collect()
+    references.filter(|to| !is_internal(schema, to)).collect()
 }
 
-/// A schema with all that is in it.
+/// The schema and every value nested in it.
 fn parts(schema: &Value) -> Vec<&Value> {
     let (mut found, mut next) = (vec![schema], 0);
     while let Some(part) = found.get(next).copied() {
@@ -101,8 +101,8 @@ fn parts(schema: &Value) -> Vec<&Value> {
     found
 }
 
-/// A reference leads to the document itself, or to a part that has a name of its own.
-fn within(document: &Value, to: &str) -> bool {
+/// Whether a reference points into the document itself, or to one of its subschemas by `$id`.
+fn is_internal(document: &Value, to: &str) -> bool {
     let file = to.split('#').next().unwrap_or_default();
     let named = |part: &Value| {
         part.get("$id").and_then(Value::as_str).is_some_and(|id| ends_with(id, file) || ends_with(file, id))
@@ -110,7 +110,7 @@ fn within(document: &Value, to: &str) -> bool {
     file.is_empty() || parts(document).into_iter().any(named)
 }
 
-/// An address is another one, or what that is in some folder.
+/// Whether `address` equals `file`, or ends with it after a `/`.
 fn ends_with(address: &str, file: &str) -> bool {
     let folder = address.trim_end_matches('#').strip_suffix(file.trim_end_matches('#'));
     folder.is_some_and(|folder| folder.is_empty() || folder.ends_with('/'))
@@ -118,26 +118,27 @@ fn ends_with(address: &str, file: &str) -> bool {
 
 struct Comparison<'a> {
     documents: (&'a Value, &'a Value),
-    /// Pairs by their addresses: schemas may refer to themselves.
+    /// The addresses of the pairs already compared, so that recursive schemas terminate.
     seen: BTreeSet<(usize, usize)>,
-    found: Vec<Break>,
+    found: Vec<BreakingChange>,
 }
 
 impl<'a> Comparison<'a> {
-    fn add(&mut self, field: &str, breaks: Whom, what: impl Into<String>) {
-        self.found.push(Break { field: field.into(), what: what.into(), breaks });
+    fn add(&mut self, field: &str, breaks: Affected, what: impl Into<String>) {
+        self.found.push(BreakingChange { field: field.into(), what: what.into(), breaks });
     }
 
     fn compare(&mut self, field: &str, old: &'a Value, new: &'a Value) {
         if !self.seen.insert((std::ptr::from_ref(old) as usize, std::ptr::from_ref(new) as usize)) {
             return;
         }
-        match (target(self.documents.0, old), target(self.documents.1, new)) {
+        match (resolve(self.documents.0, old), resolve(self.documents.1, new)) {
             (None, None) => {}
-            (Some(was), Some(is)) => self.compare(field, was, is), // and below what stands beside the references
+            (Some(was), Some(is)) => self.compare(field, was, is), // keywords beside `$ref` are compared below
             (was, is) => {
-                let alone =
-                    |schema: &Value| keywords(schema).all(|keyword| keyword == "$ref" || SILENT.contains(&keyword));
+                let alone = |schema: &Value| {
+                    keywords(schema).all(|keyword| keyword == "$ref" || NON_VALIDATING.contains(&keyword))
+                };
                 if !(was.is_none() || alone(old)) || !(is.is_none() || alone(new)) {
                     self.unclear(field, "$ref");
                 }
@@ -150,7 +151,7 @@ impl<'a> Comparison<'a> {
             return was.iter().zip(is).for_each(|(was, is)| self.compare(field, was, is));
         }
         if old != new && !(old.is_object() && new.is_object()) {
-            return self.add(field, Whom::Unclear, format!("its schema was {old} and is {new}"));
+            return self.add(field, Affected::Unclear, format!("schema changed from {old} to {new}"));
         }
         self.types(field, &types(old), &types(new));
         self.values(field, values(old), values(new));
@@ -173,12 +174,12 @@ impl<'a> Comparison<'a> {
             }
         }
         let others = keywords(old).chain(keywords(new));
-        let others = others.filter(|keyword| !JUDGED.contains(keyword) && !SILENT.contains(keyword));
+        let others = others.filter(|keyword| !COMPARED.contains(keyword) && !NON_VALIDATING.contains(keyword));
         for keyword in others.collect::<BTreeSet<_>>() {
-            // What leads somewhere else in the document.
+            // An unchanged keyword can refer to another part of the document that did change.
             let names = |text: &str| REFERENCES.iter().any(|name| text.contains(&format!("\"{name}\"")));
             let refers = || REFERENCES.contains(&keyword) || names(&old[keyword].to_string());
-            // It knows the fields that come from beside it and from elsewhere, too.
+            // The `unevaluated*` keywords also depend on the fields of composed and referenced schemas.
             let composed = || COMPOSING.iter().any(|part| old.get(part).is_some());
             let more = || composed() && fields(self.documents.0, old) != fields(self.documents.1, new);
             if old.get(keyword) != new.get(keyword)
@@ -188,10 +189,11 @@ impl<'a> Comparison<'a> {
                 self.unclear(field, keyword);
             }
         }
-        // One that leads out of the document, or is not understood.
-        let elsewhere = |schema: &'a Value, document| schema.get("$ref").filter(|_| target(document, schema).is_none());
-        let (was, is) = (elsewhere(old, self.documents.0), elsewhere(new, self.documents.1));
-        let inside = was.and_then(Value::as_str).is_some_and(|to| within(self.documents.0, to));
+        // References that are external or cannot be resolved.
+        let unresolved =
+            |schema: &'a Value, document| schema.get("$ref").filter(|_| resolve(document, schema).is_none());
+        let (was, is) = (unresolved(old, self.documents.0), unresolved(new, self.documents.1));
+        let inside = was.and_then(Value::as_str).is_some_and(|to| is_internal(self.documents.0, to));
         if was != is || inside && self.documents.0 != self.documents.1 {
             self.unclear(field, "$ref");
         }
@@ -200,23 +202,23 @@ impl<'a> Comparison<'a> {
     fn unclear(&mut self, field: &str, keyword: &str) {
         self.add(
             field,
-            Whom::Unclear,
-            format!("`{keyword}` differs: see whether each version takes the other's events"),
+            Affected::Unclear,
+            format!("`{keyword}` differs; hint: check that each version accepts the other's events"),
         );
     }
 
     fn types(&mut self, field: &str, old: &BTreeSet<&str>, new: &BTreeSet<&str>) {
         let text = |types: &BTreeSet<&str>| types.iter().copied().collect::<Vec<_>>().join(" or ");
-        let takes = |by: &BTreeSet<&str>, one: &str| by.contains(one) || one == "integer" && by.contains("number");
+        let accepts = |by: &BTreeSet<&str>, one: &str| by.contains(one) || one == "integer" && by.contains("number");
         if old.is_empty() != new.is_empty() {
             return self.unclear(field, "type");
         }
-        let what = || format!("its type was {} and is {}", text(old), text(new));
-        if !new.iter().all(|one| takes(old, one)) {
-            self.add(field, Whom::OldConsumers, what());
+        let what = || format!("type changed from {} to {}", text(old), text(new));
+        if !new.iter().all(|one| accepts(old, one)) {
+            self.add(field, Affected::OldConsumers, what());
         }
-        if !old.iter().all(|one| takes(new, one)) {
-            self.add(field, Whom::NewConsumers, what());
+        if !old.iter().all(|one| accepts(new, one)) {
+            self.add(field, Affected::NewConsumers, what());
         }
     }
 
@@ -225,22 +227,22 @@ impl<'a> Comparison<'a> {
             (None, None) => return,
             (Some(old), Some(new)) => (old, new),
             (None, Some(_)) => {
-                return self.add(field, Whom::NewConsumers, "it could be any value, and is one of a few now");
+                return self.add(field, Affected::NewConsumers, "restricted to a fixed set of values");
             }
             (Some(_), None) => {
-                return self.add(field, Whom::OldConsumers, "it was one of a few values, and may be any now");
+                return self.add(field, Affected::OldConsumers, "no longer restricted to a fixed set of values");
             }
         };
-        let beyond = |some: &[&Value], others: &[&Value]| {
-            let beyond = some.iter().filter(|value| !others.contains(value));
-            beyond.map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        let difference = |some: &[&Value], others: &[&Value]| {
+            let difference = some.iter().filter(|value| !others.contains(value));
+            difference.map(ToString::to_string).collect::<Vec<_>>().join(", ")
         };
-        let (more, gone) = (beyond(&new, &old), beyond(&old, &new));
+        let (more, gone) = (difference(&new, &old), difference(&old, &new));
         if !more.is_empty() {
-            self.add(field, Whom::OldConsumers, format!("it may be {more} now"));
+            self.add(field, Affected::OldConsumers, format!("allowed values added: {more}"));
         }
         if !gone.is_empty() {
-            self.add(field, Whom::NewConsumers, format!("it could be {gone} before"));
+            self.add(field, Affected::NewConsumers, format!("allowed values removed: {gone}"));
         }
     }
 
@@ -253,18 +255,22 @@ impl<'a> Comparison<'a> {
                 (required(old).any(|one| one == name), required(new).any(|one| one == name));
             match (before.and_then(|all| all.get(name)), now.and_then(|all| all.get(name))) {
                 (Some(_), None) => {
-                    self.add(&path, Whom::OldConsumers, "it is gone");
-                    if closed(new) {
+                    self.add(&path, Affected::OldConsumers, "field removed");
+                    if forbids_additional_fields(new) {
                         self.add(
                             &path,
-                            Whom::NewConsumers,
-                            "old events have it, and the new schema takes no other fields",
+                            Affected::NewConsumers,
+                            "present in old events, but the new schema forbids additional fields",
                         );
                     }
                     continue;
                 }
-                (None, Some(_)) if closed(old) => {
-                    self.add(&path, Whom::OldConsumers, "it is new, and the old schema takes no other fields");
+                (None, Some(_)) if forbids_additional_fields(old) => {
+                    self.add(
+                        &path,
+                        Affected::OldConsumers,
+                        "field added, but the old schema forbids additional fields",
+                    );
                 }
                 (None, Some(is)) => {
                     if let Some(others) = old.get("additionalProperties").filter(|others| others.is_object()) {
@@ -275,17 +281,17 @@ impl<'a> Comparison<'a> {
                 _ => {}
             }
             if was_required && !is_required {
-                self.add(&path, Whom::OldConsumers, "it was required, and may be missing now");
+                self.add(&path, Affected::OldConsumers, "changed from required to optional");
             }
             if is_required && !was_required {
-                self.add(&path, Whom::NewConsumers, "it is required, and old events may lack it");
+                self.add(&path, Affected::NewConsumers, "newly required, but old events may lack it");
             }
         }
     }
 }
 
-/// What a reference within the document leads to.
-fn target<'a>(document: &'a Value, schema: &Value) -> Option<&'a Value> {
+/// Resolves the schema's `$ref`, if it points into the document.
+fn resolve<'a>(document: &'a Value, schema: &Value) -> Option<&'a Value> {
     let own = document.get("$id").and_then(Value::as_str).unwrap_or_default();
     let (file, pointer) = schema.get("$ref")?.as_str()?.split_once('#')?;
     document.pointer(pointer).filter(|_| file.is_empty() || ends_with(own, file))
@@ -318,14 +324,14 @@ fn required(schema: &Value) -> impl Iterator<Item = &str> {
     schema.get("required").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// What a schema says of, itself and in all that it takes from others: names of fields, how many places, references that lead out.
+/// Everything that a schema and the schemas it includes evaluate: field names, tuple lengths and external references.
 fn fields<'a>(document: &'a Value, schema: &'a Value) -> BTreeSet<String> {
     let (mut fields, mut seen, mut parts) = (BTreeSet::new(), BTreeSet::new(), vec![schema]);
     while let Some(part) = parts.pop() {
         if !seen.insert(std::ptr::from_ref(part) as usize) {
             continue;
         }
-        match (target(document, part), part.get("$ref")) {
+        match (resolve(document, part), part.get("$ref")) {
             (Some(there), _) => parts.push(there),
             (None, Some(out)) => _ = fields.insert(out.to_string()),
             (None, None) => {}
@@ -345,7 +351,7 @@ fn fields<'a>(document: &'a Value, schema: &'a Value) -> BTreeSet<String> {
     fields
 }
 
-fn closed(schema: &Value) -> bool {
+fn forbids_additional_fields(schema: &Value) -> bool {
     ["additionalProperties", "unevaluatedProperties"]
         .iter()
         .any(|others| schema.get(others) == Some(&Value::Bool(false)))
@@ -356,9 +362,9 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// What breaks, each as `field: whom: what`.
-    fn told(old: &Value, new: &Value) -> Vec<String> {
-        breaks(old, new).iter().map(|b| format!("{}: {:?}: {}", b.field, b.breaks, b.what)).collect()
+    /// Formats each breaking change as `field: affected: description`.
+    fn changes(old: &Value, new: &Value) -> Vec<String> {
+        breaking_changes(old, new).iter().map(|b| format!("{}: {:?}: {}", b.field, b.breaks, b.what)).collect()
     }
 
     fn order(properties: Value, required: Value) -> Value {
@@ -373,12 +379,12 @@ mod tests {
             order(json!({"total": {"type": "number"}, "note": {"type": "string"}}), json!(["total"])),
             order(json!({"total": {"type": "number", "description": "in cents"}}), json!(["total"])),
         ] {
-            assert_eq!(told(&old, &new), [""; 0]);
+            assert_eq!(changes(&old, &new), [""; 0]);
         }
         let paid = |note| json!({"properties": {"by": {"oneOf": [{"properties": {"card": {}}}], "unevaluatedProperties": false}, "note": note}});
-        assert_eq!(told(&paid(json!({})), &paid(json!({"description": "free text"}))), [""; 0]);
+        assert_eq!(changes(&paid(json!({})), &paid(json!({"description": "free text"}))), [""; 0]);
         let base = |id| json!({"allOf": [{"$ref": "#/$defs/s"}], "unevaluatedProperties": false, "$defs": {"s": {"properties": {"id": id}}}});
-        assert_eq!(told(&base(json!({})), &base(json!({"description": "its number"}))), [""; 0]);
+        assert_eq!(changes(&base(json!({})), &base(json!({"description": "its number"}))), [""; 0]);
     }
 
     #[test]
@@ -386,13 +392,13 @@ mod tests {
         let old = order(json!({"note": {"type": "string"}, "total": {"type": "integer"}}), json!(["total"]));
         let new = order(json!({"currency": {"type": "string"}, "total": {"type": "string"}}), json!(["currency"]));
         assert_eq!(
-            told(&old, &new),
+            changes(&old, &new),
             [
-                "currency: NewConsumers: it is required, and old events may lack it",
-                "note: OldConsumers: it is gone",
-                "total: OldConsumers: its type was integer and is string",
-                "total: NewConsumers: its type was integer and is string",
-                "total: OldConsumers: it was required, and may be missing now",
+                "currency: NewConsumers: newly required, but old events may lack it",
+                "note: OldConsumers: field removed",
+                "total: OldConsumers: type changed from integer to string",
+                "total: NewConsumers: type changed from integer to string",
+                "total: OldConsumers: changed from required to optional",
             ]
         );
     }
@@ -401,45 +407,49 @@ mod tests {
     fn a_wider_type_or_choice_breaks_old_consumers_only() {
         let old = order(json!({"state": {"enum": ["new", "paid"]}, "total": {"type": "integer"}}), json!([]));
         let new = order(json!({"state": {"enum": ["new", "paid", "sent"]}, "total": {"type": "number"}}), json!([]));
-        let (there, back) = (breaks(&old, &new), breaks(&new, &old));
-        assert_eq!(there.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Whom::OldConsumers; 2]);
-        assert_eq!(back.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Whom::NewConsumers; 2]);
+        let (there, back) = (breaking_changes(&old, &new), breaking_changes(&new, &old));
+        assert_eq!(there.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::OldConsumers; 2]);
+        assert_eq!(back.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::NewConsumers; 2]);
     }
 
     #[test]
-    fn what_one_schema_asks_for_and_the_other_does_not_know_breaks() {
-        for (old, new, whom) in [
-            (json!({"required": ["a"]}), json!({"required": ["a", "b"]}), Whom::NewConsumers),
-            (json!({"anyOf": [{"required": ["a"]}]}), json!({"anyOf": [{}]}), Whom::OldConsumers),
+    fn what_one_schema_asks_for_and_the_other_does_not_know_breaking_changes() {
+        for (old, new, affected) in [
+            (json!({"required": ["a"]}), json!({"required": ["a", "b"]}), Affected::NewConsumers),
+            (json!({"anyOf": [{"required": ["a"]}]}), json!({"anyOf": [{}]}), Affected::OldConsumers),
             (
                 json!({"unevaluatedProperties": false}),
                 json!({"unevaluatedProperties": false, "properties": {"a": {}}}),
-                Whom::OldConsumers,
+                Affected::OldConsumers,
             ),
             (
                 json!({"additionalProperties": {"type": "integer"}}),
                 json!({"additionalProperties": {"type": "integer"}, "properties": {"a": {"type": ["integer", "string"]}}}),
-                Whom::OldConsumers,
+                Affected::OldConsumers,
             ),
             (
                 json!({"$id": "https://shop/o.json", "properties": {"a": {"$ref": "o.json#/$defs/s"}}, "$defs": {"s": {"type": "integer"}}}),
                 json!({"$id": "https://shop/o.json", "properties": {"a": {"$ref": "o.json#/$defs/s"}}, "$defs": {"s": {"type": "number"}}}),
-                Whom::OldConsumers,
+                Affected::OldConsumers,
             ),
             (
                 json!({"$id": "o", "items": [{"$ref": "o#/$defs/s"}], "$defs": {"s": {"type": "integer"}}}),
                 json!({"$id": "o", "items": [{"$ref": "o#/$defs/s"}], "$defs": {"s": {"type": "number"}}}),
-                Whom::OldConsumers,
+                Affected::OldConsumers,
             ),
         ] {
-            assert_eq!(breaks(&old, &new).iter().map(|b| b.breaks).collect::<Vec<_>>(), [whom], "{old} {new}");
+            assert_eq!(
+                breaking_changes(&old, &new).iter().map(|b| b.breaks).collect::<Vec<_>>(),
+                [affected],
+                "{old} {new}"
+            );
         }
     }
 
     #[test]
     fn references_to_other_files_are_named() {
         let money = json!({"$id": "order.json", "properties": {"total": {"$ref": "money.json#/usd"}, "of": [{"$ref": "#/a"}, {"$ref": "order.json#/a"}]}, "a": {}});
-        assert_eq!(outside(&money).into_iter().collect::<Vec<_>>(), ["money.json#/usd"]);
+        assert_eq!(external_references(&money).into_iter().collect::<Vec<_>>(), ["money.json#/usd"]);
     }
 
     #[test]
@@ -450,8 +460,8 @@ mod tests {
                 "$defs": {"stop": {"properties": {"city": city, "next": {"$ref": "#/$defs/stop"}}}},
             })
         };
-        let found = told(&schema(json!({"type": "string"})), &schema(json!({"type": "array"})));
-        assert_eq!(found[0], "stops[].city: OldConsumers: its type was string and is array");
+        let found = changes(&schema(json!({"type": "string"})), &schema(json!({"type": "array"})));
+        assert_eq!(found[0], "stops[].city: OldConsumers: type changed from string to array");
         assert_eq!(found.len(), 2, "{found:?}");
     }
 
@@ -493,7 +503,11 @@ mod tests {
                 json!({"allOf": [{"$ref": "#/$defs/s"}], "unevaluatedProperties": false, "$defs": {"s": {"properties": {"a": {}, "b": {}}}}}),
             ),
         ] {
-            assert_eq!(breaks(&old, &new).iter().map(|b| b.breaks).collect::<Vec<_>>(), [Whom::Unclear], "{old} {new}");
+            assert_eq!(
+                breaking_changes(&old, &new).iter().map(|b| b.breaks).collect::<Vec<_>>(),
+                [Affected::Unclear],
+                "{old} {new}"
+            );
         }
     }
 }

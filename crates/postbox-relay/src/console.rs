@@ -1,4 +1,4 @@
-//! stderr of a running relay: log lines, and on a terminal one live line below them that is drawn again and again.
+//! Writes log lines and notices to stderr. On a terminal, it keeps the relay's live status line below them.
 
 use crate::escape;
 use crate::failure::Failure;
@@ -16,7 +16,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 const CLEAR: &str = "\r\x1b[2K";
 
-/// The live line drawn now, empty without one. Log lines clear it, write themselves, and draw it again.
+/// Holds the current live line, or an empty string. Writing a log line clears the live line and then redraws it.
 #[derive(Clone, Default)]
 pub(crate) struct Console(Arc<Mutex<String>>);
 
@@ -34,7 +34,7 @@ impl Console {
             if field.name() == "message" { write!(out, "{value}") } else { write!(out, "{field}={value}") }
         });
         let lines = lines.fmt_fields(fields.delimited(" ")).with_writer(move || writer.clone());
-        // A second call in one process (tests) keeps the first log.
+        // If a subscriber is already installed, as in tests, it stays.
         let _ = tracing_subscriber::registry().with(lines).with(log_filter()?).try_init();
         Ok(console)
     }
@@ -43,90 +43,91 @@ impl Console {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Draws the live line. The cursor stays at its begin, so that data on the same terminal overwrites it.
+    /// Draws the live line. The cursor stays at its start, so that stdout on the same terminal overwrites it.
     pub(crate) fn draw(&self, text: &str) {
         let mut line = self.line();
         *line = text.to_owned();
-        put(&format!("{CLEAR}{line}\r"));
+        enqueue(&format!("{CLEAR}{line}\r"));
     }
 
-    /// Takes the live line away.
+    /// Removes the live line.
     pub(crate) fn clear(&self) {
         let mut line = self.line();
         if !line.is_empty() {
             line.clear();
-            put(CLEAR);
+            enqueue(CLEAR);
         }
     }
 
-    /// A line of talk for people.
+    /// Prints a message for the operator above the live line.
     pub(crate) fn notice(&self, text: &str) {
         let _ = writeln!(self.clone(), "{text}");
     }
 }
 
-/// What goes into the log: `RUST_LOG` chooses it by level and target, `info` and above by default. Spans and fields are
-/// refused: what reads them in full brings an engine of regular expressions into every build.
+/// Parses `RUST_LOG`, which filters by level and target and defaults to `info`. Span and field filters are rejected,
+/// because supporting them would add a regex engine to every build.
 ///
 /// # Errors
-/// `RUST_LOG` cannot be read.
+/// `RUST_LOG` is invalid.
 pub(crate) fn log_filter() -> Result<Targets, Failure> {
-    let wrong = |why: String| Failure::usage(format!("environment variable RUST_LOG: {why}")).remedy("RUST_LOG=info");
+    let invalid = |why: String| Failure::usage(format!("environment variable RUST_LOG: {why}")).remedy("RUST_LOG=info");
     let text = std::env::var_os("RUST_LOG").filter(|text| !text.is_empty()).unwrap_or_else(|| "info".into());
-    let text = text.into_string().map_err(|_| wrong("its value is not UTF-8".into()))?;
+    let text = text.into_string().map_err(|_| invalid("the value is not UTF-8".into()))?;
     if text.contains('[') {
-        return Err(wrong(format!(
-            "{text:?} chooses by spans or fields; choose by level and target, as in postbox_sinks=debug,info"
+        return Err(invalid(format!(
+            "{text:?} filters by spans or fields; only levels and targets are supported, as in postbox_sinks=debug,info"
         )));
     }
-    // An empty part would mean "errors only", and a space would be a part of the target.
+    // An empty directive would mean "errors only", and a space would become part of the target.
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     let parts: Vec<&str> = parts.collect();
-    // Taken for a target, it would silence all others.
+    // A misspelled level would be parsed as a target, and would silence all other targets.
     let word = |part: &&&str| !part.contains('=') && part.parse::<LevelFilter>().is_err();
     if let Some(word) = parts.iter().find(word) {
-        return Err(wrong(format!(
-            "{word:?} is no level (error, warn, info, debug, trace, off); a target has one, as in {word}=debug"
+        return Err(invalid(format!(
+            "{word:?} is not a level (error, warn, info, debug, trace, off); a target needs a level, as in {word}=debug"
         )));
     }
-    parts.join(",").parse::<Targets>().map_err(|error| wrong(error.to_string()))
+    parts.join(",").parse::<Targets>().map_err(|error| invalid(error.to_string()))
 }
 
 pub(crate) fn is_terminal() -> bool {
     io::stderr().is_terminal()
 }
 
-/// A line for people on stderr, where no relay runs.
+/// Prints one escaped line to stderr, for commands that have no live line.
 pub(crate) fn notice(text: &str) {
-    put(&format!("{}\n", escape::line(text)));
+    enqueue(&format!("{}\n", escape::line(text)));
 }
 
-/// Lines that wait for a reader of stderr.
-const WAITING_MAX: usize = 1_000;
-/// How long a line waits for a place among them, once: until then a reader may just be slow.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// Put, and neither written nor left out yet; and those left out.
-static WAITING: AtomicUsize = AtomicUsize::new(0);
-static LEFT_OUT: AtomicUsize = AtomicUsize::new(0);
-/// A line has waited in vain, and none was written since.
+/// The capacity of the stderr queue, in lines.
+const QUEUED_MAX: usize = 1_000;
+/// How long a line waits when the queue is full, in case the reader is only slow.
+const ENQUEUE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Lines submitted, but not yet written or dropped.
+static QUEUED: AtomicUsize = AtomicUsize::new(0);
+/// Lines dropped since the last write.
+static DROPPED: AtomicUsize = AtomicUsize::new(0);
+/// A line timed out, and nothing has been written since. Further lines are dropped without waiting.
 static STUCK: AtomicBool = AtomicBool::new(false);
 
-/// A closed or full stderr must not stop a relay or change an exit code, as `eprintln!` would: a thread writes, and what
-/// it cannot get rid of in time is left out.
-fn put(text: &str) {
+/// Queues text for the writer thread, and drops it if the queue stays full. With `eprintln!`, a closed or full stderr
+/// would block the relay or change its exit code.
+fn enqueue(text: &str) {
     static WRITER: OnceLock<SyncSender<String>> = OnceLock::new();
     let writer = WRITER.get_or_init(|| {
-        let (writer, lines) = sync_channel::<String>(WAITING_MAX);
+        let (writer, lines) = sync_channel::<String>(QUEUED_MAX);
         thread::spawn(move || lines.into_iter().for_each(|line| write(&line)));
         writer
     });
-    WAITING.fetch_add(1, SeqCst);
-    let (begun, mut line) = (Instant::now(), text.to_owned());
+    QUEUED.fetch_add(1, SeqCst);
+    let (started, mut line) = (Instant::now(), text.to_owned());
     while let Err(TrySendError::Full(unsent)) = writer.try_send(line) {
-        if STUCK.load(SeqCst) || begun.elapsed() > PATIENCE {
+        if STUCK.load(SeqCst) || started.elapsed() > ENQUEUE_TIMEOUT {
             STUCK.store(true, SeqCst);
-            WAITING.fetch_sub(1, SeqCst);
-            LEFT_OUT.fetch_add(1, SeqCst);
+            QUEUED.fetch_sub(1, SeqCst);
+            DROPPED.fetch_add(1, SeqCst);
             return;
         }
         line = unsent;
@@ -136,9 +137,9 @@ fn put(text: &str) {
 
 fn write(line: &str) {
     let mut stderr = io::stderr().lock();
-    let left_out = LEFT_OUT.swap(0, SeqCst);
-    let note = if left_out > 0 {
-        format!("{left_out} lines were left out here: nobody read them in time\n")
+    let dropped = DROPPED.swap(0, SeqCst);
+    let note = if dropped > 0 {
+        format!("{dropped} log lines were dropped because stderr was not read in time\n")
     } else {
         String::new()
     };
@@ -146,29 +147,29 @@ fn write(line: &str) {
         .write_all(note.as_bytes())
         .and_then(|()| stderr.write_all(line.as_bytes()))
         .and_then(|()| stderr.flush());
-    WAITING.fetch_sub(1, SeqCst);
+    QUEUED.fetch_sub(1, SeqCst);
     STUCK.store(false, SeqCst);
 }
 
-/// Waits until all is written, but not for a reader that does not come. To be called before the process ends.
+/// Waits up to one second for the queue to drain. Call it before the process exits.
 pub(crate) fn flush() {
-    if LEFT_OUT.load(SeqCst) > 0 {
-        put(""); // brings the note of them
+    if DROPPED.load(SeqCst) > 0 {
+        enqueue(""); // makes the writer report the dropped lines
     }
-    let begun = Instant::now();
-    while WAITING.load(SeqCst) > 0 && begun.elapsed() < Duration::from_secs(1) {
+    let started = Instant::now();
+    while QUEUED.load(SeqCst) > 0 && started.elapsed() < Duration::from_secs(1) {
         thread::sleep(Duration::from_millis(1));
     }
 }
 
 impl Write for Console {
-    /// The log writes each of its lines with one call. Never fails: see `put`.
+    /// The logger writes each line in one call. This never fails; see `enqueue`.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (line, text) = (self.line(), String::from_utf8_lossy(bytes));
         if line.is_empty() {
-            put(&text);
+            enqueue(&text);
         } else {
-            put(&format!("{CLEAR}{text}{line}\r"));
+            enqueue(&format!("{CLEAR}{text}{line}\r"));
         }
         Ok(bytes.len())
     }

@@ -1,5 +1,5 @@
-//! `postbox relay --demo`: a small shop that takes orders, so that a newcomer sees events flow. Each step of an order
-//! is one business transaction that also writes its event: what a service of yours does.
+//! Generates sample orders for `postbox relay --demo`. Each step of an order is one transaction that also writes an
+//! event, as in a real service.
 
 use crate::failure::Failure;
 use postbox::Event;
@@ -12,53 +12,53 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Five steps a second: fast enough to see it live, slow enough to read.
-const STEP_EVERY: Duration = Duration::from_millis(200);
+/// Five steps a second look live, but are slow enough to read.
+const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A running shop; dropping it closes it.
+/// The running order generator. Dropping it stops its thread.
 pub(crate) struct Shop {
-    open: Option<Sender<()>>,
-    clerk: Option<JoinHandle<()>>,
+    stop: Option<Sender<()>>,
+    worker: Option<JoinHandle<()>>,
 }
 
-/// Makes the shop's own table and opens.
+/// Creates the orders table and starts generating orders.
 pub(crate) fn open(path: &Path, schema: &str) -> Result<Shop, Failure> {
-    let failed = |error: rusqlite::Error| Failure::failed(format!("demo: the shop cannot open: {error}"));
+    let failed = |error: rusqlite::Error| Failure::failed(format!("demo: could not set up the database: {error}"));
     let mut db = Connection::open(path).map_err(failed)?;
     db.busy_timeout(Duration::from_secs(5)).map_err(failed)?;
     let table =
         "CREATE TABLE IF NOT EXISTS shop_order (id INTEGER PRIMARY KEY, customer TEXT, total INTEGER, status TEXT)";
     db.execute_batch(table).map_err(failed)?;
     let outbox = Outbox::new(schema);
-    let (open, closed) = mpsc::channel();
-    let clerk = std::thread::spawn(move || {
+    let (stop, stopped) = mpsc::channel();
+    let worker = std::thread::spawn(move || {
         for step in 0.. {
-            // A failed step is rolled back, order and event together.
-            if let Err(error) = work(&mut db, &outbox, step) {
-                tracing::warn!(%error, "demo: the shop could not write its order");
+            // A failed step rolls back both the order and its event.
+            if let Err(error) = run_step(&mut db, &outbox, step) {
+                tracing::warn!(%error, "demo: could not write an order");
             }
-            match closed.recv_timeout(STEP_EVERY) {
+            match stopped.recv_timeout(STEP_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     });
-    Ok(Shop { open: Some(open), clerk: Some(clerk) })
+    Ok(Shop { stop: Some(stop), worker: Some(worker) })
 }
 
 impl Drop for Shop {
     fn drop(&mut self) {
-        drop(self.open.take());
-        if let Some(clerk) = self.clerk.take() {
-            let _ = clerk.join(); // its panic was printed already
+        drop(self.stop.take());
+        if let Some(worker) = self.worker.take() {
+            let _ = worker.join(); // its panic was printed already
         }
     }
 }
 
-type Done = Result<(), Box<dyn Error>>;
+type StepResult = Result<(), Box<dyn Error>>;
 
-/// One business transaction: the order's row and its event, both or neither.
-fn work(db: &mut Connection, outbox: &Outbox, step: i64) -> Done {
+/// Writes an order's row and its event atomically.
+fn run_step(db: &mut Connection, outbox: &Outbox, step: i64) -> StepResult {
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     match step % 3 {
         0 => place(&tx, outbox, step)?,
@@ -70,7 +70,7 @@ fn work(db: &mut Connection, outbox: &Outbox, step: i64) -> Done {
 
 const CUSTOMERS: [&str; 4] = ["Ada", "Grace", "Edsger", "Barbara"];
 
-fn place(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> Done {
+fn place(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> StepResult {
     let (customer, total) = (CUSTOMERS[step as usize / 3 % CUSTOMERS.len()], 5 + step * 7 % 90);
     tx.execute("INSERT INTO shop_order (customer, total, status) VALUES (?1, ?2, 'placed')", (customer, total))?;
     let event = Event::new("order", tx.last_insert_rowid().to_string(), "order.placed");
@@ -78,7 +78,7 @@ fn place(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> Done {
     Ok(())
 }
 
-fn advance(tx: &Transaction<'_>, outbox: &Outbox, from: &str, to: &str) -> Done {
+fn advance(tx: &Transaction<'_>, outbox: &Outbox, from: &str, to: &str) -> StepResult {
     let sql =
         "UPDATE shop_order SET status = ?2 WHERE id = (SELECT min(id) FROM shop_order WHERE status = ?1) RETURNING id";
     let order: i64 = tx.query_row(sql, (from, to), |row| row.get(0))?;

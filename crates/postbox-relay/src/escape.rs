@@ -29,7 +29,6 @@ pub(crate) fn json(text: &str) -> String {
 }
 
 /// Text for a chat message: Slack's three escapes, inside a code span so that `@channel` and links stay inert.
-#[cfg(feature = "webhook")]
 pub(crate) fn chat(text: &str) -> String {
     format!("`{}`", line(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('`', "'"))
 }

@@ -1,4 +1,4 @@
-//! What a running relay says about itself: one live line on a terminal, a log line now and then otherwise.
+//! Reports a running relay's progress: as a live status line on a terminal, and otherwise as a periodic log line.
 
 use crate::config::show_duration;
 use crate::console::{Console, is_terminal};
@@ -8,63 +8,69 @@ use postbox_sources::admin::StreamStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the live line is drawn: eyes see no more.
-const DRAW_EVERY: Duration = Duration::from_millis(500);
-/// How often a stream's line is drawn before the next one's turn.
-const TURN: usize = 4;
-/// How often the log tells the counters, when they have moved.
-const LOG_EVERY: Duration = Duration::from_secs(30);
-/// The width that every terminal has; a longer line would not be cleared whole.
+/// How often the live line is redrawn. Faster updates would be unreadable.
+const DRAW_INTERVAL: Duration = Duration::from_millis(500);
+/// How many redraws show one stream before the line rotates to the next.
+const DRAWS_PER_STREAM: usize = 4;
+/// How often the counters are logged, if they have changed.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// Fits an 80-column terminal. A line that wraps could not be cleared completely.
 const WIDTH: usize = 79;
 
-/// One stream, watched.
-struct Watched {
+/// A stream's counters, and their previous sample for computing the rate.
+struct Progress {
     name: Arc<str>,
     counters: Arc<StreamCounters>,
     before: Snapshot,
-    at: Instant,
+    sampled_at: Instant,
 }
 
-/// Tells until the future is dropped.
+/// Reports progress until the future is dropped.
 pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamCounters>)>, monitors: Arc<[Monitor]>) {
     let now = Instant::now();
-    let watch = |(name, counters): (Arc<str>, Arc<StreamCounters>)| {
+    let track = |(name, counters): (Arc<str>, Arc<StreamCounters>)| {
         let before = counters.snapshot();
-        Watched { name, counters, before, at: now }
+        Progress { name, counters, before, sampled_at: now }
     };
-    let mut streams: Vec<Watched> = streams.into_iter().map(watch).collect();
+    let mut streams: Vec<Progress> = streams.into_iter().map(track).collect();
     if !is_terminal() {
-        return log_now_and_then(&mut streams, &monitors).await;
+        return log_periodically(&mut streams, &monitors).await;
     }
     for drawn in 0.. {
-        tokio::time::sleep(DRAW_EVERY).await;
-        let line = |watched: &mut Watched| {
-            let (now, rate) = watched.step();
-            live_line(&watched.name, &now, rate, told(&monitors, &watched.name).as_ref(), watched.stands())
+        tokio::time::sleep(DRAW_INTERVAL).await;
+        let line = |progress: &mut Progress| {
+            let (now, rate) = progress.sample();
+            live_line(
+                &progress.name,
+                &now,
+                rate,
+                stream_status(&monitors, &progress.name).as_ref(),
+                progress.blocked_label(),
+            )
         };
         let lines: Vec<String> = streams.iter_mut().map(line).collect();
-        // Streams take turns: cut, a line would not say what matters of the last ones.
-        console.draw(&clip(&lines[drawn / TURN % lines.len()]));
+        // Show the streams in rotation, because one truncated line would hide the last ones.
+        console.draw(&clip(&lines[drawn / DRAWS_PER_STREAM % lines.len()]));
     }
 }
 
-async fn log_now_and_then(streams: &mut [Watched], monitors: &[Monitor]) {
+async fn log_periodically(streams: &mut [Progress], monitors: &[Monitor]) {
     loop {
-        tokio::time::sleep(LOG_EVERY).await;
-        for watched in &mut *streams {
-            log(watched, told(monitors, &watched.name).as_ref());
+        tokio::time::sleep(LOG_INTERVAL).await;
+        for progress in &mut *streams {
+            log(progress, stream_status(monitors, &progress.name).as_ref());
         }
     }
 }
 
-/// Without an answer of its database the relay's own log line says why, and the counters go on.
-fn told(monitors: &[Monitor], stream: &str) -> Option<StreamStatus> {
-    monitors.iter().find(|watch| watch.served.iter().any(|served| *served.stream == *stream))?.told(stream)
+/// `None` while the database is unavailable. The relay logs that error itself, and the counters are still shown.
+fn stream_status(monitors: &[Monitor], stream: &str) -> Option<StreamStatus> {
+    monitors.iter().find(|monitor| monitor.served.iter().any(|served| *served.stream == *stream))?.stream_status(stream)
 }
 
-impl Watched {
-    /// Where it does not work at all, and no lease would help.
-    fn stands(&self) -> &'static str {
+impl Progress {
+    /// The label of a stream that cannot run even with a lease, or an empty string.
+    fn blocked_label(&self) -> &'static str {
         match (self.counters.refused(), self.counters.closed()) {
             (true, _) => " REFUSED",
             (false, Some(Closed::Halted)) => " HALTED",
@@ -72,26 +78,26 @@ impl Watched {
         }
     }
 
-    /// The counters now, and events published per second since the last look.
-    fn step(&mut self) -> (Snapshot, f64) {
-        let (now, elapsed) = (self.counters.snapshot(), self.at.elapsed().as_secs_f64());
+    /// Returns the current counters, and the events published per second since the previous sample.
+    fn sample(&mut self) -> (Snapshot, f64) {
+        let (now, elapsed) = (self.counters.snapshot(), self.sampled_at.elapsed().as_secs_f64());
         let rate = (now.published - self.before.published) as f64 / elapsed.max(0.001);
         self.before = now.clone();
-        self.at = Instant::now();
+        self.sampled_at = Instant::now();
         (now, rate)
     }
 }
 
-/// Nothing, where nothing has moved.
-fn log(watched: &mut Watched, status: Option<&StreamStatus>) {
-    let before = watched.before.clone();
-    let (now, rate) = watched.step();
+/// Logs the stream's counters, unless they are unchanged.
+fn log(progress: &mut Progress, status: Option<&StreamStatus>) {
+    let before = progress.before.clone();
+    let (now, rate) = progress.sample();
     if now == before {
         return;
     }
     let Snapshot { published, retried, dead, in_hand, leading, paused, .. } = now;
     let (rate, lag, held) = (rate.round(), status.map(lag), status.map(held));
-    tracing::info!(stream = %watched.name, published, rate, lag, held, in_hand, retried, dead, leading, paused, "progress");
+    tracing::info!(stream = %progress.name, published, rate, lag, held, in_hand, retried, dead, leading, paused, "progress");
 }
 
 /// The age of the oldest event that is not published.
@@ -104,22 +110,22 @@ fn held(status: &StreamStatus) -> u64 {
     status.retry + status.waiting + status.delayed
 }
 
-fn live_line(name: &str, now: &Snapshot, rate: f64, status: Option<&StreamStatus>, stands: &str) -> String {
-    // Without a lease and without an answer of the database it is the database that is out.
-    let out = now.paused || !now.leading && status.is_none() && now.last_error.is_some();
-    let state = match (now.leading, out) {
-        _ if !stands.is_empty() => stands,
+fn live_line(name: &str, now: &Snapshot, rate: f64, status: Option<&StreamStatus>, blocked_label: &str) -> String {
+    // An error with neither a lease nor a status means that the database is unavailable.
+    let paused = now.paused || !now.leading && status.is_none() && now.last_error.is_some();
+    let state = match (now.leading, paused) {
+        _ if !blocked_label.is_empty() => blocked_label,
         (_, true) => " PAUSED",
         (false, false) => " standing by",
         (true, false) => "",
     };
-    // What matters most first: the end may be cut off.
+    // The most important values come first, because the line may be truncated.
     let mut line = format!("{name}{state}: {rate:.0}/s");
     if let Some(status) = status {
         line.push_str(&format!(", lag {}, held {}, dead {}", lag(status), held(status), status.dead));
     }
-    line.push_str(&format!(", {} published, in hand {}", now.published, now.in_hand));
-    if let (true, Some(error)) = (out || !stands.is_empty(), &now.last_error) {
+    line.push_str(&format!(", {} published, in flight {}", now.published, now.in_hand));
+    if let (true, Some(error)) = (paused || !blocked_label.is_empty(), &now.last_error) {
         line.push_str(&format!(": {}", crate::escape::line(error)));
     }
     line
@@ -139,17 +145,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_log_tells_counters_that_have_moved_every_half_minute() {
-        let said = tempfile::NamedTempFile::new().unwrap();
-        let writer = Arc::new(said.reopen().unwrap());
+        let output = tempfile::NamedTempFile::new().unwrap();
+        let writer = Arc::new(output.reopen().unwrap());
         let subscriber = tracing_subscriber::fmt().with_writer(writer).with_ansi(false).finish();
         let _default = tracing::subscriber::set_default(subscriber);
-        let before = Snapshot { dead: 1, ..Snapshot::default() }; // other than what the counters say now
-        let mut streams = [Watched { name: "main".into(), counters: Arc::default(), before, at: Instant::now() }];
-        let mut telling = pin!(log_now_and_then(&mut streams, &[]));
+        let before = Snapshot { dead: 1, ..Snapshot::default() }; // differs from the current counters
+        let mut streams =
+            [Progress { name: "main".into(), counters: Arc::default(), before, sampled_at: Instant::now() }];
+        let mut logging = pin!(log_periodically(&mut streams, &[]));
         for (after, lines) in [(29, 0), (2, 1), (60, 1)] {
-            assert!(tokio::time::timeout(Duration::from_secs(after), &mut telling).await.is_err());
-            let said = std::fs::read_to_string(said.path()).unwrap();
-            assert_eq!(said.matches("progress stream=main published=0").count(), lines, "{said}");
+            assert!(tokio::time::timeout(Duration::from_secs(after), &mut logging).await.is_err());
+            let output = std::fs::read_to_string(output.path()).unwrap();
+            assert_eq!(output.matches("progress stream=main published=0").count(), lines, "{output}");
         }
     }
 
@@ -159,7 +166,7 @@ mod tests {
         let lag = Some(Duration::from_millis(63_250));
         let status = StreamStatus { oldest_unpublished: lag, retry: 1, waiting: 2, dead: 4, ..Default::default() };
         let line = live_line("main", &now, 99.6, Some(&status), "");
-        assert_eq!(line, "main: 100/s, lag 63s, held 3, dead 4, 1234 published, in hand 7");
+        assert_eq!(line, "main: 100/s, lag 63s, held 3, dead 4, 1234 published, in flight 7");
         (now.paused, now.last_error) = (true, Some("the broker is unreachable, and this is a long text".into()));
         let line = clip(&live_line("main", &now, 0.0, Some(&status), ""));
         assert!(
@@ -167,7 +174,7 @@ mod tests {
             "{line}"
         );
         (now.paused, now.leading) = (false, false);
-        assert!(live_line("main", &now, 0.0, None, "").starts_with("main PAUSED: "), "the database is out");
+        assert!(live_line("main", &now, 0.0, None, "").starts_with("main PAUSED: "), "the database is unavailable");
         assert!(live_line("main", &now, 0.0, Some(&status), "").starts_with("main standing by: "));
         assert!(live_line("main", &now, 0.0, Some(&status), " REFUSED").starts_with("main REFUSED: "));
     }

@@ -1,18 +1,19 @@
-//! The program `postbox`. What must be set once per process is set here; everything else is in the library.
+//! The `postbox` binary. It sets the process-wide allocator and TLS provider, then calls the library.
 
 use std::process::ExitCode;
 
-/// librdkafka allocates through it too; the system's allocator costs twice the CPU with headers.
+/// librdkafka also uses this allocator. For events with headers, the system allocator needs twice the CPU.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// One arena: each thread has its cache before it, so it costs no CPU, and what one thread frees another can use. Into
-/// Kafka from memory, 2 million events peak at 43 MB so; with two arenas at 65, with one per thread and core at 73.
+/// A single arena lets any thread reuse freed memory, and the per-thread caches keep it from costing CPU. Sending 2
+/// million events from memory to Kafka peaks at 43 MB with one arena, 65 MB with two, and 73 MB with one per thread and
+/// core.
 #[allow(unsafe_code)] // jemalloc reads its configuration from a symbol of this name
 #[unsafe(export_name = "malloc_conf")]
 pub static MALLOC_CONF: &[u8; 47] = b"narenas:1,dirty_decay_ms:1000,muzzy_decay_ms:0\0";
 
 fn main() -> ExitCode {
-    rustls::crypto::ring::default_provider().install_default().expect("nothing was installed before main");
+    rustls::crypto::ring::default_provider().install_default().expect("no provider is installed before main");
     postbox_relay::cli::main()
 }

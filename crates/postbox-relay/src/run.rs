@@ -10,6 +10,7 @@ use postbox_engine::{SourceError, Stopped, StreamCounters};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio::sync::watch::{Receiver, channel};
 use tokio::task::JoinSet;
 
@@ -27,7 +28,7 @@ pub async fn run_with(settings: &Settings, stop: impl Future<Output = ()> + Send
     let monitors = Monitor::all(&Service::new(settings), &runner.counters());
     tokio::select! {
         outcome = runner.run(stop) => outcome,
-        () = monitor::keep(monitors, listener) => unreachable!("monitoring runs until it is dropped"),
+        () = monitor_and_serve(monitors, listener) => unreachable!("monitoring runs until it is dropped"),
     }
 }
 
@@ -61,6 +62,15 @@ pub async fn migrate_with(settings: &Settings) -> Result<(), Failure> {
 /// See [`migrate_with`].
 pub async fn migrate(config: &Config) -> Result<(), Failure> {
     migrate_with(&config.clone().into()).await
+}
+
+/// Runs the monitors, and serves their results over HTTP if there is a listener, until the future is dropped.
+pub(crate) async fn monitor_and_serve(monitors: Arc<[Monitor]>, listener: Option<TcpListener>) {
+    let tasks = monitor::spawn(&monitors);
+    if let Some(listener) = listener {
+        http::serve(listener, monitors).await;
+    }
+    tasks.join_all().await;
 }
 
 /// The backoff of a refused stream starts at one second and doubles up to this limit.

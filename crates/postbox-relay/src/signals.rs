@@ -1,14 +1,14 @@
-//! SIGTERM and Ctrl-C: the first asks the relay to stop, a later second one ends the process at once.
+//! Handles SIGTERM and Ctrl-C. The first signal starts a graceful shutdown, and a second one exits immediately.
 
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
-/// Signals this close together are one request: `timeout` signals its child and then the child's group, a terminal
-/// signals a wrapper that passes it on. A person who wants it to end now is not that quick.
-const TOGETHER: Duration = Duration::from_secs(1);
+/// Signals within this window count as one request. `timeout` signals both its child and the child's process group, and
+/// a wrapper may forward a signal that the terminal also delivers. An operator who forces an exit takes longer.
+const DEBOUNCE_WINDOW: Duration = Duration::from_secs(1);
 
-/// The two signals, caught from now on.
+/// Handlers for SIGINT and SIGTERM, active from construction.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -20,27 +20,27 @@ impl Signals {
         Ok(Signals { interrupt, terminate })
     }
 
-    /// The number of the next one.
+    /// Waits for the next signal and returns its number.
     pub(crate) async fn next(&mut self) -> i32 {
         tokio::select! {
-            biased; // either will do; an order makes it the same each time
+            biased; // the order is arbitrary, but deterministic
             _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
             _ = self.interrupt.recv() => SignalKind::interrupt().as_raw_value(),
         }
     }
 
-    /// Resolves at the first signal. From then on a second one ends the process with 128 + its number.
+    /// Resolves at the first signal. A second signal then exits the process with 128 plus the signal number.
     pub(crate) async fn stop(mut self) {
         let first = self.next().await;
-        let asked = Instant::now();
-        tracing::info!(signal = first, "stopping; a second signal, after a second, ends at once");
+        let first_at = Instant::now();
+        tracing::info!(signal = first, "stopping; to exit immediately, wait one second and signal again");
         tokio::spawn(async move {
             let mut second = self.next().await;
-            while asked.elapsed() < TOGETHER {
-                tracing::info!(signal = second, "taken for the same request");
+            while first_at.elapsed() < DEBOUNCE_WINDOW {
+                tracing::info!(signal = second, "ignoring a repeated signal within one second");
                 second = self.next().await;
             }
-            tracing::warn!(signal = second, "ended at once; what was in flight is sent again by the next relay");
+            tracing::warn!(signal = second, "exiting immediately; the next relay resends the events in flight");
             crate::console::flush();
             std::process::exit(128 + second);
         });

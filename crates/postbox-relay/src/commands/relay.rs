@@ -3,8 +3,8 @@
 use crate::config::{DEFAULT_URL, Database, Settings};
 use crate::console::Console;
 use crate::failure::Failure;
-use crate::monitor::{self, Monitor};
-use crate::run::Runner;
+use crate::monitor::Monitor;
+use crate::run::{Runner, monitor_and_serve};
 use crate::service::{ErrorKind, Service};
 use crate::signals::Signals;
 use crate::{demo, http, live};
@@ -78,10 +78,10 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let counters = runner.counters();
     let monitors = Monitor::all(service, &counters);
     let reporting = tokio::spawn(live::report(console.clone(), counters.clone(), monitors.clone()));
-    let watching = tokio::spawn(monitor::keep(monitors, listener));
+    let monitoring = tokio::spawn(monitor_and_serve(monitors, listener));
     let outcome = runner.run(stop).await;
     reporting.abort();
-    watching.abort();
+    monitoring.abort();
     console.clear();
     drop(shop);
     match outcome? {

@@ -1,7 +1,7 @@
 //! `postbox schema check`: reports whether two versions of an event can be in use at the same time.
 
 use super::output::{Format, print, print_json};
-use crate::compatibility::{Break, Whom, breaks, outside};
+use crate::compatibility::{Affected, BreakingChange, breaking_changes, external_references};
 use crate::failure::Failure;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(crate) struct Args {
 
 pub(crate) fn check(args: &Args) -> Result<(), Failure> {
     let (old, new) = (read(&args.old)?, read(&args.new)?);
-    let found = breaks(&old, &new);
+    let found = breaking_changes(&old, &new);
     if args.format.json {
         print_json(&json!(found))?;
     } else if found.is_empty() {
@@ -42,7 +42,7 @@ pub(crate) fn check(args: &Args) -> Result<(), Failure> {
     } else {
         print(&found.iter().map(line).collect::<String>())?;
     }
-    for file in outside(&new).into_iter().filter(|_| !args.format.json) {
+    for file in external_references(&new).into_iter().filter(|_| !args.format.json) {
         print(&format!("not read: {file}; compare it separately when it changes\n"))?;
     }
     match found.len() {
@@ -66,12 +66,12 @@ fn read(path: &Path) -> Result<Value, Failure> {
     }
 }
 
-fn line(found: &Break) -> String {
-    let whom = match found.breaks {
-        Whom::OldConsumers => "old consumers",
-        Whom::NewConsumers => "new consumers",
-        Whom::Unclear => "unclear",
+fn line(found: &BreakingChange) -> String {
+    let affected = match found.breaks {
+        Affected::OldConsumers => "old consumers",
+        Affected::NewConsumers => "new consumers",
+        Affected::Unclear => "unclear",
     };
     let field = if found.field.is_empty() { "the event" } else { &found.field };
-    format!("{whom:13}  {field}: {}\n", found.what)
+    format!("{affected:13}  {field}: {}\n", found.what)
 }

@@ -1,8 +1,10 @@
-//! `/metrics`, in Prometheus's text format. What the database knows is as old as its last answer, however often it is read.
-//! Labels are bounded: stream, shard and sink, never a key or an id.
+//! Serves `/metrics` in the Prometheus text format. A scrape never queries the database: database metrics come from the
+//! monitor's last poll. Labels are bounded (source, stream, shard and sink), and never contain a key or an id.
 
-use super::{Arc, CONTENT_TYPE, IntoResponse, Monitor, State};
-use crate::monitor::{Seen, Served, locked};
+use crate::monitor::{Monitor, MonitoredStream, Observations, locked};
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
 use postbox_engine::{Counters, Histogram, Snapshot, SourceMeter};
 use postbox_sources::admin::StreamStatus;
 use prometheus_client::collector::Collector;
@@ -10,119 +12,117 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet,
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// What was told before is not said any more: another relay may know better, and alarms take the greatest value.
-const OLD: Duration = Duration::from_secs(120);
+/// Older database metrics are omitted. Alerts take the maximum over all relays, so a stale value could hide a fresh
+/// one.
+const STALE_AFTER: Duration = Duration::from_secs(120);
 
-/// Name, help, and where its value comes from.
+/// A metric's name, its help text, and the function that reads its value.
 type Metric<F> = (&'static str, &'static str, F);
-type Count = fn(&Snapshot) -> u64;
-type Durations = for<'a> fn(&'a Own<'_>) -> &'a Histogram;
-type Told = fn(&StreamStatus) -> f64;
-type Alone = fn(&Database<'_>) -> Option<Duration>;
+type ReadCounter = fn(&Snapshot) -> u64;
+type ReadHistogram = for<'a> fn(&'a LocalShard<'_>) -> &'a Histogram;
+type ReadShardGauge = fn(&StreamStatus) -> f64;
+type ReadOutboxGauge = fn(&Database<'_>) -> Option<Duration>;
 
-/// Counted by this relay since it began, as `.._total`; labels stream, shard and sink.
-const COUNTERS: &[Metric<Count>] = &[
-    ("postbox_published_events", "Events that the destination acknowledged, or that the routes ignore", |c| {
-        c.published
-    }),
-    ("postbox_ignored_events", "Those that the routes ignore; one taken twice counts twice", |c| c.ignored),
-    ("postbox_retried_events", "Answers after which an event is tried again", |c| c.retried),
-    ("postbox_event_deaths", "Events given up: refused for good, or after the last attempt", |c| c.dead),
-    ("postbox_released_events", "Events given back without a try or an answer", |c| c.released),
-    ("postbox_sent_batches", "Calls of the destination", |c| c.sends),
-    ("postbox_destination_outages", "Pauses because the destination was out", |c| c.outages),
-    ("postbox_lease_tenures", "Times that this relay got the lease", |c| c.tenures),
-    ("postbox_sequence_gaps", "Events whose aggregate_seq is more than one above that of the event before", |c| {
-        c.sequence_gaps
-    }),
-    ("postbox_sequence_returns", "Events whose aggregate_seq is not above that of one before", |c| c.sequence_returns),
-    ("postbox_lease_losses", "Times that it lost the lease, or had to take it anew", |c| c.losses),
+/// Counters since this relay started, exported with the suffix `_total`. Labels: stream, shard and sink.
+const COUNTERS: &[Metric<ReadCounter>] = &[
+    ("postbox_published_events", "Events acknowledged by the sink or ignored by the routes", |c| c.published),
+    ("postbox_ignored_events", "Events ignored by the routes; an event claimed twice counts twice", |c| c.ignored),
+    ("postbox_retried_events", "Failed deliveries that were scheduled for a retry", |c| c.retried),
+    ("postbox_event_deaths", "Events that became dead: permanently rejected, or out of attempts", |c| c.dead),
+    ("postbox_released_events", "Claimed events released without a send or without a response", |c| c.released),
+    ("postbox_sent_batches", "Batches sent to the sink", |c| c.sends),
+    ("postbox_destination_outages", "Pauses because the sink was unavailable", |c| c.outages),
+    ("postbox_lease_tenures", "Times this relay acquired the lease", |c| c.tenures),
+    ("postbox_sequence_gaps", "Events whose aggregate_seq skipped at least one number", |c| c.sequence_gaps),
+    ("postbox_sequence_returns", "Events whose aggregate_seq was not above an earlier one", |c| c.sequence_returns),
+    ("postbox_lease_losses", "Times this relay lost the lease or had to reacquire it", |c| c.losses),
 ];
 
-/// Measured by this relay since it began; labels stream, shard and sink.
-const HISTOGRAMS: &[Metric<Durations>] = &[
-    ("postbox_send_duration_seconds", "From a call of the destination to its answer", |own| &own.counters.sending),
+/// Histograms since this relay started. Labels: stream, shard and sink.
+const HISTOGRAMS: &[Metric<ReadHistogram>] = &[
+    ("postbox_send_duration_seconds", "Time from sending a batch to the sink's response", |local| {
+        &local.counters.sending
+    }),
     (
         "postbox_publish_latency_seconds",
-        "From an event's writing to its acknowledgement, by the database's clock; without delayed events and replays",
-        |own| &own.counters.publishing,
+        "Time from writing an event to its acknowledgement, by the database's clock; excludes delayed events and replays",
+        |local| &local.counters.publishing,
     ),
-    ("postbox_poll_duration_seconds", "What the database took for a look whether there are new events", |own| {
-        &own.source.polls
-    }),
+    ("postbox_poll_duration_seconds", "Duration of a database poll for new events", |local| &local.source.polls),
 ];
 
-/// Told by the database, for the streams of all relays; labels stream and shard.
-const GAUGES: &[Metric<Told>] = &[
+/// Gauges read from the database, which cover the streams of all relays. Labels: stream, shard, and source if named.
+const SHARD_GAUGES: &[Metric<ReadShardGauge>] = &[
     (
         "postbox_unpublished_age_seconds",
-        "Age of the oldest event that is not published, nor dead; 0 without one",
+        "Age of the oldest event that is neither published nor dead; 0 if there is none",
         |s| age(s.oldest_unpublished),
     ),
     (
         "postbox_pending_age_seconds",
-        "Age of the oldest event that is neither recorded as published nor held; 0 without one",
+        "Age of the oldest event that is neither recorded as published nor held; 0 if there is none",
         |s| age(s.oldest_pending),
     ),
-    ("postbox_held_age_seconds", "Age of the oldest event in retry or behind one; 0 without one", |s| {
+    ("postbox_held_age_seconds", "Age of the oldest event in state retry or waiting; 0 if there is none", |s| {
         age(s.oldest_held)
     }),
-    ("postbox_dead_age_seconds", "Age of the oldest dead event; 0 without one", |s| age(s.oldest_dead)),
-    ("postbox_pending_events", "Events that no relay has taken; an estimate above 10,000", |s| s.pending as f64),
-    ("postbox_retry_events", "Held events that failed and are tried again", |s| s.retry as f64),
-    ("postbox_waiting_events", "Held events behind a failed one of their key", |s| s.waiting as f64),
-    ("postbox_delayed_events", "Held events whose time has not come", |s| s.delayed as f64),
-    ("postbox_replay_events", "Published events that are to be sent once more", |s| s.replay as f64),
-    ("postbox_dead_events", "Held events that need an operator", |s| s.dead as f64),
-    ("postbox_owned_shards", "1 while a relay has the shard's lease", |s| is(s.owner.is_some())),
+    ("postbox_dead_age_seconds", "Age of the oldest dead event; 0 if there is none", |s| age(s.oldest_dead)),
+    ("postbox_pending_events", "Events that no relay has claimed; estimated above 10,000", |s| s.pending as f64),
+    ("postbox_retry_events", "Held events that failed and will be retried", |s| s.retry as f64),
+    ("postbox_waiting_events", "Held events blocked by a failed event with the same key", |s| s.waiting as f64),
+    ("postbox_delayed_events", "Held events that are not due yet", |s| s.delayed as f64),
+    ("postbox_replay_events", "Published events queued for replay", |s| s.replay as f64),
+    ("postbox_dead_events", "Dead events, which an operator must retry or discard", |s| s.dead as f64),
+    ("postbox_owned_shards", "1 while any relay holds the shard's lease", |s| flag(s.owner.is_some())),
 ];
 
-/// A shard that this relay works for, or has worked for.
-struct Own<'a> {
-    served: &'a Served,
+/// A shard that this relay serves or has served.
+struct LocalShard<'a> {
+    served: &'a MonitoredStream,
     shard: u16,
     counters: Arc<Counters>,
     source: Arc<SourceMeter>,
     now: Snapshot,
 }
 
-impl Own<'_> {
-    fn all(monitors: &[Monitor]) -> Vec<Own<'_>> {
-        let shards = monitors.iter().flat_map(|watch| &watch.served).flat_map(|served| {
+impl LocalShard<'_> {
+    fn all(monitors: &[Monitor]) -> Vec<LocalShard<'_>> {
+        let shards = monitors.iter().flat_map(|monitor| &monitor.served).flat_map(|served| {
             let shards = served.counters.shards().into_iter();
             shards.map(move |(shard, counters)| (served, shard, counters))
         });
-        let own = |(served, shard, counters): (_, _, Arc<Counters>)| {
+        let local = |(served, shard, counters): (_, _, Arc<Counters>)| {
             let (source, now) = (counters.source(), counters.snapshot());
-            Own { served, shard, counters, source, now }
+            LocalShard { served, shard, counters, source, now }
         };
-        shards.map(own).collect()
+        shards.map(local).collect()
     }
 
     fn labels(&self) -> [(&'static str, String); 3] {
-        let Served { stream, sink, .. } = self.served;
+        let MonitoredStream { stream, sink, .. } = self.served;
         [("stream", stream.to_string()), ("shard", self.shard.to_string()), ("sink", (*sink).to_owned())]
     }
 }
 
-/// What a database told, and which one it was.
+/// A database's monitor, with a copy of its observations for one scrape.
 struct Database<'a> {
-    watch: &'a Monitor,
-    seen: Seen,
+    monitor: &'a Monitor,
+    observations: Observations,
 }
 
 impl Database<'_> {
-    /// What its tables said lately.
-    fn told(&self) -> impl Iterator<Item = &StreamStatus> {
-        let lately = self.seen.answered.is_some_and(|at| at.elapsed() < OLD);
-        self.seen.streams.iter().filter(move |_| lately)
+    /// The status of each shard, or nothing if the last successful poll is stale.
+    fn statuses(&self) -> impl Iterator<Item = &StreamStatus> {
+        let fresh = self.observations.polled_at.is_some_and(|at| at.elapsed() < STALE_AFTER);
+        self.observations.streams.iter().filter(move |_| fresh)
     }
 
-    /// One with a name is told by it: streams of the same name may be left in two outboxes.
+    /// A named database gets a `source` label, because two outboxes can contain streams with the same name.
     fn labels(&self) -> Vec<(&'static str, String)> {
-        self.watch.source.iter().map(|name| ("source", name.clone())).collect()
+        self.monitor.source.iter().map(|name| ("source", name.clone())).collect()
     }
 
     fn labels_of(&self, status: &StreamStatus) -> Vec<(&'static str, String)> {
@@ -131,19 +131,23 @@ impl Database<'_> {
     }
 }
 
-/// Of a whole outbox; left out while nobody knows them.
-const OF_AN_OUTBOX: &[Metric<Alone>] = &[
-    ("postbox_bin_age_seconds", "PostgreSQL: since the oldest event that retention has left was passed", |database| {
-        database.told().filter_map(|status| status.oldest_bin).max()
-    }),
-    ("postbox_retention_seconds", "source.retention of this relay", |database| Some(database.watch.retention)),
-    ("postbox_answer_age_seconds", "Since the database told what is said here of its tables", |database| {
-        database.seen.answered.map(|at| at.elapsed())
-    }),
+/// Gauges of a whole outbox. Each is omitted while its value is unknown.
+const OUTBOX_GAUGES: &[Metric<ReadOutboxGauge>] = &[
+    (
+        "postbox_bin_age_seconds",
+        "PostgreSQL: time since a stream's cursor passed the oldest retained event",
+        |database| database.statuses().filter_map(|status| status.oldest_bin).max(),
+    ),
+    ("postbox_retention_seconds", "This relay's source.retention setting", |database| Some(database.monitor.retention)),
+    (
+        "postbox_answer_age_seconds",
+        "Time since the last successful status query, which supplies the database metrics",
+        |database| database.observations.polled_at.map(|at| at.elapsed()),
+    ),
 ];
 
-fn is(it: bool) -> f64 {
-    f64::from(u8::from(it))
+fn flag(value: bool) -> f64 {
+    f64::from(u8::from(value))
 }
 
 fn age(age: Option<Duration>) -> f64 {
@@ -154,7 +158,7 @@ pub(super) async fn metrics(State(monitors): State<Arc<[Monitor]>>) -> impl Into
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape(monitors)));
     let mut text = String::new();
-    prometheus_text::encode(&mut text, &registry).expect("a string takes any text");
+    prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
@@ -168,76 +172,79 @@ impl std::fmt::Debug for Scrape {
 
 impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let databases: Vec<_> = self.0.iter().map(|watch| Database { watch, seen: watch.seen() }).collect();
-        count(&mut encoder, &Own::all(&self.0))?;
-        look(&mut encoder, &databases)?;
-        tell(&mut encoder, &databases)
+        let databases: Vec<_> =
+            self.0.iter().map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
+        encode_local_shards(&mut encoder, &LocalShard::all(&self.0))?;
+        encode_streams(&mut encoder, &databases)?;
+        encode_databases(&mut encoder, &databases)
     }
 }
 
-/// What this relay has counted and measured.
-fn count(encoder: &mut DescriptorEncoder<'_>, shards: &[Own<'_>]) -> Result<(), Error> {
+/// Encodes this relay's own counters, histograms and gauges for each shard.
+fn encode_local_shards(encoder: &mut DescriptorEncoder<'_>, shards: &[LocalShard<'_>]) -> Result<(), Error> {
     for (name, help, value) in COUNTERS {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for own in shards {
-            let count = value(&own.now);
-            metric.encode_family(&own.labels())?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+        for local in shards {
+            let count = value(&local.now);
+            metric.encode_family(&local.labels())?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
         }
     }
     for (name, help, histogram) in HISTOGRAMS {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        for own in shards {
-            let histogram = histogram(own);
+        for local in shards {
+            let histogram = histogram(local);
             let buckets = histogram.buckets();
             let count = buckets.iter().map(|(_, n)| n).sum();
-            let labels = own.labels();
+            let labels = local.labels();
             metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(histogram.sum(), count, &buckets, None)?;
         }
     }
-    let leading = shards.iter().map(|own| (own.labels(), is(own.now.leading)));
-    gauges(encoder, "postbox_leading_shards", "1 while this relay has the shard's lease", leading)?;
-    let fails = |own: &Own<'_>| own.now.leading && own.source.retention_trouble().is_some();
-    let failing = shards.iter().map(|own| (own.labels(), is(fails(own))));
+    let leading = shards.iter().map(|local| (local.labels(), flag(local.now.leading)));
+    gauges(encoder, "postbox_leading_shards", "1 while this relay holds the shard's lease", leading)?;
+    let fails = |local: &LocalShard<'_>| local.now.leading && local.source.retention_trouble().is_some();
+    let failing = shards.iter().map(|local| (local.labels(), flag(fails(local))));
     gauges(
         encoder,
         "postbox_retention_failing_shards",
-        "1 while retention cannot do its work; status says why",
+        "1 while retention is failing; `postbox status` shows the error",
         failing,
     )
 }
 
-/// How its streams are.
-fn look(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>]) -> Result<(), Error> {
-    let labels = |own: &Served| [("stream", own.stream.to_string()), ("sink", own.sink.to_owned())];
-    let served = || databases.iter().flat_map(|database| database.watch.served.iter().map(move |own| (database, own)));
-    let ready = served().map(|(database, own)| {
-        let is_ready = !database.seen.reasons.iter().any(|reason| *reason.stream == *own.stream);
-        (labels(own), is(is_ready))
+/// Encodes the readiness and heartbeat latency of each stream.
+fn encode_streams(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>]) -> Result<(), Error> {
+    let labels = |local: &MonitoredStream| [("stream", local.stream.to_string()), ("sink", local.sink.to_owned())];
+    let served =
+        || databases.iter().flat_map(|database| database.monitor.served.iter().map(move |local| (database, local)));
+    let ready = served().map(|(database, local)| {
+        let is_ready = !database.observations.reasons.iter().any(|reason| *reason.stream == *local.stream);
+        (labels(local), flag(is_ready))
     });
-    gauges(encoder, "postbox_ready_streams", "1 while /readyz has nothing against the stream", ready)?;
-    let beats = served().filter_map(|(_, own)| Some((labels(own), locked(&own.beat).duration()?.as_secs_f64())));
+    gauges(encoder, "postbox_ready_streams", "1 while /readyz reports the stream as ready", ready)?;
+    let heartbeats =
+        served().filter_map(|(_, local)| Some((labels(local), locked(&local.heartbeat).duration()?.as_secs_f64())));
     gauges(
         encoder,
         "postbox_heartbeat_duration_seconds",
-        "The last heartbeat's way through the stream, or by now that of one that is late",
-        beats,
+        "End-to-end latency of the last heartbeat, or the current age of a late heartbeat",
+        heartbeats,
     )
 }
 
-/// What the databases have told.
-fn tell(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>]) -> Result<(), Error> {
-    let told = || databases.iter().flat_map(|database| database.told().map(move |status| (database, status)));
-    for (name, help, value) in GAUGES {
-        gauges(encoder, name, help, told().map(|(database, status)| (database.labels_of(status), value(status))))?;
+/// Encodes the metrics read from the databases.
+fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>]) -> Result<(), Error> {
+    let statuses = || databases.iter().flat_map(|database| database.statuses().map(move |status| (database, status)));
+    for (name, help, value) in SHARD_GAUGES {
+        gauges(encoder, name, help, statuses().map(|(database, status)| (database.labels_of(status), value(status))))?;
     }
-    let waits = told().map(|(database, status)| {
-        let waits = status.retention_waits(database.watch.retention);
+    let waits = statuses().map(|(database, status)| {
+        let waits = status.retention_waits(database.monitor.retention);
         (database.labels_of(status), age(waits))
     });
     let help =
-        "For how long retention has waited for this shard, which has not passed an event as old; 0 if it does not";
+        "How long this shard has blocked retention because its cursor has not passed an expired event; otherwise 0";
     gauges(encoder, "postbox_retention_wait_seconds", help, waits)?;
-    for (name, help, value) in OF_AN_OUTBOX {
+    for (name, help, value) in OUTBOX_GAUGES {
         let values = databases.iter().filter_map(|d| Some((d.labels(), value(d)?.as_secs_f64())));
         gauges(encoder, name, help, values)?;
     }

@@ -1,7 +1,7 @@
-//! The relay over HTTP: `/metrics` for Prometheus, `/readyz` and `/livez` for who starts and ends processes. All three are
-//! for anybody who can reach the address: they carry no payload, key, id or secret, and change nothing.
+//! The relay's HTTP server: `/metrics` for Prometheus, and `/readyz` and `/livez` for health probes. The routes read
+//! the monitors' cached state. They need no authentication, change nothing, and expose no payload, key, id or secret.
 
-mod few;
+mod connection_limit;
 mod metrics;
 
 use crate::config::Listen;
@@ -17,61 +17,61 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 
-/// The port where nobody chose one: POST on a telephone.
-const PORT: u16 = 7678;
-/// So many relays on one machine have neighbouring ports; more get any.
+/// The default port, which spells POST on a telephone keypad.
+const DEFAULT_PORT: u16 = 7678;
+/// Up to this many relays on one host get consecutive ports. Further relays get an ephemeral port.
 const PORTS_MAX: u16 = 100;
 
-/// Connections at once: a few scrapers and probes, and people.
+/// Enough concurrent connections for scrapers, probes and operators.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Takes the address, before anything else is begun. `None`: nobody wants one.
+/// Binds the HTTP address before the streams start. Returns `None` if HTTP is off.
 ///
 /// # Errors
-/// The configured address cannot be had.
+/// The configured address cannot be bound, or no local port is free.
 pub(crate) async fn bind(listen: Option<Listen>) -> Result<Option<TcpListener>, Failure> {
     let listener = match listen {
         Some(Listen::Off) => return Ok(None),
         Some(Listen::At(address)) => TcpListener::bind(address).await.map_err(|error| {
-            Failure::failed(format!("http.listen: cannot listen at {address}: {error}")).remedy(
-                "name a free address of this machine, or \"off\"; without one the relay takes a free port by itself",
+            Failure::failed(format!("http.listen: cannot listen on {address}: {error}")).remedy(
+                "set a free address of this host, or \"off\"; if http.listen is unset, the relay picks a free port",
             )
         })?,
-        None => first_free().await?,
+        None => bind_first_free().await?,
     };
     let address = listener.local_addr()?;
     tracing::info!("http://{address}/metrics, /readyz and /livez");
     Ok(Some(listener))
 }
 
-async fn first_free() -> Result<TcpListener, Failure> {
+async fn bind_first_free() -> Result<TcpListener, Failure> {
     let at = |port| TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-    for port in PORT..PORT + PORTS_MAX {
+    for port in DEFAULT_PORT..DEFAULT_PORT + PORTS_MAX {
         if let Ok(listener) = at(port).await {
             return Ok(listener);
         }
     }
     let any = at(0).await;
     any.map_err(|error| {
-        Failure::failed(format!("no port of 127.0.0.1 is free for HTTP: {error}")).remedy("http.listen = \"off\"")
+        Failure::failed(format!("no free port on 127.0.0.1 for HTTP: {error}")).remedy("set http.listen = \"off\"")
     })
 }
 
-/// Answers until the future is dropped.
+/// Serves requests until the future is dropped.
 pub(crate) async fn serve(listener: TcpListener, monitors: Arc<[Monitor]>) {
     let routes = Router::new()
         .route("/metrics", get(metrics::metrics))
         .route("/readyz", get(readyz))
         .route("/livez", get(async || "the relay runs\n"))
         .with_state(monitors);
-    if let Err(error) = axum::serve(few::Few::new(listener, CONNECTIONS_MAX), routes).await {
-        tracing::warn!(%error, "HTTP has ended");
+    if let Err(error) = axum::serve(connection_limit::LimitedListener::new(listener, CONNECTIONS_MAX), routes).await {
+        tracing::warn!(%error, "the HTTP server stopped");
     }
 }
 
-/// 200, or 503 with one reason for each stream whose events do not flow.
+/// Responds with 200, or with 503 and one reason for each stream that is not ready.
 async fn readyz(State(monitors): State<Arc<[Monitor]>>) -> impl IntoResponse {
-    let reasons: Vec<Reason> = monitors.iter().flat_map(|watch| watch.seen().reasons).collect();
+    let reasons: Vec<Reason> = monitors.iter().flat_map(|monitor| monitor.observations().reasons).collect();
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let text = format!("{:#}\n", serde_json::json!({ "ready": reasons.is_empty(), "reasons": reasons }));
     (status, [(CONTENT_TYPE, "application/json")], text)

@@ -1,82 +1,60 @@
-//! An event that makes the whole way: written like any other, carried through each stream, told by the tables when it has
-//! arrived. Written only while this relay works for a shard, so that those who stand by add none.
+//! Measures end-to-end latency with heartbeat events. A heartbeat is written to the outbox like any other event, and
+//! the outbox tables show when each stream has published it. A standby relay writes no heartbeats.
 
-use super::{LOOK_EVERY, Monitor, Served, locked};
+use super::state::{CHECK_INTERVAL, HEARTBEAT_TIMEOUT, HeartbeatState, Monitor, MonitoredStream, locked};
 use postbox::Event;
 use postbox_sources::admin::Admin;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Which shard an event is in depends on its aggregate: each heartbeat has another one, so that all have their turn.
+/// The aggregate determines the shard, so heartbeats rotate through this many aggregates to cover every shard.
 const AGGREGATES: u64 = 256;
-/// A stream that takes longer is late, and the others' next heartbeat waits for it no longer.
-const LATE: Duration = Duration::from_secs(30);
 
-/// One stream's heartbeats.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Beat {
-    /// The oldest of those since the last that arrived, and when it was written.
-    missing: Option<(Instant, uuid::Uuid)>,
-    /// From the last one's writing until it was recorded as published, by the database's clock.
-    took: Option<Duration>,
-}
-
-impl Beat {
-    /// How long the last one took, or by now one that is late.
-    pub(crate) fn duration(&self) -> Option<Duration> {
-        self.took.max(self.missing.map(|(since, _)| since.elapsed()).filter(|_| self.is_late()))
-    }
-    fn is_late(&self) -> bool {
-        self.is_late_in(Duration::ZERO)
-    }
-    /// The oldest event that waits is as old as `queue`: a younger heartbeat has its turn later.
-    pub(super) fn is_late_in(&self, queue: Duration) -> bool {
-        self.missing.is_some_and(|(since, _)| since.elapsed() >= LATE.max(queue))
-    }
-}
-
-pub(super) async fn beat(watch: &Monitor, every: Duration, admin: &dyn Admin) {
+/// Writes a heartbeat at each interval while this relay holds a lease, until the future is dropped.
+pub(super) async fn run(monitor: &Monitor, interval: Duration, admin: &dyn Admin) {
     for n in 0.. {
-        while !watch.served.iter().any(|served| served.counters.membership().leading) {
-            forget(watch); // another relay writes its own
-            sleep(LOOK_EVERY).await;
+        while !monitor.served.iter().any(|served| served.counters.membership().leading) {
+            clear_outstanding(monitor); // the lease holder writes its own heartbeats
+            sleep(CHECK_INTERVAL).await;
         }
-        let (begun, event) = (Instant::now(), Event::new("postbox", (n % AGGREGATES).to_string(), "postbox.heartbeat"));
+        let (started, event) =
+            (Instant::now(), Event::new("postbox", (n % AGGREGATES).to_string(), "postbox.heartbeat"));
         let event = event.json_text("{}");
-        for served in &watch.served {
-            locked(&served.beat).missing.get_or_insert((begun, event.id()));
+        for served in &monitor.served {
+            locked(&served.heartbeat).outstanding.get_or_insert((started, event.id()));
         }
         match admin.publish(&event).await {
-            Ok(()) => arrive(watch, admin, event.id(), begun).await,
+            Ok(()) => await_delivery(monitor, admin, event.id(), started).await,
             Err(error) => {
-                tracing::warn!(%error, "no heartbeat could be written");
-                forget(watch); // what is not there cannot arrive
+                tracing::warn!(%error, "could not write a heartbeat");
+                clear_outstanding(monitor); // a heartbeat that was not written cannot be late
             }
         }
-        sleep(every.saturating_sub(begun.elapsed())).await;
+        sleep(interval.saturating_sub(started.elapsed())).await;
     }
 }
 
-fn forget(watch: &Monitor) {
-    watch.served.iter().for_each(|served| locked(&served.beat).missing = None);
+fn clear_outstanding(monitor: &Monitor) {
+    monitor.served.iter().for_each(|served| locked(&served.heartbeat).outstanding = None);
 }
 
-/// Waits until it has arrived in each stream, or an older one that is late.
-async fn arrive(watch: &Monitor, admin: &dyn Admin, newest: uuid::Uuid, begun: Instant) {
-    while begun.elapsed() < LATE {
-        sleep(LOOK_EVERY).await;
-        let missing = |served: &Served| locked(&served.beat).missing.map(|(_, id)| id);
-        let under_way: BTreeSet<_> = watch.served.iter().filter_map(missing).chain([newest]).collect();
-        for id in under_way {
-            for (stream, took) in admin.latencies(&id.to_string()).await.unwrap_or_default() {
-                let waits = |served: &&Served| missing(served).is_some_and(|oldest| id == oldest || id == newest);
-                for served in watch.served.iter().filter(|served| *served.stream == *stream).filter(waits) {
-                    *locked(&served.beat) = Beat { missing: None, took: Some(took) };
+/// Waits until every stream has published the newest heartbeat or its oldest outstanding one, or until the timeout.
+async fn await_delivery(monitor: &Monitor, admin: &dyn Admin, newest: uuid::Uuid, started: Instant) {
+    while started.elapsed() < HEARTBEAT_TIMEOUT {
+        sleep(CHECK_INTERVAL).await;
+        let outstanding = |served: &MonitoredStream| locked(&served.heartbeat).outstanding.map(|(_, id)| id);
+        let ids: BTreeSet<_> = monitor.served.iter().filter_map(outstanding).chain([newest]).collect();
+        for id in ids {
+            for (stream, latency) in admin.latencies(&id.to_string()).await.unwrap_or_default() {
+                let expects_id =
+                    |served: &&MonitoredStream| outstanding(served).is_some_and(|oldest| id == oldest || id == newest);
+                for served in monitor.served.iter().filter(|served| *served.stream == *stream).filter(expects_id) {
+                    *locked(&served.heartbeat) = HeartbeatState { outstanding: None, latency: Some(latency) };
                 }
             }
         }
-        if watch.served.iter().all(|served| missing(served).is_none()) {
+        if monitor.served.iter().all(|served| outstanding(served).is_none()) {
             return;
         }
     }

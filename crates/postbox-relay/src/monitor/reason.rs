@@ -1,57 +1,68 @@
-//! A trouble in words: what happened, what it means for the events, and which command mends it.
+//! Describes a diagnosed [`Problem`] for `/readyz` and the log: what happened, how it affects events, and how to fix
+//! it.
 
-use super::Trouble;
+use super::diagnosis::Problem;
 use postbox_engine::SourceError;
 use postbox_sources::admin::Finding;
 use serde::Serialize;
 
-/// Why a stream is not ready. Holds no payload, key, id or secret.
+/// Why a stream is not ready. The field names are the JSON keys of `/readyz`. Contains no payload, key, id or secret.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Reason {
     pub(crate) stream: String,
-    /// Which of its shards; none where it is about none in particular.
+    /// The affected shards. Empty if the problem concerns the stream as a whole.
     pub(crate) shards: Vec<i16>,
-    /// In one word, for programs.
+    /// A stable, machine-readable code.
     pub(crate) reason: &'static str,
-    /// What happened, in the words of whoever said it.
+    /// What happened: the original error message, if there is one.
     pub(crate) what: String,
+    /// The effect on the stream's events.
     pub(crate) means: &'static str,
+    /// The fix, as a command or an instruction.
     pub(crate) mend: String,
 }
 
 impl Reason {
-    /// `error` is what went wrong last; `finding` what a closer look at the database found.
+    /// `error` is the last recorded error, and `finding` the result of checking the database.
     pub(super) fn new(
         stream: &str,
         shards: Vec<i16>,
-        trouble: Trouble,
+        problem: Problem,
         error: Option<&str>,
         finding: Option<&Finding>,
     ) -> Reason {
-        let finding = finding.filter(|_| matches!(trouble, Trouble::Barred | Trouble::Source | Trouble::Unowned));
-        // What went wrong last may have nothing to do with it.
+        let finding =
+            finding.filter(|_| matches!(problem, Problem::SourceRefused | Problem::SourceFailing | Problem::Unowned));
+        // No error causes these problems, so the last error may be unrelated.
         let error = error.filter(|_| {
             !matches!(
-                trouble,
-                Trouble::Halted | Trouble::Unowned | Trouble::Silent | Trouble::Standstill | Trouble::Late
+                problem,
+                Problem::Halted
+                    | Problem::Unowned
+                    | Problem::SinkUnresponsive
+                    | Problem::Stalled
+                    | Problem::HeartbeatLate
             )
         });
-        let lost = SourceError::lease_lost().message;
-        let database_said = finding.is_some() || trouble == Trouble::Source && error.is_some_and(|error| error != lost);
-        let Words { reason, what, means, mend } = if database_said { DATABASE } else { words(trouble) };
+        // The counters keep only an error's text. Every source reports a lost lease through this constructor, so the
+        // comparison holds whatever the wording is.
+        let lost = SourceError::lease_lost().to_string();
+        let database_error =
+            finding.is_some() || problem == Problem::SourceFailing && error.is_some_and(|error| error != lost);
+        let Description { reason, what, means, mend } = if database_error { DATABASE } else { describe(problem) };
         let what = finding.map(|finding| &*finding.what).or(error).unwrap_or(what);
         let remedy = finding.and_then(|finding| finding.remedy.as_deref()).or_else(|| remedy(what));
         let (what, mend) = (what.into(), remedy.unwrap_or(mend).into());
         Reason { stream: stream.into(), shards, reason, what, means, mend }
     }
 
-    /// A closer look at the database may tell more.
-    pub(super) fn is_the_databases(&self) -> bool {
+    /// Whether checking the database may reveal the cause.
+    pub(super) fn concerns_database(&self) -> bool {
         matches!(self.reason, "database" | "lease" | "unowned")
     }
 
-    /// Each relay begins once.
-    pub(super) fn is_trouble(&self) -> bool {
+    /// Every relay passes through `starting`, so that reason is not logged.
+    pub(super) fn should_log(&self) -> bool {
         self.reason != "starting"
     }
 
@@ -60,88 +71,91 @@ impl Reason {
     }
 }
 
-/// The command that an error names, as in: run `postbox migrate`. Else what it says behind PostgreSQL's words and code.
+/// Extracts the fix from an error message, for display only. In order of preference, the fix is the hint, a `postbox`
+/// command in backticks, or the text after PostgreSQL's SQLSTATE. A hint that only says to run a command yields the
+/// bare command.
 fn remedy(error: &str) -> Option<&str> {
+    if let Some((_, hint)) = error.split_once("hint: ") {
+        let command = hint.strip_prefix("run `").and_then(|rest| rest.strip_suffix('`'));
+        return Some(command.filter(|command| !command.contains('`')).unwrap_or(hint));
+    }
     if let Some(from) = error.find("`postbox ") {
         return error[from + 1..].split('`').next();
-    }
-    if let Some((_, hint)) = error.split_once("hint: ") {
-        return Some(hint);
     }
     Some(error.split_once("(SQLSTATE ")?.1.split_once("). ")?.1)
 }
 
-struct Words {
+struct Description {
     reason: &'static str,
-    /// Where nobody said more.
+    /// Used when there is neither an error nor a finding.
     what: &'static str,
     means: &'static str,
     mend: &'static str,
 }
 
-/// What the closer look finds says the rest.
-const DATABASE: Words = Words {
+/// The generic description of a database problem. An error or a finding supplies the details.
+const DATABASE: Description = Description {
     reason: "database",
-    what: "the database is not as it must be",
-    means: "the relay cannot work with its database: events wait there, and none is lost",
+    what: "the database is unavailable or misconfigured",
+    means: "the relay cannot use its database; events stay in the outbox, and none is lost",
     mend: "postbox check",
 };
 
-fn words(trouble: Trouble) -> Words {
-    match trouble {
-        Trouble::Barred => DATABASE,
-        Trouble::Halted => Words {
+fn describe(problem: Problem) -> Description {
+    match problem {
+        Problem::SourceRefused => DATABASE,
+        Problem::Halted => Description {
             reason: "halted",
             what: "an event is dead",
-            means: "the stream stands still for it, as its configuration wants (dead = \"halt\"): all others wait",
-            mend: "postbox events list --state dead; then postbox events retry or discard",
+            means: "the stream is halted by a dead event (dead = \"halt\"); all other events wait",
+            mend: "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`",
         },
-        Trouble::Starting => Words {
+        Problem::Starting => Description {
             reason: "starting",
-            what: "the relay has neither had its lease yet nor seen another relay with it",
-            means: "it sends nothing yet",
-            mend: "wait; if it lasts: postbox check",
+            what: "the relay has not yet acquired the lease or seen another relay hold it",
+            means: "the relay is not sending events yet",
+            mend: "wait; if this persists, run `postbox check`",
         },
-        Trouble::Source => Words {
+        Problem::SourceFailing => Description {
             reason: "lease",
-            what: "the lease does not hold",
-            means: "the relay takes its lease again and again: events are late, and some are sent twice",
-            mend: "postbox check; if that finds nothing, compare the clocks and the load of both machines, and raise relay.lease",
+            what: "the relay cannot keep its lease",
+            means: "the relay repeatedly loses and reacquires its lease; events are delayed, and some are sent twice",
+            mend: "run `postbox check`; if it passes, check the clocks and load of the relay and database hosts, and raise relay.lease",
         },
-        Trouble::Unowned => Words {
+        Problem::Unowned => Description {
             reason: "unowned",
-            what: "no relay has the lease",
-            means: "nobody works for these events: they wait",
-            mend: "start the service that runs its relay, or: postbox relay --config FILE",
+            what: "no relay holds the lease",
+            means: "no relay is delivering these events; they stay in the outbox",
+            mend: "start the service that runs this stream's relay, or run `postbox relay --config FILE`",
         },
-        Trouble::Out => Words {
+        Problem::SinkUnavailable => Description {
             reason: "destination",
-            what: "the destination is out",
-            means: "it takes no event: they wait, and no attempt is spent",
+            what: "sink unavailable",
+            means: "the sink is not accepting events; they wait without using up attempts",
             mend: "postbox check",
         },
-        Trouble::Silent => Words {
+        Problem::SinkUnresponsive => Description {
             reason: "silent",
-            what: "the destination has not answered for half a minute",
-            means: "events may have arrived or not: they are sent again after relay.send_timeout",
+            what: "the sink has not responded for 30 seconds",
+            means: "events in flight may or may not have arrived; they are sent again after relay.send_timeout",
             mend: "postbox check",
         },
-        Trouble::Refusing => Words {
+        Problem::SinkRejecting => Description {
             reason: "refused",
-            what: "the destination refuses events",
-            means: "it refuses what it is sent, of several keys, and accepts nothing: events are held, and dead in the end",
-            mend: "postbox check; postbox events list --state dead,retry tells what was said of each",
+            what: "the sink rejects events",
+            means: "the sink rejects events of several keys and accepts none; they are held, and eventually become dead events",
+            mend: "run `postbox check`; `postbox events list --state dead,retry` shows the error of each event",
         },
-        Trouble::Standstill => Words {
+        Problem::Stalled => Description {
             reason: "standstill",
-            what: "events wait, and the relay does not take them",
-            means: "database and destination seem well, so the relay itself is at fault",
-            mend: "restart the relay, and report it with its log",
+            what: "events are pending, but the relay is not claiming them",
+            means: "the database and the sink appear healthy, so the relay itself has stalled",
+            mend: "restart the relay, and report a bug with its log",
         },
-        Trouble::Late => Words {
+        Problem::HeartbeatLate => Description {
             reason: "heartbeat",
-            what: "a heartbeat has not arrived within half a minute",
-            means: "events of this stream are late, or none of type postbox.heartbeat gets through",
+            what: "a heartbeat was not delivered within 30 seconds",
+            means: "this stream's events are delayed, or events of type postbox.heartbeat cannot be delivered",
             mend: "postbox status",
         },
     }
@@ -153,20 +167,34 @@ mod tests {
 
     #[test]
     fn the_command_that_mends_it_is_what_was_found_then_what_the_error_names() {
-        let why = |trouble, error, finding| Reason::new("main", vec![0], trouble, error, finding);
+        let why = |problem, error, finding| Reason::new("main", vec![0], problem, error, finding);
         let gone = "schema \"postbox\" has no outbox: run `postbox migrate`";
-        assert_eq!(why(Trouble::Source, Some(gone), None).mend, "postbox migrate");
+        assert_eq!(why(Problem::SourceFailing, Some(gone), None).mend, "postbox migrate");
         let full = "PostgreSQL: could not settle: no space left (SQLSTATE 53100). free some; all goes on";
-        let reason = why(Trouble::Source, Some(full), None);
+        let reason = why(Problem::SourceFailing, Some(full), None);
         assert_eq!((reason.reason, &*reason.mend), ("database", "free some; all goes on"));
-        let lost = SourceError::lease_lost().message;
-        assert_eq!(why(Trouble::Source, Some(&lost), None).reason, "lease");
+        let lost = SourceError::lease_lost().to_string();
+        assert_eq!(why(Problem::SourceFailing, Some(&lost), None).reason, "lease");
         let remedy = Some("GRANT".into());
         let found = Finding { ok: false, what: gone.into(), remedy };
-        let reason = why(Trouble::Source, Some("lost"), Some(&found));
+        let reason = why(Problem::SourceFailing, Some("lost"), Some(&found));
         assert_eq!((reason.reason, &*reason.mend, &*reason.what), ("database", "GRANT", gone));
-        let reason = why(Trouble::Silent, Some("of yesterday"), Some(&found));
+        let reason = why(Problem::SinkUnresponsive, Some("of yesterday"), Some(&found));
         assert_eq!((reason.reason, &*reason.mend), ("silent", "postbox check"));
         assert!(!reason.what.contains("yesterday") && reason.what != gone, "{reason:?}");
+    }
+
+    #[test]
+    fn a_hint_is_kept_whole_unless_it_is_only_a_command() {
+        for hint in [
+            "raise the limit, then run `postbox events retry`",
+            "run `postbox migrate` as the schema owner",
+            "run `postbox repair`, then `postbox check`",
+            "free disk space",
+        ] {
+            assert_eq!(remedy(&format!("`postbox reshard` failed; hint: {hint}")), Some(hint));
+        }
+        assert_eq!(remedy("no outbox; hint: run `postbox migrate`"), Some("postbox migrate"));
+        assert_eq!(remedy("connection refused"), None);
     }
 }

@@ -1,0 +1,133 @@
+//! The state that the monitoring tasks write, and that the HTTP routes and the live line read.
+
+use super::diagnosis::History;
+use super::reason::Reason;
+use crate::config::{Database, Secret};
+use crate::service::Service;
+use postbox_engine::StreamCounters;
+use postbox_sources::admin::{Admin, Finding, StreamStatus};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How often readiness is evaluated from the in-process counters.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest interval between status polls. It keeps the statement rate of an idle relay low.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A stream that this relay serves.
+pub(crate) struct MonitoredStream {
+    pub(crate) stream: Arc<str>,
+    pub(crate) sink: &'static str,
+    pub(crate) counters: Arc<StreamCounters>,
+    /// The history of each shard, and under `None` that of the stream as a whole.
+    pub(super) histories: Mutex<BTreeMap<Option<i16>, History>>,
+    pub(crate) heartbeat: Mutex<HeartbeatState>,
+    /// The chat webhook that is notified of dead events.
+    pub(super) dead_webhook: Option<Secret>,
+}
+
+/// The monitoring state of one database and of the streams that read from it.
+pub(crate) struct Monitor {
+    /// The database's name, if it has one.
+    pub(crate) source: Option<String>,
+    /// `None` for the in-memory source.
+    pub(super) admin: Option<Arc<dyn Admin>>,
+    pub(crate) served: Vec<MonitoredStream>,
+    pub(crate) retention: Duration,
+    /// `None` disables heartbeats.
+    pub(super) heartbeat_interval: Option<Duration>,
+    observations: Mutex<Observations>,
+}
+
+/// The latest results of the status poll and the readiness check.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Observations {
+    /// The status of every shard of every stream, from the last successful poll.
+    pub(crate) streams: Vec<StreamStatus>,
+    /// The time of the last successful poll, or of startup until then. `None` for the in-memory source.
+    pub(crate) polled_at: Option<Instant>,
+    /// One reason for each served stream that is not ready.
+    pub(crate) reasons: Vec<Reason>,
+    /// The number of successful polls.
+    pub(super) polls: u64,
+    /// Whether the last poll failed or timed out.
+    pub(super) poll_failed: bool,
+    /// The database problem that blocks the relay, as `postbox check` would report it.
+    pub(super) finding: Option<Finding>,
+}
+
+impl Monitor {
+    /// Creates one monitor for each configured database.
+    pub(crate) fn all(service: &Service, counters: &[(Arc<str>, Arc<StreamCounters>)]) -> Arc<[Monitor]> {
+        service.settings.databases().into_iter().map(|database| Monitor::new(service, database, counters)).collect()
+    }
+
+    fn new(service: &Service, database: Database<'_>, all: &[(Arc<str>, Arc<StreamCounters>)]) -> Monitor {
+        let local = all.iter().filter(|(stream, _)| database.stream(stream).is_some());
+        let served = local.map(|(stream, counters)| MonitoredStream {
+            stream: stream.clone(),
+            sink: service.settings.stream[&**stream].sink.name(),
+            counters: counters.clone(),
+            histories: Mutex::default(),
+            heartbeat: Mutex::default(),
+            dead_webhook: service.settings.stream[&**stream].dead_webhook.clone(),
+        });
+        let admin = service.admin(database).ok();
+        let polled_at = admin.as_ref().map(|_| Instant::now());
+        Monitor {
+            source: database.name.map(str::to_owned),
+            admin,
+            served: served.collect(),
+            retention: database.section.retention,
+            heartbeat_interval: service.settings.heartbeat.every,
+            observations: Mutex::new(Observations { polled_at, ..Observations::default() }),
+        }
+    }
+
+    /// The latest status of a stream, combined over its shards. `None` if the last poll failed.
+    pub(crate) fn stream_status(&self, stream: &str) -> Option<StreamStatus> {
+        let observations = self.lock();
+        let shards = observations.streams.iter().filter(|status| status.stream == stream && !observations.poll_failed);
+        shards.cloned().reduce(StreamStatus::and)
+    }
+
+    pub(crate) fn observations(&self) -> Observations {
+        self.lock().clone()
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Observations> {
+        locked(&self.observations)
+    }
+}
+
+/// A heartbeat is late after this long, and no longer delays the next heartbeat of the other streams.
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The heartbeat measurements of one stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HeartbeatState {
+    /// The write time and id of the oldest heartbeat written since the last delivery.
+    pub(super) outstanding: Option<(Instant, uuid::Uuid)>,
+    /// The time from writing the last delivered heartbeat to recording it as published, by the database's clock.
+    pub(super) latency: Option<Duration>,
+}
+
+impl HeartbeatState {
+    /// The latency of the last heartbeat, or the age of a late heartbeat if that is greater.
+    pub(crate) fn duration(&self) -> Option<Duration> {
+        self.latency.max(self.outstanding.map(|(since, _)| since.elapsed()).filter(|_| self.is_late()))
+    }
+    fn is_late(&self) -> bool {
+        self.is_late_behind(Duration::ZERO)
+    }
+    /// Whether a heartbeat is late, given the age of the oldest pending event. A heartbeat that is queued behind an
+    /// older event is not late.
+    pub(super) fn is_late_behind(&self, backlog_age: Duration) -> bool {
+        self.outstanding.is_some_and(|(since, _)| since.elapsed() >= HEARTBEAT_TIMEOUT.max(backlog_age))
+    }
+}
+
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

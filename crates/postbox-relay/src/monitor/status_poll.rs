@@ -1,0 +1,68 @@
+//! Polls the database for the status of its streams, and caches the result in the [`Monitor`]. While a stream is not
+//! ready because of the database, each poll also looks for the cause, as `postbox check` does.
+
+use super::reason::Reason;
+use super::state::{Monitor, MonitoredStream, POLL_INTERVAL};
+use postbox_sources::admin::{Admin, StreamStatus};
+use std::time::{Duration, Instant};
+
+/// The relay detects a transaction pooler most reliably on its first connections, while it has no others open. The
+/// delay lets it exit before the monitor changes any setting in the pooler's sessions.
+const FIRST_POLL_DELAY: Duration = Duration::from_secs(2);
+/// The status query is slow when many events are held. Waiting this multiple of its duration limits it to 1% of a core.
+const POLL_INTERVAL_FACTOR: u32 = 100;
+/// Caps the interval, so that a problem is still detected within a minute.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(20);
+/// The database counts as unavailable if a status query takes longer.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Polls until the future is dropped.
+pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
+    tokio::time::sleep(FIRST_POLL_DELAY).await;
+    let mut warned = false;
+    loop {
+        let started = Instant::now();
+        let result = tokio::time::timeout(POLL_TIMEOUT, admin.poll_status()).await;
+        let elapsed = started.elapsed();
+        {
+            let mut observations = monitor.lock();
+            let result = result.map_err(|_| format!("no response within {POLL_TIMEOUT:?}"));
+            match result.and_then(|result| result.map_err(|error| error.to_string())) {
+                Ok(streams) => {
+                    (observations.streams, observations.polled_at, observations.poll_failed) =
+                        (streams, Some(Instant::now()), false);
+                    observations.polls += 1;
+                    warned = false;
+                }
+                Err(error) => {
+                    observations.poll_failed = true;
+                    // A relay without a lease already logs its own database errors.
+                    if !warned && monitor.served.iter().any(|served| served.counters.snapshot().leading) {
+                        tracing::warn!(%error, "could not query the stream status; delivery continues, but the database metrics are stale");
+                        warned = true;
+                    }
+                }
+            }
+        }
+        if monitor.lock().polls == 1 {
+            monitor.served.iter().for_each(|served| log_standby(served, monitor.stream_status(&served.stream)));
+        }
+        let needs_check = monitor.lock().reasons.iter().any(Reason::concerns_database);
+        monitor.lock().finding = match needs_check {
+            true => tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten(),
+            false => None,
+        };
+        tokio::time::sleep((elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
+    }
+}
+
+/// Logs which relay holds the lease, to explain why this relay is idle.
+fn log_standby(served: &MonitoredStream, status: Option<StreamStatus>) {
+    let now = served.counters.snapshot();
+    if now.leading || now.last_error.is_some() {
+        return; // an error was logged already
+    }
+    if let Some(owner) = status.and_then(|status| status.owner) {
+        tracing::info!(stream = %served.stream, %owner, "standing by: another relay holds the lease");
+    }
+}
