@@ -9,10 +9,11 @@ use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, key_of, replay_key_of};
 use tokio_postgres::Row;
 
-/// Told of how many events were looked at or changed so far.
+/// Receives the number of events examined or changed so far.
 pub(super) type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
 
-/// Begins a piece: from here on no relay settles in this stream. An error ends the connection, and with it the transaction.
+/// Locks the stream's leases and records the batch. Returns the id of its `act` row. No relay can settle events of this
+/// stream until the transaction ends. After an error the connection closes, which rolls the transaction back.
 pub(super) async fn begin_batch(
     admin: &AdminSession,
     act: &Act,
@@ -20,7 +21,7 @@ pub(super) async fn begin_batch(
     done: &Done,
 ) -> Result<i64, SourceError> {
     let sql = format!("SELECT FROM {}.lease WHERE stream = $1 ORDER BY shard FOR UPDATE", admin.schema);
-    with_timeout(STATEMENT_TIMEOUT, "wait for the relay's settle", admin.session.query(&sql, &[&stream])).await?;
+    with_timeout(STATEMENT_TIMEOUT, "lock the stream's leases", admin.session.query(&sql, &[&stream])).await?;
     let mut values = Parameters::default();
     let all = [
         format!("nullif({}, 0::bigint)", values.add(done.record)),
@@ -35,10 +36,10 @@ pub(super) async fn begin_batch(
         admin.schema,
         all.join(", ")
     );
-    Ok(admin.one("write down who does it", &sql, &values).await?.get(0))
+    Ok(admin.one("record the admin operation", &sql, &values).await?.get(0))
 }
 
-/// Tells the record how many they were and the relay that there is something to learn, and commits.
+/// Records the number of changed events, signals the change to relays through the lease rows, and commits.
 pub(super) async fn commit_batch(
     admin: &AdminSession,
     stream: &str,
@@ -50,8 +51,12 @@ pub(super) async fn commit_batch(
         "WITH told AS (UPDATE {0}.lease SET acts = $1 WHERE stream = $3) UPDATE {0}.act SET events = $2 WHERE id = $1",
         admin.schema
     );
-    with_timeout(STATEMENT_TIMEOUT, "write down how many", admin.session.execute(&sql, &[&id, &events, &stream]))
-        .await?;
+    with_timeout(
+        STATEMENT_TIMEOUT,
+        "record the number of changed events",
+        admin.session.execute(&sql, &[&id, &events, &stream]),
+    )
+    .await?;
     failpoint::pass(Failpoint::Acting)?;
     with_timeout(STATEMENT_TIMEOUT, "commit", admin.session.batch_execute("COMMIT")).await?;
     done.record = if done.record == 0 { id } else { done.record };
@@ -59,16 +64,16 @@ pub(super) async fn commit_batch(
     Ok(())
 }
 
-/// An event that a replay may mean.
+/// A candidate for a replay.
 pub(super) struct ReplayEvent {
     pub(super) id: i64,
     aggregate: (String, String),
-    /// In the stream that it comes from, if the one that it goes to is through with it.
+    /// The state in the original stream, unless only the target stream has yet to finish the event.
     pub(super) state: String,
 }
 
 impl ReplayEvent {
-    /// Of its first delivery.
+    /// The ordering key of the event's first delivery.
     pub(super) fn key(&self) -> i64 {
         key_of(&self.aggregate.0, &self.aggregate.1).cast_signed()
     }
@@ -78,7 +83,7 @@ pub(super) fn replay_event(row: &Row) -> ReplayEvent {
     ReplayEvent { id: row.get(0), aggregate: (lossy_text(row, 1), lossy_text(row, 2)), state: row.get(3) }
 }
 
-/// Holds events of the outbox for a stream that is to send them once more. Returns how many they are.
+/// Inserts `held` rows that make the stream `to` send the events again. Returns their number.
 pub(super) async fn queue_replays(
     admin: &AdminSession,
     act: &Act,
@@ -105,10 +110,10 @@ pub(super) async fn queue_replays(
         values.add(found.iter().map(|f| f.id).collect::<Vec<_>>()),
         values.add(found.iter().map(key).collect::<Vec<_>>()),
         values.add(times.take(found.len()).collect::<Vec<_>>()),
-        // Another command may have been at them until now.
+        // Another command may have replayed the skipped events since they were read.
         values.add(found.iter().map(|f| f.state == "skipped").collect::<Vec<_>>()),
     );
     let values = values.all();
     let inserting = admin.session.execute(&sql, &values);
-    Ok(with_timeout(STATEMENT_TIMEOUT, "have the events sent once more", inserting).await?.cast_signed())
+    Ok(with_timeout(STATEMENT_TIMEOUT, "queue the events for replay", inserting).await?.cast_signed())
 }

@@ -11,10 +11,11 @@ use postbox::schema::{POSTGRES, quote};
 use postbox_engine::SourceError;
 use std::time::Duration;
 
-/// Looks at all that a relay with this retention needs of the database; changes nothing.
+/// Tests everything that a relay with this `retention` needs from the database, and changes nothing. Errors, including
+/// a failure to connect, are returned as findings.
 pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention: Duration) -> Vec<Finding> {
     let mut findings = Vec::new();
-    match look(url, schema, retention, &mut findings).await {
+    match check_database(url, schema, retention, &mut findings).await {
         Ok(()) => {}
         Err(error) => findings.push(bad(error.message, None)),
     }
@@ -27,32 +28,38 @@ pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention:
     findings
 }
 
-async fn look(url: &str, schema: &str, keep: Duration, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-    let Some(session) = needed(url, schema, findings).await? else { return Ok(()) };
-    protection(&session, schema, findings).await?;
+async fn check_database(
+    url: &str,
+    schema: &str,
+    retention: Duration,
+    findings: &mut Vec<Finding>,
+) -> Result<(), SourceError> {
+    let Some(session) = check_requirements(url, schema, findings).await? else { return Ok(()) };
+    check_protection(&session, schema, findings).await?;
     for part in &POSTGRES[1..] {
         findings.extend(
             migrate::verified_version(&session, schema, part).await.err().map(|error| bad(error.message, None)),
         );
     }
     let sql = partitions::read_retention_sql(schema);
-    let installed = with_timeout(STATEMENT_TIMEOUT, "read the retention", session.query_one(&sql, &[])).await?.get(0);
-    findings.push(match partitions::retention_mismatch(installed, keep) {
-        None => good(format!("retention: published events stay for {installed} s at least")),
+    let installed =
+        with_timeout(STATEMENT_TIMEOUT, "read the retention period", session.query_one(&sql, &[])).await?.get(0);
+    findings.push(match partitions::retention_mismatch(installed, retention) {
+        None => good(format!("retention: published events are kept for at least {installed} s")),
         Some(what) => bad(what, Some("postbox migrate".into())),
     });
     findings.push(good(if writers_notify(&session).await? {
-        "waking: writers notify, an idle relay sleeps".into()
+        "notifications: writers notify, so an idle relay sleeps".into()
     } else {
-        "waking: an idle relay polls four times a second, since this server allows prepared transactions, which bar NOTIFY; \
-         ALTER DATABASE .. SET postbox.wake = on lets writers that prepare none notify"
+        "notifications: an idle relay polls four times a second, because this server allows prepared transactions, which cannot use NOTIFY; \
+         hint: if no writer prepares transactions, run `ALTER DATABASE .. SET postbox.wake = on`"
             .into()
     }));
     Ok(())
 }
 
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
-async fn protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let (doing, repair) = ("inspect the outbox table", || Some("postbox repair".to_owned()));
     if migrate::version(session, schema).await? < 2 {
         let what =
@@ -77,21 +84,25 @@ async fn protection(session: &Session, schema: &str, findings: &mut Vec<Finding>
     Ok(())
 }
 
-/// Why no relay can work with this database, if none can.
+/// The first problem that prevents relays from using this database, if any.
 pub(crate) async fn blocking_problem(url: &str, schema: &str) -> Option<Finding> {
     let mut findings = Vec::new();
-    if let Err(error) = needed(url, schema, &mut findings).await {
+    if let Err(error) = check_requirements(url, schema, &mut findings).await {
         findings.push(bad(error.message, None));
     }
     findings.into_iter().find(|finding| !finding.ok)
 }
 
-/// All without which no relay works; `None` where nothing else need be looked at.
-async fn needed(url: &str, schema: &str, findings: &mut Vec<Finding>) -> Result<Option<Session>, SourceError> {
+/// Checks the requirements of every relay. Returns `None` if further checks are pointless.
+async fn check_requirements(
+    url: &str,
+    schema: &str,
+    findings: &mut Vec<Finding>,
+) -> Result<Option<Session>, SourceError> {
     let session = connect(url, Role::Admin, |_| ()).await?;
     let sql =
         "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
-    let row = with_timeout(STATEMENT_TIMEOUT, "ask who I am", session.query_one(sql, &[])).await?;
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the server version and role", session.query_one(sql, &[])).await?;
     let (version, database, role): (String, String, String) = (row.get(0), row.get(1), row.get(2));
     findings.push(good(format!("PostgreSQL {version}: connected to database {database} as role {role}")));
     if row.get(3) {
@@ -100,54 +111,60 @@ async fn needed(url: &str, schema: &str, findings: &mut Vec<Finding>) -> Result<
     }
     let writable = with_timeout(
         STATEMENT_TIMEOUT,
-        "ask whether it takes writes",
+        "check whether the server accepts writes",
         session.query_one("SHOW transaction_read_only", &[]),
     )
     .await?;
     if writable.get::<_, &str>(0) == "on" {
         let what = "sessions are read-only: default_transaction_read_only is on (some providers set it while the disk is nearly full)";
-        findings.push(bad(what.into(), Some(writable_again(&session, &role, &database).await?)));
+        findings.push(bad(what.into(), Some(read_only_fix(&session, &role, &database).await?)));
         return Ok(None);
     }
     migrate::require(&session, schema).await?;
     let version = migrate::verified_version(&session, schema, &POSTGRES[0]).await?;
     findings.push(good(format!("schema {schema}: version {version}")));
-    rights(&session, schema, &role, findings).await?;
+    check_privileges(&session, schema, &role, findings).await?;
     match verify_identity(&session, schema).await {
         Ok(_) if id_bounds::first_reuse(&session, schema).await?.is_some() => findings.push(bad(id_bounds::reused_id_error().message, None)),
         Ok(identity) if identity.system_id == 0 => findings.push(good(
-            "cursor: of this database, as far as can be seen; the server does not tell its identifier (pg_control_system)".into(),
+            "cursor: belongs to this database; the cluster cannot be verified, because pg_control_system is unavailable".into(),
         )),
-        Ok(_) => findings.push(good("cursor: of this cluster and this database".into())),
+        Ok(_) => findings.push(good("cursor: belongs to this cluster and this database".into())),
         Err(error) => findings.push(bad(error.message, None)),
     }
     Ok(Some(session))
 }
 
-/// What takes back that sessions are read-only, there where it was set.
-async fn writable_again(session: &Session, role: &str, database: &str) -> Result<String, SourceError> {
+/// The fix that resets `default_transaction_read_only` at the level where it was set.
+async fn read_only_fix(session: &Session, role: &str, database: &str) -> Result<String, SourceError> {
     let sql = "SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only'";
-    let row = with_timeout(STATEMENT_TIMEOUT, "ask why it takes no writes", session.query_one(sql, &[])).await?;
+    let row =
+        with_timeout(STATEMENT_TIMEOUT, "find out why sessions are read-only", session.query_one(sql, &[])).await?;
     let (role, database) = (quote(role), quote(database));
-    let whose = match row.get(0) {
+    let target = match row.get(0) {
         "database" => format!("DATABASE {database}"),
         "user" => format!("ROLE {role}"),
         "database user" => format!("ROLE {role} IN DATABASE {database}"),
-        "client" => return Ok("take default_transaction_read_only out of the database URL".into()),
+        "client" => return Ok("remove default_transaction_read_only from the database URL".into()),
         _ => return Ok("ALTER SYSTEM SET default_transaction_read_only = off; then SELECT pg_reload_conf()".into()),
     };
-    // Whoever types it has such a session, too.
-    Ok(format!("BEGIN READ WRITE; ALTER {whose} RESET default_transaction_read_only; COMMIT"))
+    // The operator's own session is read-only too.
+    Ok(format!("BEGIN READ WRITE; ALTER {target} RESET default_transaction_read_only; COMMIT"))
 }
 
-/// Each right that a relay uses, as `roles` grants them.
-async fn rights(session: &Session, schema: &str, role: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+/// Checks each privilege that a relay uses. `schema::roles` grants the same set.
+async fn check_privileges(
+    session: &Session,
+    schema: &str,
+    role: &str,
+    findings: &mut Vec<Finding>,
+) -> Result<(), SourceError> {
     let s = quote(schema);
     let mut wanted = vec![];
     for table in ["outbox", "cursor", "lease", "relay", "held", "act", "migration"] {
         wanted.push(("table", format!("{s}.{table}"), "SELECT"));
     }
-    for (table, rights) in [
+    for (table, privileges) in [
         ("cursor", "INSERT DELETE"),
         ("outbox_kept", "INSERT DELETE"),
         ("lease", "INSERT UPDATE DELETE"),
@@ -155,26 +172,30 @@ async fn rights(session: &Session, schema: &str, role: &str, findings: &mut Vec<
         ("relay", "INSERT UPDATE DELETE"),
         ("act", "INSERT UPDATE"),
     ] {
-        wanted.extend(rights.split(' ').map(|right| ("table", format!("{s}.{table}"), right)));
+        wanted.extend(privileges.split(' ').map(|privilege| ("table", format!("{s}.{table}"), privilege)));
     }
     wanted.push(("any_column", format!("{s}.outbox"), "UPDATE"));
     let bins =
-        with_timeout(STATEMENT_TIMEOUT, "look at the bins", session.query(&partitions::names_sql(schema), &[])).await?;
+        with_timeout(STATEMENT_TIMEOUT, "list the partitions", session.query(&partitions::names_sql(schema), &[]))
+            .await?;
     wanted.extend(bins.iter().map(|bin| ("table", bin.get(0), "TRUNCATE")));
     wanted.push(("sequence", format!("{s}.outbox_id_seq"), "SELECT"));
     wanted.push(("sequence", format!("{s}.wake"), "UPDATE"));
     let mut missing = Vec::new();
-    for (kind, name, right) in wanted {
+    for (kind, name, privilege) in wanted {
         let sql = format!("SELECT has_{kind}_privilege($1::text, $2::text)");
-        let row = session.query_one(&sql, &[&name, &right]).await.map_err(|e| failed("look at the rights", e))?;
+        let row = session
+            .query_one(&sql, &[&name, &privilege])
+            .await
+            .map_err(|e| failed("check the role's privileges", e))?;
         if !row.get::<_, bool>(0) {
-            missing.push(format!("{right} on {name}"));
+            missing.push(format!("{privilege} on {name}"));
         }
     }
     findings.push(if missing.is_empty() {
-        good(format!("role {role}: has the rights of a relay"))
+        good(format!("role {role}: has the privileges of a relay"))
     } else {
-        let remedy = "grant it the relay's role: postbox migrate --print --roles WRITER,RELAY prints the SQL for the schema's owner";
+        let remedy = "grant the relay role to this role; `postbox migrate --print --roles WRITER,RELAY` prints the SQL for the schema's owner to run";
         bad(format!("role {role} lacks {}", missing.join(", ")), Some(remedy.into()))
     });
     Ok(())

@@ -9,8 +9,10 @@ use postbox::schema::{Part, quote};
 use postbox_engine::SourceError;
 use std::time::Duration;
 
-/// Forgets a stream that no living relay has in its configuration, whether it has a lease or halts: such a one would never learn
-/// of it, or begin the stream anew.
+/// Deletes a stream's state, unless it holds unsent events. Returns the number of those events.
+///
+/// Fails while a running relay has the stream in its configuration, even without a lease or while halted. That relay
+/// would either never notice the deletion or start the stream again.
 pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64, SourceError> {
     let session = Pool::new(url, schema).verified().await?;
     let sql = format!(
@@ -26,12 +28,15 @@ pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64,
     with_timeout(STATEMENT_TIMEOUT, "retire the stream", session.batch_execute("SET statement_timeout = 0")).await?;
     let row = session.query_one(&sql, &[&stream]).await.map_err(|e| failed("retire the stream", e))?;
     match row.get::<_, Option<&str>>(0) {
-        Some(relay) => Err(refused(format!("relay {relay} lives and has stream {stream}"))),
+        Some(relay) => Err(refused(format!("stream {stream} is in use by relay {relay}"))),
         None => Ok(row.get::<_, i64>(1).unsigned_abs()),
     }
 }
 
-/// Makes a part of the schema, or brings it up to date.
+/// Installs or upgrades one part of the schema. `retention` is the minimum time that published events are kept.
+///
+/// # Errors
+/// The database is unavailable, the role lacks a privilege, or this build cannot use the installed schema.
 pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) -> Result<Migrated, SourceError> {
     let mut session = connect(url, Role::Admin, |_| ()).await?;
     migrate::install(&mut session.client, schema, part, retention).await
@@ -39,9 +44,10 @@ pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) 
 
 /// Writes one event in a transaction of its own.
 pub(super) async fn publish(pool: &Pool, event: &postbox::Event) -> Result<(), SourceError> {
-    let mut session = pool.connection().await?; // a writer has no right to look at the version
-    let tx = with_timeout(STATEMENT_TIMEOUT, "begin", session.client.transaction()).await?;
-    with_timeout(STATEMENT_TIMEOUT, "begin", tx.batch_execute("SET LOCAL row_security = on")).await?; // policies apply to writers
+    let mut session = pool.connection().await?; // a writer may not read the schema version
+    let tx = with_timeout(STATEMENT_TIMEOUT, "begin a transaction", session.client.transaction()).await?;
+    // Row-level security policies apply to writers.
+    with_timeout(STATEMENT_TIMEOUT, "begin a transaction", tx.batch_execute("SET LOCAL row_security = on")).await?;
     let published = postbox::Outbox::new(&pool.schema).publish(&tx, event).await;
     published.map_err(|e| refused(e.to_string()).caused_by(e))?;
     with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await?;

@@ -1,4 +1,5 @@
-//! Single events on PostgreSQL, for people: which ones a selection means, and what stands in them. See [`crate::acts`](mod@crate::acts).
+//! Read-only queries that list events and admin operations, and show one event. [`crate::acts`](mod@crate::acts)
+//! defines their results.
 
 use super::pool::Pool;
 use super::session::{AdminSession, Parameters, rfc3339, state_index_condition};
@@ -64,7 +65,7 @@ pub(crate) async fn list(pool: &Pool, selection: &Selection, limit: usize) -> Re
     Ok(events)
 }
 
-/// All that was written of one event; the newest where several have the id.
+/// The full content of one event. If several events have this id, returns the newest.
 pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, SourceError> {
     let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
@@ -92,7 +93,7 @@ pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, S
     }))
 }
 
-/// The newest commands of operators.
+/// The most recent admin operations, newest first.
 pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, SourceError> {
     let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
@@ -101,7 +102,7 @@ pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, So
         rfc3339("a.at"),
         s = quote(schema)
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read what operators did", session.query(&sql, &[])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "list admin operations", session.query(&sql, &[])).await?;
     pool.release(session);
     let record = |row: &Row| Record {
         id: row.get(0),

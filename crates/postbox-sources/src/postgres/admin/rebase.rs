@@ -1,9 +1,10 @@
-//! Has the outbox go on where its cursor may not be trusted: a restored dump, a logical copy, an upgraded cluster, a server put
-//! back in time. Transaction ids mean nothing across these, so events get those of this server, in a ring of bins of their own
-//! (the next generation); what was published before stays as it is, and goes a retention later.
+//! `postbox rebase`: resumes an outbox whose cursor cannot be trusted after a restore from a dump, a logical copy, a
+//! cluster upgrade or a point-in-time recovery. Each of these invalidates the stored transaction ids. Pending events
+//! are therefore rewritten with a transaction id of this server, into a new ring of partitions (the next generation).
+//! Published events stay where they are and expire one retention period later.
 //!
-//! Writers that are at work are waited for, a few seconds at a time, so that the next ones never queue behind a long transaction. Then all
-//! wait for as long as it takes to write anew what is pending.
+//! The command waits for the table lock a few seconds at a time, so that new writers do not queue for long behind an
+//! open transaction. Once it has the lock, all writers wait until the pending events are rewritten.
 
 use super::pool::Pool;
 use super::reshard::{PendingEvent, hold_pending};
@@ -18,11 +19,11 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 
-/// For so long one open transaction may keep it from its work.
-const WRITERS: Duration = Duration::from_secs(60);
+/// How long to keep trying for the table lock while a writer's transaction is open.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// See [`crate::AnyAdmin::rebase`].
-pub async fn rebase(url: &str, schema: &str, keep: Duration) -> Result<Option<u64>, SourceError> {
+pub async fn rebase(url: &str, schema: &str, retention: Duration) -> Result<Option<u64>, SourceError> {
     let mut session = Pool::new(url, schema).verified().await?;
     let before = partitions::generation_sql(schema);
     let before: i16 =
@@ -30,55 +31,56 @@ pub async fn rebase(url: &str, schema: &str, keep: Duration) -> Result<Option<u6
     if let Verdict::Trusted(_) = identity::inspect(&session, schema).await? {
         return Ok(None);
     }
-    require_alone(&session, schema).await?;
+    require_no_subscription(&session, schema).await?;
     let (identity, _) = current_identity(&session).await?;
     let begun = Instant::now();
     let tx = loop {
-        let tx = with_timeout(STATEMENT_TIMEOUT, "begin", session.client.transaction()).await?;
-        if locked(&tx, schema, begun.elapsed() < WRITERS).await? {
+        let tx = with_timeout(STATEMENT_TIMEOUT, "begin a transaction", session.client.transaction()).await?;
+        if try_lock_outbox(&tx, schema, begun.elapsed() < LOCK_WAIT_MAX).await? {
             break tx;
         }
-        with_timeout(STATEMENT_TIMEOUT, "let writers go on", tx.rollback()).await?;
+        with_timeout(STATEMENT_TIMEOUT, "roll back", tx.rollback()).await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
     let old = Identity { generation: query(&tx, &partitions::generation_sql(schema)).await?, ..identity };
     if old.generation != before {
-        return Ok(None); // somebody else did it meanwhile
+        return Ok(None); // a concurrent rebase has finished
     }
-    let moved = Outbox { tx: &tx, schema, name: quote(schema), old }.go_on(keep).await?;
+    let moved = Rebase { tx: &tx, schema, name: quote(schema), old }.apply(retention).await?;
     failpoint::pass(Failpoint::Rebasing)?;
     with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await?;
     Ok(Some(moved))
 }
 
-/// What logical replication brings later has transaction ids of the original, among events that count as told apart: it would
-/// never be sent.
-async fn require_alone(session: &Session, schema: &str) -> Result<(), SourceError> {
+/// Fails if logical replication still feeds the outbox. Events that arrive after the rebase would land in the old
+/// generation, which counts as published, so they would never be sent.
+async fn require_no_subscription(session: &Session, schema: &str) -> Result<(), SourceError> {
     let outbox = format!("{}.outbox", quote(schema));
     let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid \
                WHERE r.srrelid = $1::text::regclass OR r.srrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = $1::text::regclass) LIMIT 1";
-    let fed = with_timeout(STATEMENT_TIMEOUT, "look for subscriptions", session.query_opt(sql, &[&outbox])).await?;
+    let fed = with_timeout(STATEMENT_TIMEOUT, "check for subscriptions", session.query_opt(sql, &[&outbox])).await?;
     let Some(name) = fed.map(|row| row.get::<_, String>(0)) else { return Ok(()) };
     Err(refused(format!(
-        "subscription {name} still brings events into schema {schema}, and what it brings after this would never be sent. When nobody writes to \
-         the original any more and all has arrived: DROP SUBSCRIPTION {}; then this again",
+        "subscription {name} still replicates events into schema {schema}, and events that arrive after a rebase would never be sent; \
+         hint: stop writing to the original database, wait for replication to catch up, run `DROP SUBSCRIPTION {}`, then run `postbox rebase` again",
         quote(&name)
     )))
 }
 
-/// Waits for longer than `deadlock_timeout`, after which PostgreSQL has its own vacuum give way. Nobody else writes events until the transaction ends. False: somebody still does, and there is time to wait for that.
-async fn locked(tx: &Transaction<'_>, schema: &str, patient: bool) -> Result<bool, SourceError> {
+/// Blocks writers until the transaction ends. Returns false if the lock timed out and `may_retry` is set. The timeout
+/// exceeds the default `deadlock_timeout`, after which PostgreSQL cancels a conflicting autovacuum.
+async fn try_lock_outbox(tx: &Transaction<'_>, schema: &str, may_retry: bool) -> Result<bool, SourceError> {
     let lock = format!(
         "SET LOCAL lock_timeout = '3s'; SET LOCAL statement_timeout = 0; SET LOCAL enable_bitmapscan = on; LOCK TABLE {}.outbox IN SHARE ROW EXCLUSIVE MODE",
         quote(schema)
     );
     match tx.batch_execute(&lock).await {
         Ok(()) => Ok(true),
-        Err(e) if patient && e.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(false),
+        Err(e) if may_retry && e.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(false),
         Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Err(refused(format!(
-            "it changes tables: run it as the owner of schema {schema}, with a source.url that names that role (POSTBOX__SOURCE__URL)"
+            "permission denied: `postbox rebase` alters tables; hint: run it as the owner of schema {schema}, by naming that role in source.url (POSTBOX__SOURCE__URL)"
         ))),
-        Err(e) => Err(failed("wait until writers have ended", e)),
+        Err(e) => Err(failed("lock the outbox against writers", e)),
     }
 }
 
@@ -86,49 +88,49 @@ async fn query<T: for<'a> tokio_postgres::types::FromSql<'a>>(
     tx: &Transaction<'_>,
     sql: &str,
 ) -> Result<T, SourceError> {
-    Ok(tx.query_one(sql, &[]).await.map_err(|e| failed("read where the streams stand", e))?.get(0))
+    Ok(tx.query_one(sql, &[]).await.map_err(|e| failed("read the stream positions", e))?.get(0))
 }
 
-struct Outbox<'a> {
+struct Rebase<'a> {
     tx: &'a Transaction<'a>,
     schema: &'a str,
     name: String,
-    /// This server, and the generation of bins that ends here.
+    /// This server's identity, with the generation of partitions that the rebase ends.
     old: Identity,
 }
 
-impl Outbox<'_> {
+impl Rebase<'_> {
     async fn run(&self, doing: &str, sql: &str) -> Result<u64, SourceError> {
         self.tx.execute(sql, &[]).await.map_err(|e| failed(doing, e))
     }
 
-    async fn go_on(&self, keep: Duration) -> Result<u64, SourceError> {
+    async fn apply(&self, retention: Duration) -> Result<u64, SourceError> {
         let name = &self.name;
-        // No statement before the snapshot writes: it must not see what this transaction does.
+        // Take the snapshot before the first write, because it must not see this transaction's changes.
         let seen: String = query(self.tx, "SELECT pg_current_snapshot()::text").await?;
-        self.sequences().await?;
-        self.beginnings().await?;
-        let near = self.near().await?;
-        // A relay that was forgotten settles nothing.
+        self.advance_sequences().await?;
+        self.write_missing_cursors().await?;
+        let bounds = self.pending_bounds().await?;
+        // Fences any relay that was left running.
         let leases = format!("UPDATE {name}.lease SET epoch = epoch + 1, owner = NULL, until = NULL, error = NULL");
-        self.run("take the leases back", &leases).await?;
-        self.bins(keep).await?;
-        let lacks = self.lacks(&near).await?;
-        let moved = self.write_anew(&near).await?;
-        for (stream, events) in &lacks {
+        self.run("revoke the leases", &leases).await?;
+        self.create_partitions(retention).await?;
+        let by_stream = self.partly_published(&bounds).await?;
+        let moved = self.rewrite_pending(&bounds).await?;
+        for (stream, events) in &by_stream {
             hold_pending(self.tx, name, stream, events, "rebase").await?;
         }
         let held = format!(
             "UPDATE {name}.held h SET shard = {name}.slot(h.aggregate_type, h.aggregate_id) % l.shards FROM {name}.lease l \
              WHERE l.stream = h.stream AND l.shard = 0 AND h.relay = 'rebase'"
         );
-        self.run("divide what is held", &held).await?;
-        self.cursors(&seen).await?;
-        Ok(moved + lacks.iter().map(|(_, events)| events.len() as u64).sum::<u64>())
+        self.run("assign held events to shards", &held).await?;
+        self.write_cursors(&seen).await?;
+        Ok(moved + by_stream.iter().map(|(_, events)| events.len() as u64).sum::<u64>())
     }
 
-    /// A logical copy brings rows and leaves sequences behind.
-    async fn sequences(&self) -> Result<(), SourceError> {
+    /// Moves the sequences past the ids in use. A logical copy transfers rows, but not sequence values.
+    async fn advance_sequences(&self) -> Result<(), SourceError> {
         for (sequence, table, column) in [
             ("outbox_id_seq", "outbox", "id"),
             ("outbox_id_seq", "cursor", "max_id"),
@@ -144,8 +146,8 @@ impl Outbox<'_> {
         Ok(())
     }
 
-    /// A shard that nobody has served yet, beside others of its stream, has passed nothing.
-    async fn beginnings(&self) -> Result<(), SourceError> {
+    /// Gives an empty cursor to each shard that has none yet although other shards of its stream do.
+    async fn write_missing_cursors(&self) -> Result<(), SourceError> {
         let Identity { system_id, database, generation } = self.old;
         let sql = format!(
             "INSERT INTO {0}.cursor (stream, shard, shards, epoch, since, events, relay, system_id, database, generation) \
@@ -155,11 +157,11 @@ impl Outbox<'_> {
             self.name
         );
         let written = self.tx.execute(&sql, &[&system_id, &database, &generation]).await;
-        written.map_err(|e| failed("write where the streams begin", e)).map(drop)
+        written.map_err(|e| failed("write the initial cursors", e)).map(drop)
     }
 
-    /// The next generation's ring, which new events go to from now on.
-    async fn bins(&self, keep: Duration) -> Result<(), SourceError> {
+    /// Creates the next generation's ring of partitions and directs new events to it.
+    async fn create_partitions(&self, retention: Duration) -> Result<(), SourceError> {
         let (name, first) = (&self.name, 6 * (i32::from(self.old.generation) + 1));
         let bins: String = (first..first + 6)
             .map(|bin| {
@@ -169,8 +171,8 @@ impl Outbox<'_> {
                 )
             })
             .collect();
-        // Whoever empties the present bins may empty the new ones.
-        let rights = format!(
+        // The new partitions get the owner and the grants of the existing ones, so that relays can truncate them.
+        let grants = format!(
             "DO $postbox$ DECLARE r record; BEGIN \
              FOR bin IN {first}..{last} LOOP EXECUTE format('ALTER TABLE {1}.outbox_%s OWNER TO %s', bin, \
              (SELECT relowner::regrole FROM pg_class WHERE oid = '{0}.outbox'::regclass)); END LOOP; \
@@ -181,15 +183,15 @@ impl Outbox<'_> {
             name.replace('\'', "''").replace('%', "%%"),
             last = first + 5
         );
-        let mut sql = bins + &rights + &partitions::set_retention_sql(self.schema, keep);
+        let mut sql = bins + &grants + &partitions::set_retention_sql(self.schema, retention);
         if migrate::version(self.tx.client(), self.schema).await? >= 2 {
             sql += &format!("SELECT {name}.install_guard()");
         }
-        self.tx.batch_execute(&sql).await.map_err(|e| failed("make the next bins", e))
+        self.tx.batch_execute(&sql).await.map_err(|e| failed("create the new partitions", e))
     }
 
-    /// Where events may be that some stream has not passed.
-    async fn near(&self) -> Result<Near, SourceError> {
+    /// Lower bounds for the events that some stream may not have passed.
+    async fn pending_bounds(&self) -> Result<PendingBounds, SourceError> {
         let sql = format!(
             "SELECT coalesce((SELECT pg_snapshot_xmin(c.since)::text FROM {0}.lease l CROSS JOIN LATERAL (SELECT since FROM {0}.cursor c \
              WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c ORDER BY pg_snapshot_xmin(c.since) LIMIT 1), '0'), \
@@ -197,13 +199,14 @@ impl Outbox<'_> {
              WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c), 0)",
             self.name
         );
-        let row = self.tx.query_one(&sql, &[]).await.map_err(|e| failed("read where the streams stand", e))?;
-        Ok(Near { xmin: row.get(0), max_id: row.get(1) })
+        let row = self.tx.query_one(&sql, &[]).await.map_err(|e| failed("read the stream positions", e))?;
+        Ok(PendingBounds { xmin: row.get(0), max_id: row.get(1) })
     }
 
-    /// Whether the event `o` was written here, after a logical copy, which brings rows and leaves sequences behind: it is younger
-    /// than the cursor that had passed its id, or than the first such event.
-    fn anew(&self) -> String {
+    /// SQL condition: the event `o` was written on this server after a logical copy, with an id from the stale
+    /// sequence. Such an event is newer than the cursor that had already passed its id, or newer than the first event
+    /// of that kind.
+    fn written_after_copy_sql(&self) -> String {
         let newest = |what| format!("(SELECT {what} FROM {}.cursor ORDER BY max_id DESC, seq DESC LIMIT 1)", self.name);
         let (max_id, at) = (newest("max_id"), newest("at"));
         let young = |o: &str| format!("{o}.created_at > {at} AND {o}.created_at <= statement_timestamp()");
@@ -212,23 +215,27 @@ impl Outbox<'_> {
         format!("{} AND (o.id <= {max_id} OR o.created_at >= ({first}))", young("o"))
     }
 
-    /// Each event of this generation that may be pending beside the cursors of the streams that it is for, if there are any.
-    fn pairs(&self, near: &Near) -> String {
-        let Near { xmin, max_id } = near;
+    /// SQL `FROM` clause: each possibly pending event `o` of this generation, joined to the lease `l` and the cursor
+    /// `c` of its shard in every stream, if there are any.
+    fn candidates_sql(&self, bounds: &PendingBounds) -> String {
+        let PendingBounds { xmin, max_id } = bounds;
         let bins = format!("bin >= 6 * {0} AND bin < 6 * {0} + 6", self.old.generation);
         format!(
             "(SELECT id, bin FROM {0}.outbox WHERE txid >= '{xmin}' AND {bins} UNION SELECT id, bin FROM {0}.outbox WHERE id > {max_id} AND {bins} \
-             UNION SELECT id, bin FROM {0}.outbox o WHERE {anew} AND {bins}) n JOIN {0}.outbox o ON o.id = n.id AND o.bin = n.bin \
+             UNION SELECT id, bin FROM {0}.outbox o WHERE {after_copy} AND {bins}) n JOIN {0}.outbox o ON o.id = n.id AND o.bin = n.bin \
              LEFT JOIN ({0}.lease l CROSS JOIN LATERAL (SELECT * FROM {0}.cursor c WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c) \
              ON {0}.slot(o.aggregate_type, o.aggregate_id) % l.shards = l.shard",
             self.name,
-            anew = self.anew()
+            after_copy = self.written_after_copy_sql()
         )
     }
 
-    /// Whether the cursor `c` has passed the event `o`. Its age and id tell what the cursor's snapshot only seems to see here. A time
-    /// to come, which a writer may give, tells nothing; that the stream has held the event tells it for certain.
-    fn passed(&self) -> String {
+    /// SQL condition: the cursor `c` has passed the event `o`.
+    ///
+    /// The cursor's snapshot can appear to include events written on this server, so their time and id are checked too.
+    /// A `created_at` in the future, which a writer can set, proves nothing. A held row proves that the stream read the
+    /// event.
+    fn passed_sql(&self) -> String {
         format!(
             "((o.created_at <= c.at OR o.created_at > statement_timestamp() \
              OR EXISTS (SELECT FROM {}.held h WHERE h.stream = l.stream AND h.id = o.id AND h.event_id = o.event_id)) \
@@ -237,28 +244,32 @@ impl Outbox<'_> {
         )
     }
 
-    /// What some streams have passed and others have not: these get it as held events.
-    async fn lacks(&self, near: &Near) -> Result<Vec<(String, Vec<PendingEvent>)>, SourceError> {
-        let (pairs, passed) = (self.pairs(near), self.passed());
+    /// For each stream, the events that it has not passed although another stream has. They become held events.
+    async fn partly_published(&self, bounds: &PendingBounds) -> Result<Vec<(String, Vec<PendingEvent>)>, SourceError> {
+        let (candidates, passed) = (self.candidates_sql(bounds), self.passed_sql());
         let sql = format!(
             "SELECT stream, id, aggregate_type, aggregate_id FROM (SELECT l.stream, o.id, o.aggregate_type, o.aggregate_id, {passed} AS passed, \
-             bool_or({passed}) OVER (PARTITION BY o.id, o.bin) AS by_any FROM {pairs}) p WHERE by_any AND NOT passed ORDER BY stream, id"
+             bool_or({passed}) OVER (PARTITION BY o.id, o.bin) AS by_any FROM {candidates}) p WHERE by_any AND NOT passed ORDER BY stream, id"
         );
-        let rows = self.tx.query(&sql, &[]).await.map_err(|e| failed("read what some streams lack", e))?;
-        let mut lacks: Vec<(String, Vec<PendingEvent>)> = Vec::new();
+        let rows = self
+            .tx
+            .query(&sql, &[])
+            .await
+            .map_err(|e| failed("find events that only some streams have published", e))?;
+        let mut by_stream: Vec<(String, Vec<PendingEvent>)> = Vec::new();
         for row in &rows {
-            let (stream, missed) = (row.get::<_, String>(0), PendingEvent::of(row, 1));
-            match lacks.last_mut().filter(|(last, _)| *last == stream) {
+            let (stream, missed) = (row.get::<_, String>(0), PendingEvent::from_row(row, 1));
+            match by_stream.last_mut().filter(|(last, _)| *last == stream) {
                 Some((_, events)) => events.push(missed),
-                None => lacks.push((stream, vec![missed])),
+                None => by_stream.push((stream, vec![missed])),
             }
         }
-        Ok(lacks)
+        Ok(by_stream)
     }
 
-    /// What no stream has passed gets this transaction's id and a new bin, under the id that it has; what was written here, behind
-    /// that and under a new one. Returns how many.
-    async fn write_anew(&self, near: &Near) -> Result<u64, SourceError> {
+    /// Rewrites the events that no stream has passed, with this transaction's id and into a new partition. They keep
+    /// their ids, except that events written after a logical copy get new, higher ones. Returns the number of events.
+    async fn rewrite_pending(&self, bounds: &PendingBounds) -> Result<u64, SourceError> {
         let literal = self.name.replace('\'', "''");
         let columns: String = query(
             self.tx,
@@ -268,20 +279,21 @@ impl Outbox<'_> {
             ),
         )
         .await?;
-        let (name, pairs, anew, passed) = (&self.name, self.pairs(near), self.anew(), self.passed());
+        let (name, candidates, after_copy, passed) =
+            (&self.name, self.candidates_sql(bounds), self.written_after_copy_sql(), self.passed_sql());
         let sql = format!(
-            "WITH waiting AS MATERIALIZED (SELECT o.id, o.bin, ({anew}) IS TRUE AS anew FROM {pairs} GROUP BY 1, 2, 3 HAVING NOT bool_or({passed})), \
+            "WITH waiting AS MATERIALIZED (SELECT o.id, o.bin, ({after_copy}) IS TRUE AS anew FROM {candidates} GROUP BY 1, 2, 3 HAVING NOT bool_or({passed})), \
              forgotten AS (DELETE FROM {name}.held WHERE id IN (SELECT id FROM waiting WHERE NOT anew)), \
              gone AS (DELETE FROM {name}.outbox o USING waiting w WHERE o.id = w.id AND o.bin = w.bin RETURNING o.*, w.anew AS postbox_anew) \
              INSERT INTO {name}.outbox (id{columns}) OVERRIDING SYSTEM VALUE \
              SELECT CASE WHEN postbox_anew THEN nextval('{literal}.outbox_id_seq') ELSE id END{columns} \
              FROM (SELECT * FROM gone ORDER BY postbox_anew, id) g"
         );
-        self.run("write anew what is pending", &sql).await
+        self.run("rewrite the pending events", &sql).await
     }
 
-    /// Each shard has passed all that the snapshot sees.
-    async fn cursors(&self, seen: &str) -> Result<(), SourceError> {
+    /// Writes a cursor at the snapshot `seen` for each shard.
+    async fn write_cursors(&self, seen: &str) -> Result<(), SourceError> {
         let Identity { system_id, database, generation } = self.old;
         let sql = format!(
             "INSERT INTO {0}.cursor (stream, shard, shards, epoch, since, max_id, id_floor, events, relay, system_id, database, generation) \
@@ -291,13 +303,14 @@ impl Outbox<'_> {
         );
         let generation = generation + 1;
         let written = self.tx.execute(&sql, &[&seen, &system_id, &database, &generation]).await;
-        written.map_err(|e| failed("write where the streams stand", e)).map(drop)
+        written.map_err(|e| failed("write the new cursors", e)).map(drop)
     }
 }
 
-/// See [`Outbox::near`].
-struct Near {
-    /// No pending event that was written before the cursors were has a lower transaction id, nor, if it was later, a lower id.
+/// See [`Rebase::pending_bounds`].
+struct PendingBounds {
+    /// A pending event has a transaction id of at least `xmin` if it was written before the cursors, and otherwise an
+    /// id above `max_id`.
     xmin: String,
     max_id: i64,
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
-/// As long as somebody may wait who has asked for very much.
+/// The timeout for reading a very large selection.
 const READ_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The values that a statement names by number.
+/// The parameters of a statement. `add` returns the placeholder, such as `$1`.
 #[derive(Default)]
 pub(super) struct Parameters(Vec<Box<dyn ToSql + Sync + Send>>);
 
@@ -27,34 +27,39 @@ impl Parameters {
     }
 }
 
-/// A connection on which somebody asks for events, with the selection's times as they are now.
+/// The connection of one admin command. Relative times in the selection are resolved against `now`.
 pub(super) struct AdminSession {
     pub(super) session: Session,
     pub(super) name: String,
-    /// The same, quoted.
+    /// The schema's `name`, quoted.
     pub(super) schema: String,
     pub(super) now: i64,
-    /// Ids that the selection's events have: above the first, up to the second.
+    /// The id range of the selected events. The lower bound is exclusive and the upper bound inclusive.
     pub(super) ids: (i64, i64),
 }
 
 impl AdminSession {
-    /// `log`: the outbox itself is to be walked, and not only what is held.
-    pub(super) async fn open(pool: &Pool, selection: &Selection, log: bool) -> Result<AdminSession, SourceError> {
+    /// With `scans_outbox`, also finds the selection's id range. A command that reads only held rows does not need it.
+    pub(super) async fn open(
+        pool: &Pool,
+        selection: &Selection,
+        scans_outbox: bool,
+    ) -> Result<AdminSession, SourceError> {
         let (session, schema) = (pool.verified().await?, pool.schema.as_str());
-        // The index by time knows no other way; and selected keys are looked up in a hash, however many they are.
+        // The index on the time supports only bitmap scans. `work_mem` lets many selected keys fit in a hash table.
         let sql = "SET enable_bitmapscan = on; SET work_mem = '256MB'";
-        with_timeout(STATEMENT_TIMEOUT, "set the session up", session.batch_execute(sql)).await?;
+        with_timeout(STATEMENT_TIMEOUT, "configure the session", session.batch_execute(sql)).await?;
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
         let now = with_timeout(STATEMENT_TIMEOUT, "read the clock", session.query_one(sql, &[])).await?.get(0);
         let mut admin = AdminSession { session, name: schema.into(), schema: quote(schema), now, ids: (0, 0) };
-        if !log {
+        if !scans_outbox {
             return Ok(admin);
         }
         let mut values = Parameters::default();
         let bounds = Selection { event_type: None, aggregate: None, ..selection.clone() };
         let conditions = admin.conditions(&bounds, "created_at", &mut values).replace('@', "o");
-        // Without a bound the greatest id is found at once; with one the indexes by time and id must not be passed over.
+        // Without a filter, the primary key gives `max(id)` at once. With a filter, `+ 0` makes the planner use the
+        // indexes on the time and the event id instead.
         let (least, greatest) = if values.0.is_empty() { ("1", "max(id)") } else { ("min(id + 0)", "max(id + 0)") };
         let sql = format!(
             "SELECT coalesce({least}, 1)::bigint - 1, coalesce({greatest}, 0) FROM {}.outbox o WHERE {conditions}",
@@ -73,7 +78,7 @@ impl AdminSession {
         }
     }
 
-    /// For what reads very much and locks nothing: only who has asked waits.
+    /// Runs a large read with `READ_TIMEOUT`. The query must lock no rows, so that only the caller waits.
     pub(super) async fn read(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
         let limit = async |limit: Duration| {
             let sql = format!("SET statement_timeout = {}", limit.as_millis());
@@ -93,7 +98,8 @@ impl AdminSession {
         with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &values.all())).await
     }
 
-    /// What the selection asks of a row `@`, states and stream left out. `created`: the column with the event's time.
+    /// The selection as a SQL condition, without its states and stream. The caller replaces `@` with a table alias.
+    /// `created` names the column with the event's creation time.
     pub(super) fn conditions(&self, selection: &Selection, created: &str, values: &mut Parameters) -> String {
         let mut all = vec!["true".to_owned()];
         if !selection.events.is_empty() {
@@ -119,19 +125,20 @@ impl AdminSession {
         all.join(" AND ")
     }
 
-    /// The streams that are meant.
+    /// The named stream, or all streams.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// The named stream does not exist.
     pub(super) async fn streams(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
         let sql = format!("SELECT DISTINCT stream FROM {}.lease ORDER BY 1", self.schema);
-        let rows = self.rows("read the streams", &sql, &Parameters::default()).await?;
+        let rows = self.rows("list the streams", &sql, &Parameters::default()).await?;
         crate::acts::select_streams(rows.iter().map(|row| row.get(0)).collect(), name).map_err(refused)
     }
 
-    /// The events of the outbox with ids above `from`, up to `to`, that are selected, in each of the streams. The lateral join asks for
-    /// one row of `held` by its whole key: with a plain one the planner, who takes the table for empty, walks the stream's rows for each
-    /// event.
+    /// A query for the state in each stream of the selected events with `from < id <= to`.
+    ///
+    /// The lateral join looks up one `held` row by its full key. With a plain join the planner, which assumes that the
+    /// table is empty, would scan all of the stream's rows for each event.
     pub(super) fn event_states_sql(
         &self,
         selection: &Selection,
@@ -162,11 +169,11 @@ impl AdminSession {
              FROM (SELECT * FROM {s}.outbox o WHERE o.id > {from} AND o.id <= {to} AND {conditions}) o \
              LEFT JOIN at a ON {s}.slot(o.aggregate_type, o.aggregate_id) % a.shards = a.shard \
              LEFT JOIN LATERAL (SELECT * FROM {s}.held h WHERE h.stream = a.stream AND h.id = o.id AND h.replay = 0 LIMIT 1) h ON true \
-             WHERE o.bin >= 0 OR h.state IS NOT NULL" // of what somebody else held nobody knows what became of it here
+             WHERE o.bin >= 0 OR h.state IS NOT NULL" // the state of an event kept for another stream is unknown
         )
     }
 
-    /// Where a piece of the outbox ends that begins at `at` and goes up, or down. Events named by their ids are one piece.
+    /// The id at which the batch that starts at `at` ends, scanning up or down. Events selected by id form one batch.
     pub(super) async fn batch_end(&self, selection: &Selection, at: i64, up: bool) -> Result<i64, SourceError> {
         let (least, greatest) = self.ids;
         if !selection.events.is_empty() {
@@ -187,7 +194,8 @@ impl AdminSession {
     }
 }
 
-/// Where rows in these states alone are asked for: as an index has them, or all that were replayed within a retention would be read.
+/// A condition prefix that matches the partial index on `held`, if that index covers all `states`. Without it, the
+/// query would read every row that was replayed within the retention period.
 pub(super) fn state_index_condition(states: &[String]) -> &'static str {
     match !states.is_empty() && states.iter().all(|state| matches!(&**state, "retry" | "waiting" | "dead")) {
         true => "h.state IN ('retry', 'waiting', 'dead') AND ",

@@ -11,11 +11,11 @@ use postbox_engine::SourceError;
 use std::time::Duration;
 use tokio_postgres::Row;
 
-/// One row per stream and shard that a relay ever worked for.
+/// One row for each shard of every stream that a relay has registered.
 pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
     let (session, schema) = (pool.verified().await?, &pool.schema);
     let (mut streams, _) = streams(&session, schema).await?;
-    // The figures rest on the cursor, and no relay runs on one that cannot be trusted.
+    // The statistics depend on the cursor, and relays refuse an untrusted cursor, so report that as the error.
     match verify_identity(&session, schema).await {
         Ok(_) => pool.release(session),
         Err(error) => streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone())),
@@ -34,7 +34,7 @@ pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> 
     Ok(streams)
 }
 
-/// What the view `lag` says, in one statement, and whether the server is no standby, and not read-only.
+/// Reads the view `lag` and, in the same statement, whether the server accepts writes.
 async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
     let ages = ["oldest_unpublished", "oldest_held", "oldest_dead", "last_settled", "oldest_bin", "oldest_pending"];
     let ages: String = ages.map(|age| format!(", extract(epoch FROM {age})::float8")).concat();
@@ -70,7 +70,7 @@ fn stream_status(row: &Row) -> StreamStatus {
     }
 }
 
-/// What became of an event, in each stream; empty when the log does not have it.
+/// The delivery history of an event in each stream. Empty if the event is not in the outbox.
 pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, SourceError> {
     let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(

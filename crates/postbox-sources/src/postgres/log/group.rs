@@ -7,60 +7,62 @@ use crate::postgres::state::membership::Membership;
 use postbox_engine::{SourceError, View};
 use std::sync::Arc;
 
-/// One process's part in one stream.
+/// This process's membership in the group of relays that serve one stream.
 pub struct PostgresGroup {
     membership: Membership,
     resources: Arc<SharedResources>,
 }
 
 impl PostgresGroup {
-    /// `options.shard` and `options.shards` are not looked at. Connects to nothing yet.
+    /// Creates the group without connecting. `shards` is the configured number of shards, if any. `options.shard` and
+    /// `options.shards` are ignored.
     pub fn new(options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
         let resources = SharedResources::new(&options);
-        PostgresGroup::of(resources, options, shards)
+        PostgresGroup::with_resources(resources, options, shards)
     }
 
-    /// While one of its events is dead, the stream stands still.
+    /// Sets whether the whole stream halts while one of its events is dead.
     pub fn halting(mut self, halts: bool) -> PostgresGroup {
         self.membership.halts = halts;
         self
     }
 
-    /// Beside other streams of the same process: those over the same database share what `hubs` has of it.
+    /// Creates a group that shares its entry in `shared` with this process's other streams on the same outbox.
     pub(crate) fn beside(
-        hubs: &mut Vec<Arc<SharedResources>>,
+        shared: &mut Vec<Arc<SharedResources>>,
         options: PostgresOptions,
         shards: Option<u16>,
     ) -> PostgresGroup {
-        let known = hubs.iter().find(|resources| resources.connections.matches(&options)).cloned();
+        let known = shared.iter().find(|resources| resources.connections.matches(&options)).cloned();
         let resources = known.unwrap_or_else(|| {
-            hubs.push(SharedResources::new(&options));
-            hubs[hubs.len() - 1].clone()
+            shared.push(SharedResources::new(&options));
+            shared[shared.len() - 1].clone()
         });
-        PostgresGroup::of(resources, options, shards)
+        PostgresGroup::with_resources(resources, options, shards)
     }
 
-    fn of(resources: Arc<SharedResources>, options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
+    fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
         PostgresGroup { membership: Membership::new(resources.connections.clone(), options, shards), resources }
     }
 
-    /// The log of one shard.
+    /// The log of one shard out of `shards`. A page has at most `page_events_max` events.
     pub fn log(&self, shard: u16, shards: u16, page_events_max: usize) -> PostgresLog {
-        let few = |n: u16| i16::try_from(n).expect("a stream has at most 256 shards");
+        let to_i16 = |n: u16| i16::try_from(n).expect("a stream has at most 256 shards");
         let page_events_max = self.membership.options.page_events_max.min(page_events_max);
         let options = PostgresOptions {
-            shard: few(shard),
-            shards: few(shards),
+            shard: to_i16(shard),
+            shards: to_i16(shards),
             page_events_max,
             ..self.membership.options.clone()
         };
-        PostgresLog::of(self.resources.clone(), options)
+        PostgresLog::with_resources(self.resources.clone(), options)
     }
 
-    /// See [`postbox_engine::Group::look`].
+    /// Sends a heartbeat and returns the state of the group. See [`postbox_engine::Group::look`].
     ///
     /// # Errors
-    /// `Refused`: no schema, a cursor that cannot be trusted, another number of shards than the configured one.
+    /// `Refused` if the schema is missing, the cursor cannot be trusted, or the number of shards differs from the
+    /// configured one.
     pub async fn look(&self) -> Result<View, SourceError> {
         self.membership.heartbeat().await
     }

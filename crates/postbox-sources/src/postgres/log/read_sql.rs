@@ -1,5 +1,5 @@
-//! The statements of the reader, built once per tenure with the quoted schema. Each was chosen by measurement: the plan
-//! that it must get is said beside it, and the plan tests hold it.
+//! The reader's SQL statements, built once per lease term. Each was chosen by measurement. The comments state the query
+//! plan that a statement must get, and the plan tests enforce it.
 
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::schema::event_row::{sent_columns, stored_columns};
@@ -27,13 +27,15 @@ impl ReadSql {
         let PostgresOptions { shard, shards, poll_events_max: poll_max, page_events_max: page_max, .. } = *options;
         let (schema, generation, guard) = (quote(&options.schema), layout.generation, &layout.guard);
         let sequence_value = sequence_value_sql(&schema);
-        // Older generations hold transaction ids of another cluster, and what is kept below them was passed by all.
+        // Skip older generations, whose transaction ids come from another cluster, and `outbox_kept`, which all streams
+        // have passed.
         let live = format!("bin >= {} AND ", 6 * generation);
-        // Where the stream is divided: all shards, or those named, by the parameters `n` and the next; and each event with its own.
+        // In a sharded stream, parameter `n` selects all shards, or else parameter `n + 1` lists them. Each event is
+        // returned with its shard.
         let slot = format!("{schema}.slot(aggregate_type, aggregate_id) % {shards}");
         let from = |n: usize| {
-            let whose = format!("(${n}::boolean OR {slot} = ANY (${}::integer[])) AND ", n + 1);
-            format!("FROM {schema}.outbox WHERE {live}{}", if shards > 1 { &whose } else { "" })
+            let shard_filter = format!("(${n}::boolean OR {slot} = ANY (${}::integer[])) AND ", n + 1);
+            format!("FROM {schema}.outbox WHERE {live}{}", if shards > 1 { &shard_filter } else { "" })
         };
         let (mut event, mut sent) = (stored_columns(event_bytes_max), sent_columns());
         if shards > 1 {
@@ -41,8 +43,9 @@ impl ReadSql {
         }
         let (n, from_poll, from_page) = (poll_max + 1, from(3), from(5));
         ReadSql {
-            // Index ranges on (txid, id) only. A running transaction that s2 does not see either is not walked, nor is one
-            // that began after s2: a bulk writer's rows may be millions. OFFSET 0: s2 is computed once. It is now, or what $2 names.
+            // Plan: index ranges on (txid, id) only. s2 is the snapshot in $2, or the current one; OFFSET 0 computes it
+            // once. The ranges exclude transactions that run at both snapshots or began after s2, because a bulk writer
+            // may have millions of uncommitted rows.
             poll: format!(
                 "SELECT s.s2::text, s.drawn, found, k, {sent} FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, {sequence_value} AS drawn {guard}) s \
                  LEFT JOIN LATERAL (SELECT * FROM (SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.* FROM (\
@@ -53,7 +56,7 @@ impl ReadSql {
                  CROSS JOIN LATERAL (SELECT {event} {from_poll} txid >= t.x AND txid <= t.x ORDER BY txid, id LIMIT {n}) r LIMIT {n})\
                  ) u) w WHERE found < {n} OR k = 1 ORDER BY id) o ON true"
             ),
-            // After the snapshot is taken, so that all it sees have their ids drawn.
+            // Reads the sequence after taking the snapshot, so that its value covers every visible id.
             open: format!("SELECT s.s2::text, {sequence_value} FROM (SELECT pg_current_snapshot() AS s2 OFFSET 0) s"),
             ids: format!("{} {guard}", id_bounds::bounds_sql(&options.schema, generation, shard, shards)),
             next_id: format!(
@@ -65,19 +68,19 @@ impl ReadSql {
                  CROSS JOIN LATERAL (SELECT {event} {from_page} txid >= t.x AND txid <= t.x AND id > $3 AND id <= $4 ORDER BY txid, id LIMIT {page_max}) r \
                  ORDER BY id LIMIT {page_max} {guard}"
             ),
-            // The primary key alone: with a range on txid the planner takes (txid, id) and sorts.
+            // Plan: the primary key only. Given a range on txid, the planner would use (txid, id) and sort.
             page: format!(
                 "SELECT {sent} FROM (SELECT {event} {from_page} id > $1 AND id <= $2 AND NOT pg_visible_in_snapshot(txid, $3::pg_snapshot) \
                  AND pg_visible_in_snapshot(txid, $4::pg_snapshot) ORDER BY id {guard}) o ORDER BY id"
             ),
-            // The stored position again with a new floor and a new transaction id, before a large window is opened.
+            // Before a large window opens, stores the same position again with a new id floor and transaction id.
             barrier: format!(
                 "WITH fence AS MATERIALIZED (SELECT 1 FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE) \
                  INSERT INTO {schema}.cursor (stream, shard, epoch, since, until, last_id, max_id, id_floor, events, relay, system_id, database, generation, sent_at, shards) \
                  SELECT $1, $2, $3, c.since, c.until, c.last_id, c.max_id, $4::bigint, 0, c.relay, c.system_id, c.database, c.generation, c.sent_at, c.shards FROM fence, \
                  (SELECT * FROM {schema}.cursor WHERE stream = $1 AND shard = $2 ORDER BY seq DESC LIMIT 1) c RETURNING seq"
             ),
-            // The wake lease: nobody needs to notify before then.
+            // Extends the wake lease. Writers skip NOTIFY until it expires.
             hold: "SELECT setval($1::text::regclass, (extract(epoch FROM clock_timestamp()) * 1000)::bigint + $2)"
                 .into(),
             release_wake: "SELECT setval($1::text::regclass, 1)".into(),

@@ -1,6 +1,11 @@
-//! The reading task: polls, opens windows and pages through them into a bounded channel, ahead of the relay.
-//! A window is what became visible between two snapshots, `since` and `until`; within it ids are in lock order.
-//! It never holds a statement open for longer than `OPEN_MAX` while nobody takes its pages: that would hold vacuum back.
+//! The reader task: polls the outbox and sends pages of events into a bounded channel, ahead of the engine.
+//!
+//! A window is the set of events that became visible between two snapshots, `since` and `until`. Within a window, ids
+//! follow the order in which writers took their locks. One poll returns a small window; `window` pages through a large
+//! one. A reader may also lead, which means that it reads for other shards too (see `shared_reader`).
+//!
+//! If the channel is full, the page is parked. After `SEND_TIMEOUT` the reader drops its connection, because an open
+//! statement would hold back vacuum.
 
 mod window;
 
@@ -24,30 +29,31 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio_postgres::Statement;
 
-/// How long a half-read answer may wait for the relay to take a page.
-const OPEN_MAX: Duration = Duration::from_secs(1);
-/// How long one whose pages are taken slowly may take: the server ends a statement after a minute.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
-/// A shard whose relay alone took no page in time reads by itself for so long: the others are not to wait for it often.
-const APART: Duration = Duration::from_secs(60);
-/// Likewise one for which alone the others have waited so long in as much time, and three times as long as for any other.
-const KEPT_MAX: Duration = Duration::from_secs(4);
-/// A connection that was not used for so long may have been ended by whatever is between.
+/// How long a partly read result may wait for the engine to accept a page.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The total time for one result whose pages are accepted slowly. The server cancels a statement after a minute.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a slow shard reads by itself, so that it rarely delays the others.
+const SOLO_PERIOD: Duration = Duration::from_secs(60);
+/// A shard also counts as slow if it alone blocked the others for this long within `SOLO_PERIOD`, and for three times
+/// as long as any other shard did.
+const BLOCKING_MAX: Duration = Duration::from_secs(4);
+/// A proxy or firewall may have closed a connection that was idle for this long.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// Ids between where a shard stands and where the others do, at most, for which they wait until it is there.
-const FETCH_MAX: i64 = 100_000;
+/// The largest distance, in ids, over which the other shards wait for a shard to catch up.
+const CATCH_UP_IDS_MAX: i64 = 100_000;
 /// How long a shard without events may keep its cursor where it is.
-const MOVES_WITHIN: Duration = Duration::from_secs(600);
+const CURSOR_IDLE_MAX: Duration = Duration::from_secs(600);
 
-/// What a tenure reads, and as whom.
+/// The settings and statements with which one lease term reads.
 pub(super) struct ReaderContext {
     pub(super) options: Arc<PostgresOptions>,
     pub(super) owner: String,
     pub(super) epoch: i64,
-    /// See `lease::require_same_server`.
+    /// The backend process id of the settle connection. See `lease::require_same_server`.
     pub(super) settler: i32,
     pub(super) reads: ReadSql,
-    /// Events in a page, if fewer than usual.
+    /// A lower limit on the events per page during poison isolation, and otherwise `usize::MAX`.
     pub(super) page_max: Arc<AtomicUsize>,
 }
 
@@ -76,32 +82,32 @@ pub(super) struct Reader {
     wake: Arc<Subscription>,
     meter: Arc<SourceMeter>,
     pacer: PollPacer,
-    /// It reads for all who have come.
+    /// Present while this reader leads the shared read.
     lead: Option<Leadership>,
     /// Where the next page begins.
     at: Mark,
-    /// Those that it reads for, its own first.
+    /// The shards that this reader reads for. Its own shard comes first.
     feeds: Vec<FeedHandle>,
-    /// One of them has a page's worth of events.
+    /// Whether any feed has a full page.
     full: bool,
     /// Ids in one page request.
     width: i64,
     /// The `since` and `until` of the last large window, and its bounds: paging may be parked and resumed often.
     bounds: Option<([Arc<str>; 2], Bounds)>,
     coordinator: Arc<ReaderCoordinator>,
-    /// Until it is settled who reads.
+    /// Makes the leader wait for this reader until it has joined or decided to read by itself.
     pending_join: Option<PendingJoin>,
-    /// It reads for itself until then.
-    apart: Instant,
-    /// It has not looked yet.
-    first: bool,
-    /// Since when it is counted how long each feed kept the others waiting.
-    counted: Instant,
-    /// The last two snapshots that were taken here, and the database's time (microseconds) just before: what they do not see was
-    /// committed later.
-    taken: [(Arc<str>, i64); 2],
-    /// Of the events that are being read now: when none of them was committed yet; 0: not known.
-    unseen: i64,
+    /// The reader does not share before this time.
+    solo_until: Instant,
+    /// Whether the first poll is still to come.
+    is_first_poll: bool,
+    /// When the feeds' `blocked_others` times were last reset.
+    blocking_reset_at: Instant,
+    /// The last two snapshots that this reader took, each with the database time in microseconds just before it. An
+    /// event that a snapshot does not see was committed after that time.
+    snapshots: [(Arc<str>, i64); 2],
+    /// A database time at which none of the events being read was committed yet, or 0 if unknown.
+    invisible_at: i64,
 }
 
 /// Columns of a poll's row before those of the event: snapshot, id sequence, events found, and the row's number.
@@ -111,7 +117,7 @@ const HEAD_COLUMNS: usize = 4;
 enum Found {
     Nothing,
     Events(usize),
-    /// More than a poll returns; the id sequence as it stood.
+    /// More events than one poll returns. Carries the value of the id sequence.
     Window(i64),
 }
 
@@ -126,11 +132,12 @@ impl Reader {
         at: Mark,
     ) -> Result<(Reader, Pages), SourceError> {
         let barrier =
-            with_timeout(STATEMENT_TIMEOUT, "prepare to read", settler.prepare(&context.reads.barrier)).await?;
+            with_timeout(STATEMENT_TIMEOUT, "prepare the reader's statements", settler.prepare(&context.reads.barrier))
+                .await?;
         let (feed, pages) = Feed::new(context.options.shard, sharing_key, at.clone());
         let pacer = PollPacer::new(Instant::now(), context.options.shards.unsigned_abs().into());
         let reader = Reader {
-            width: i64::try_from(context.options.page_events_max).expect("a page's events are few"),
+            width: i64::try_from(context.options.page_events_max).expect("the page size is bounded"),
             context,
             wire: Some(wire),
             settler,
@@ -145,104 +152,110 @@ impl Reader {
             coordinator: pending_join.coordinator(),
             pending_join: Some(pending_join),
             lead: None,
-            apart: Instant::now(),
-            first: true,
-            counted: Instant::now(),
-            taken: [(EMPTY_SNAPSHOT.into(), 0), (EMPTY_SNAPSHOT.into(), 0)],
-            unseen: 0,
+            solo_until: Instant::now(),
+            is_first_poll: true,
+            blocking_reset_at: Instant::now(),
+            snapshots: [(EMPTY_SNAPSHOT.into(), 0), (EMPTY_SNAPSHOT.into(), 0)],
+            invisible_at: 0,
         };
         Ok((reader, pages))
     }
 
-    /// Reads until the tenure ends or the database fails; the error is the last thing sent.
+    /// Reads until the lease term ends or the database fails. The error is the last item sent on the channel.
     pub(super) async fn run(mut self) {
         loop {
-            let Err(error) = self.work().await;
+            let Err(error) = self.read_loop().await;
             let Some(own) = self.feeds.first_mut() else { return };
             if self.lead.is_none() {
                 return own.fail(error).await;
             }
-            // It may be about an event of another shard, whose reader will see: ours tries once by itself.
-            own.unread();
+            // Another shard's event may have caused the error, and its own reader will then report it. Retry once
+            // alone.
+            own.discard_page();
             (self.at, self.wire, self.full) = (own.at.clone(), None, false);
-            self.apart = Instant::now() + APART;
+            self.solo_until = Instant::now() + SOLO_PERIOD;
             self.read_alone();
         }
     }
 
-    async fn work(&mut self) -> Result<std::convert::Infallible, SourceError> {
+    async fn read_loop(&mut self) -> Result<std::convert::Infallible, SourceError> {
         // The sequence may have been restarted while no relay watched it.
-        let mut wire = self.reading().await?;
+        let mut wire = self.take_connection().await?;
         id_bounds::bounds(&mut wire, &self.context.options.stream, &self.at.since, None).await?;
         self.wire = Some(wire);
         loop {
-            self.deliver().await?;
+            self.flush_parked().await?;
             if self.at.until.is_none() {
-                self.meet().await?;
+                self.lead_or_follow().await?;
                 self.pending_join = None;
             }
             if self.at.until.is_some() {
                 self.gather().await?;
-                self.window().await?; // most often the end of one, after a restart: it will be there in a moment
+                self.read_window().await?; // usually the short remainder of a window after a restart
                 continue;
             }
-            // Of all that was written since few events may be this shard's, and a poll would walk through all others for them.
-            if self.context.options.shards > 1 && std::mem::take(&mut self.first) {
-                let mut wire = self.reading().await?;
+            // In a large backlog few events may belong to this shard, and a poll would scan all the others to find
+            // them.
+            if self.context.options.shards > 1 && std::mem::take(&mut self.is_first_poll) {
+                let mut wire = self.take_connection().await?;
                 let sequence_value =
                     wire.query_one("open", &[], |mut row| (row.text(), row.i64()).1).await?.unwrap_or_default();
                 self.wire = Some(wire);
-                if &*self.at.since == EMPTY_SNAPSHOT || sequence_value - self.at.sequence_value > FETCH_MAX {
-                    self.open(sequence_value).await?; // not with what is stored: the next window would read all again
+                if &*self.at.since == EMPTY_SNAPSHOT || sequence_value - self.at.sequence_value > CATCH_UP_IDS_MAX {
+                    self.open_window(sequence_value).await?; // with the stored value, the next window would rescan
                     continue;
                 }
             }
             let elsewhere = self.lead.as_ref().map(Leadership::receive).unwrap_or_default();
             let elsewhere = self.join(elsewhere);
-            let (begun, drawn_before) = (Instant::now(), self.at.sequence_value);
+            let (begun, sequence_before) = (Instant::now(), self.at.sequence_value);
             let (found, xmin, took) = self.poll("").await?;
             if let Found::Window(sequence_value) = found {
                 drop(elsewhere);
-                self.open(sequence_value).await?;
+                self.open_window(sequence_value).await?;
                 continue;
             }
             for lent in elsewhere {
-                self.fetch(lent).await;
+                self.catch_up(lent).await;
             }
             let events = if let Found::Events(n) = found { n } else { 0 };
-            if events == 0 && self.at.sequence_value != drawn_before {
-                self.pacer.others(Instant::now());
+            if events == 0 && self.at.sequence_value != sequence_before {
+                self.pacer.on_other_shard_events(Instant::now());
             }
-            self.pacer.beside(self.wake.readers(), u32::try_from(self.feeds.len()).expect("shards are few"));
+            self.pacer.set_readers(
+                self.wake.readers(),
+                u32::try_from(self.feeds.len()).expect("a stream has at most 256 shards"),
+            );
             let wake_action = self.pacer.polled(Instant::now(), took, events, xmin, self.wake.is_listening());
             self.apply_wake_action(wake_action).await?;
             // A notification that came during the poll is still there: `Notify` keeps one.
-            let due = tokio::time::Instant::from_std(begun + self.pacer.pause());
+            let due = tokio::time::Instant::from_std(begun + self.pacer.interval());
             let _ = tokio::time::timeout_at(due, self.wake.notified.notified()).await;
         }
     }
 
-    /// Sends what our relay did not take before. Others do not wait for that: they go on by themselves.
-    async fn deliver(&mut self) -> Result<(), SourceError> {
+    /// Waits until the engine accepts this shard's parked page. The other shards continue without this reader.
+    async fn flush_parked(&mut self) -> Result<(), SourceError> {
         if self.feeds[0].is_parked() {
             self.pending_join = None;
-            self.wire = None; // it may be long, and whatever is between ends connections that are not used
+            self.wire = None; // the wait may be long, and proxies close idle connections
             self.read_alone();
-            self.width = i64::try_from(self.context.options.page_events_max).expect("a page's events are few");
-            self.feeds[0].taken().await?;
+            self.width = i64::try_from(self.context.options.page_events_max).expect("the page size is bounded");
+            self.feeds[0].send_parked().await?;
         }
         Ok(())
     }
 
-    /// Where another reader reads for all, it does so for this one, too, until it gives the feed back. Returns when it is our turn:
-    /// for all who come, or for ourselves.
-    async fn meet(&mut self) -> Result<(), SourceError> {
+    /// If another reader leads, lends it this shard's feed and waits to get the feed back. Returns when this reader has
+    /// to read, either as the leader or alone.
+    async fn lead_or_follow(&mut self) -> Result<(), SourceError> {
         loop {
-            self.deliver().await?;
-            // After crashes few events are read at a time.
-            let careful = self.context.page_max.load(Relaxed) < usize::MAX;
-            let lonely = careful || Instant::now() < self.apart || self.feeds[0].sharing_key.state_session.is_closed();
-            if self.context.options.shards == 1 || lonely {
+            self.flush_parked().await?;
+            // Poison isolation reads only a few events at a time.
+            let isolating = self.context.page_max.load(Relaxed) < usize::MAX;
+            let solo =
+                isolating || Instant::now() < self.solo_until || self.feeds[0].sharing_key.state_session.is_closed();
+            if self.context.options.shards == 1 || solo {
                 self.read_alone();
                 return Ok(());
             }
@@ -252,49 +265,51 @@ impl Reader {
             if self.lead.is_some() {
                 return Ok(());
             }
-            self.read_alone(); // so that what is lent is our own
+            self.read_alone(); // leaves only this shard's feed to lend
             let lent = self.coordinator.lend(&mut self.feeds);
             self.pending_join = None;
             let Some(back) = lent else { return Ok(()) };
             let lent = Instant::now();
             let (mut own, pending_join) =
-                back.await.map_err(|_| unavailable("PostgreSQL: the reader of all has vanished"))?;
+                back.await.map_err(|_| unavailable("PostgreSQL: the shared reader stopped unexpectedly"))?;
             self.pending_join = Some(pending_join);
             self.at = own.at.clone();
             if lent.elapsed() > IDLE_MAX {
                 self.wire = None;
             }
             if std::mem::take(&mut own.slow) {
-                self.apart = Instant::now() + APART;
+                self.solo_until = Instant::now() + SOLO_PERIOD;
             }
-            own.kept = Duration::ZERO;
+            own.blocked_others = Duration::ZERO;
             let served = std::mem::take(&mut own.served);
             if served {
                 self.pacer = PollPacer::new(Instant::now(), self.context.options.shards.unsigned_abs().into());
             }
             self.feeds.push(FeedHandle::own(own));
             if !served && !self.feeds[0].is_parked() {
-                return Ok(()); // it stands elsewhere, and has to come nearer first
+                return Ok(()); // too far from the leader's position, so read alone first
             }
         }
     }
 
-    /// Before a large window: who stands here reads it with us, and nobody can join in the middle. After a restart each stands where
-    /// its own last event was: who is near comes to where the furthest of them is.
+    /// Collects the other shards before a large window, because none can join in the middle of it. After a restart each
+    /// shard is at its own last event, so shards that are close together first catch up with the furthest one.
     async fn gather(&mut self) -> Result<(), SourceError> {
         let Some(lead) = &self.lead else { return Ok(()) };
         let lent = lead.gather().await;
         let elsewhere = self.join(lent);
         let ahead = elsewhere.iter().map(|lent| lent.at.clone()).filter(|at| self.at.is_near(at));
-        if let Some(furthest) = ahead.max_by_key(|at| age(&at.since)).filter(|at| age(&at.since) > age(&self.at.since))
+        if let Some(furthest) = ahead
+            .max_by_key(|at| snapshot_order(&at.since))
+            .filter(|at| snapshot_order(&at.since) > snapshot_order(&self.at.since))
         {
             self.poll(&furthest.since).await?;
             if self.at.since == furthest.since {
-                self.at.sequence_value = furthest.sequence_value; // as the others have it, not what was drawn since
+                self.at.sequence_value = furthest.sequence_value; // match the other shards, not the current value
             }
         }
         for lent in elsewhere {
-            self.fetch(lent).await; // or it reads for itself
+            self.catch_up(lent).await; // a shard that cannot catch up reads by itself
         }
         if self.feeds.len() == 1 {
             self.lead = None; // the others may read together meanwhile
@@ -302,30 +317,34 @@ impl Reader {
         Ok(())
     }
 
-    /// The others go on without us.
+    /// Gives up the leadership and returns all borrowed feeds.
     fn read_alone(&mut self) {
         self.lead = None;
         self.feeds.truncate(1);
     }
 
-    /// Reads for those too that stand where we stand. Returns the others.
+    /// Adopts the feeds that are at this reader's position, and returns the rest.
     fn join(&mut self, lent: Vec<FeedHandle>) -> Vec<FeedHandle> {
         if self.lead.is_none() {
             return lent;
         }
         let (here, elsewhere): (Vec<_>, Vec<_>) =
-            lent.into_iter().partition(|lent| lent.stands_with(&self.feeds[0], &self.at));
+            lent.into_iter().partition(|lent| lent.can_join(&self.feeds[0], &self.at));
         for mut lent in here {
-            self.feeds.retain(|feed| feed.shard != lent.shard); // that of an earlier tenure
+            self.feeds.retain(|feed| feed.shard != lent.shard); // drop the feed of an earlier lease term
             lent.served = true;
             self.feeds.push(lent);
         }
         elsewhere
     }
 
-    /// Brings one that stands before us to where we stand, if few events lie between; else it goes back.
-    async fn fetch(&mut self, lent: FeedHandle) {
-        if self.lead.is_none() || !lent.at.is_near(&self.at) || age(&lent.at.since) > age(&self.at.since) {
+    /// Reads a feed that is slightly behind up to this reader's position and adopts it. Any other feed returns to its
+    /// owner.
+    async fn catch_up(&mut self, lent: FeedHandle) {
+        if self.lead.is_none()
+            || !lent.at.is_near(&self.at)
+            || snapshot_order(&lent.at.since) > snapshot_order(&self.at.since)
+        {
             return;
         }
         let here = std::mem::replace(&mut self.at, lent.at.clone());
@@ -336,16 +355,17 @@ impl Reader {
         self.at = here;
         if read.is_ok() {
             drop(self.join(fetched));
-        } // else the connection is gone, or the other's relay; the next poll tells
+        } // otherwise the connection or the other shard's lease is lost, which the next poll detects
     }
 
-    /// Asks for what became visible since the last poll: one statement, whose own snapshot is the new `since`, or `until`.
-    /// Returns the snapshot's xmin and how long the answer took, too.
+    /// Reads, in one statement, the events that became visible since the last poll. The new position is the snapshot
+    /// `until`, or the statement's own snapshot if `until` is empty. Also returns that snapshot's xmin and the response
+    /// time.
     async fn poll(&mut self, until: &str) -> Result<(Found, u64, Duration), SourceError> {
-        let (mut wire, asked, asked_us) = (self.reading().await?, Instant::now(), self.meter.database_us());
-        let whose = self.whose();
-        self.unseen = self.taken_at(&self.at.since);
-        wire.send_query("poll", &with(&[&self.at.since, until], &whose)).await?;
+        let (mut wire, asked, asked_us) = (self.take_connection().await?, Instant::now(), self.meter.database_us());
+        let shard_filter = self.shard_filter();
+        self.invisible_at = self.snapshot_time(&self.at.since);
+        wire.send_query("poll", &with_shards(&[&self.at.since, until], &shard_filter)).await?;
         let mut first = wire.row().await?.ok_or_else(|| unavailable("PostgreSQL: a poll returned no row"))?;
         let took = asked.elapsed();
         self.meter.polls.observe([u64::try_from(took.as_micros()).unwrap_or(u64::MAX)]);
@@ -359,10 +379,10 @@ impl Reader {
             return Err(id_bounds::reused_id_error());
         }
         if until.is_empty() {
-            self.took(&now, asked_us);
+            self.record_snapshot(&now, asked_us);
         }
         if nth.is_none()
-            || found > i64::try_from(self.context.options.poll_events_max).expect("a poll's events are few")
+            || found > i64::try_from(self.context.options.poll_events_max).expect("the poll size is bounded")
         {
             wire.finish().await?;
             self.wire = Some(wire);
@@ -373,15 +393,15 @@ impl Reader {
             self.offer(false).await?;
             return Ok((Found::Nothing, xmin, took));
         }
-        let events = Found::Events(usize::try_from(found).expect("a poll's events are few"));
+        let events = Found::Events(usize::try_from(found).expect("the poll size is bounded"));
         self.at = Mark { until: Some(now.clone()), last_id: 0, sequence_value, ..self.at.clone() };
-        self.take(first);
+        self.push_event(first);
         while let Some(mut row) = wire.row().await? {
             row.nth(HEAD_COLUMNS - 1);
-            if self.page_ends_before(row) && !self.goes_on(asked).await? {
-                return Ok((events, xmin, took)); // the rest is paged, once the relay takes pages again
+            if self.page_ends_before(row) && !self.offer_partial(asked).await? {
+                return Ok((events, xmin, took)); // the rest is paged once the engine accepts pages again
             }
-            self.take(row);
+            self.push_event(row);
         }
         self.wire = Some(wire);
         self.at = Mark { since: now, until: None, last_id: 0, sequence_value };
@@ -389,47 +409,47 @@ impl Reader {
         Ok((events, xmin, took))
     }
 
-    fn took(&mut self, snapshot: &Arc<str>, at_us: Option<i64>) {
-        self.taken.rotate_left(1);
-        self.taken[1] = (snapshot.clone(), at_us.unwrap_or_default());
+    fn record_snapshot(&mut self, snapshot: &Arc<str>, at_us: Option<i64>) {
+        self.snapshots.rotate_left(1);
+        self.snapshots[1] = (snapshot.clone(), at_us.unwrap_or_default());
     }
 
-    fn taken_at(&self, snapshot: &str) -> i64 {
-        self.taken.iter().rev().find(|(taken, _)| **taken == *snapshot).map_or(0, |(_, at_us)| *at_us)
+    fn snapshot_time(&self, snapshot: &str) -> i64 {
+        self.snapshots.iter().rev().find(|(known, _)| **known == *snapshot).map_or(0, |(_, at_us)| *at_us)
     }
 
-    /// Opens a large window. The barrier, a cursor row whose transaction is over before `until` is taken, holds the id
-    /// sequence as it stood before: from it the window after this one learns where to begin.
-    async fn open(&mut self, sequence_value: i64) -> Result<(), SourceError> {
+    /// Opens a large window. First writes the barrier: a cursor row that records the id sequence's value and commits
+    /// before the snapshot `until` is taken. The following window uses that value as its id floor.
+    async fn open_window(&mut self, sequence_value: i64) -> Result<(), SourceError> {
         self.gather().await?;
         if self.at.until.is_some() {
-            return Ok(()); // on the way to the others the relay took no more
+            return Ok(()); // a page was parked while catching up, so a window is already open
         }
         let (stream, shard) = (&*self.context.options.stream, self.context.options.shard);
         with_timeout(
             STATEMENT_TIMEOUT,
-            "mark a window's begin",
+            "write a checkpoint before reading a backlog",
             self.settler.query_opt(&self.barrier, &[&stream, &shard, &self.context.epoch, &sequence_value]),
         )
         .await?
         .ok_or_else(SourceError::lease_lost)?;
-        let (mut wire, asked_us) = (self.reading().await?, self.meter.database_us());
+        let (mut wire, asked_us) = (self.take_connection().await?, self.meter.database_us());
         let (until, sequence_value) =
             wire.query_one("open", &[], |mut row| (row.text().map(Arc::from), row.i64())).await?;
         self.wire = Some(wire);
         if let Some(until) = &until {
-            self.took(until, asked_us);
+            self.record_snapshot(until, asked_us);
         }
         (self.at.until, self.at.last_id, self.at.sequence_value) = (until, 0, sequence_value.unwrap_or_default());
         Ok(())
     }
 
-    /// Which shards' events to ask for, as the statements of a divided stream want it: all, or these.
-    fn whose(&self) -> Option<(String, &'static str)> {
-        let divided = self.context.options.shards.unsigned_abs();
-        (divided > 1).then(|| {
+    /// The shard parameters for a sharded stream: the list of shards to read, and whether it includes all of them.
+    fn shard_filter(&self) -> Option<(String, &'static str)> {
+        let shard_count = self.context.options.shards.unsigned_abs();
+        (shard_count > 1).then(|| {
             let shards: Vec<String> = self.feeds.iter().map(|feed| feed.shard.to_string()).collect();
-            let all = if shards.len() == usize::from(divided) { "t" } else { "f" };
+            let all = if shards.len() == usize::from(shard_count) { "t" } else { "f" };
             (format!("{{{}}}", shards.join(",")), all)
         })
     }
@@ -445,98 +465,104 @@ impl Reader {
         event.i64().expect("id is not null")
     }
 
-    /// A cursor cannot stand between two rows with the same id, which a writer can put into different partitions.
+    /// Whether to end the page before this event. A cursor cannot point between two rows with the same id, which a
+    /// writer can put into different partitions.
     fn page_ends_before(&self, event: Columns<'_>) -> bool {
         self.full && self.id_of(event) != self.at.last_id
     }
 
-    /// Takes an event in, which comes with its shard where the stream is divided.
-    fn take(&mut self, mut event: Columns<'_>) {
+    /// Adds an event to its shard's page. In a sharded stream, the row starts with the shard number.
+    fn push_event(&mut self, mut event: Columns<'_>) {
         self.at.last_id = self.id_of(event);
         let options = &self.context.options;
         let shard = if options.shards > 1 { event.i64() } else { None };
         let mut all = self.feeds.iter_mut();
         let feed = all.find(|feed| shard.is_none_or(|shard| shard == i64::from(feed.shard)));
-        let Some(feed) = feed else { return }; // it went back, and is read for from where it stands
-        let (events, bytes) = feed.take(event);
+        let Some(feed) = feed else { return }; // the feed was returned, and its owner reads this event
+        let (events, bytes) = feed.push_event(event);
         let events_max = options.page_events_max.min(self.context.page_max.load(Relaxed));
         self.full |= events >= events_max || bytes >= options.page_bytes_max;
     }
 
-    /// Gives out what was read, to each its own. A relay that takes no page within `OPEN_MAX` while ours does goes back to its reader.
-    /// False: ours took none, so the caller must let go of its answer; reading goes on behind the page on a new connection.
-    async fn offer(&mut self, passes: bool) -> Result<bool, SourceError> {
+    /// Sends each feed its page. A borrowed feed that accepts no page within `SEND_TIMEOUT` returns to its owner.
+    ///
+    /// Returns false if this reader's own feed timed out. The caller must then abandon the result, and reading resumes
+    /// after the parked page on a new connection.
+    async fn offer(&mut self, ends_window: bool) -> Result<bool, SourceError> {
         self.full = false;
-        let rests = (self.context.options.retention / 8).min(MOVES_WITHIN);
-        self.feeds[0].offer(&self.at, passes, rests, self.unseen)?;
+        let idle_max = (self.context.options.retention / 8).min(CURSOR_IDLE_MAX);
+        self.feeds[0].offer(&self.at, ends_window, idle_max, self.invisible_at)?;
         let mut n = 0;
         self.feeds.retain_mut(|feed| {
             n += 1;
-            n == 1 || feed.offer(&self.at, passes, rests, self.unseen).is_ok() // one whose tenure has ended goes back to nobody
+            n == 1 || feed.offer(&self.at, ends_window, idle_max, self.invisible_at).is_ok() // fails after its term
         });
         let mut waited_for = (0..self.feeds.len()).filter(|n| self.feeds[*n].is_parked());
         let alone = waited_for.next().filter(|_| waited_for.next().is_none() && self.feeds.len() > 1);
         let begun = tokio::time::Instant::now();
-        let until = begun + OPEN_MAX;
+        let until = begun + SEND_TIMEOUT;
         for n in (0..self.feeds.len()).rev() {
-            match tokio::time::timeout_at(until, self.feeds[n].taken()).await {
+            match tokio::time::timeout_at(until, self.feeds[n].send_parked()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) if n == 0 => return Err(error),
                 _ if n == 0 => {
-                    self.feeds.iter_mut().for_each(|feed| feed.slow = false); // it is all of us
+                    self.feeds.iter_mut().for_each(|feed| feed.slow = false); // no single shard is to blame
                     return Ok(false);
                 }
                 _ => self.feeds[n].slow = true,
             }
         }
         if let Some(alone) = alone {
-            self.kept_by(alone, begun.elapsed());
+            self.record_blocking(alone, begun.elapsed());
         }
         if std::mem::take(&mut self.feeds[0].slow) {
-            self.apart = Instant::now() + APART;
-            self.feeds[0].kept = Duration::ZERO;
+            self.solo_until = Instant::now() + SOLO_PERIOD;
+            self.feeds[0].blocked_others = Duration::ZERO;
             self.read_alone();
         }
         self.feeds.retain(|feed| !feed.slow);
         Ok(true)
     }
 
-    /// Gives out a part of the answer that was `asked` for then. False: the caller must let go of it.
-    async fn goes_on(&mut self, asked: Instant) -> Result<bool, SourceError> {
-        Ok(self.offer(false).await? && asked.elapsed() < ANSWER_MAX)
+    /// Sends the pages in the middle of a result that was requested at `asked`. Returns false if the caller must
+    /// abandon that result.
+    async fn offer_partial(&mut self, asked: Instant) -> Result<bool, SourceError> {
+        Ok(self.offer(false).await? && asked.elapsed() < RESULT_TIMEOUT)
     }
 
-    /// All others have waited for this feed. One that is always the last goes back, so that its shard alone falls behind.
-    fn kept_by(&mut self, one: usize, waited: Duration) {
-        if self.counted.elapsed() > APART {
-            self.counted = Instant::now();
-            self.feeds.iter_mut().for_each(|feed| feed.kept = Duration::ZERO);
+    /// Records that all other feeds waited for this one. A feed that is always last is marked slow and leaves the
+    /// shared read, so that only its shard falls behind.
+    fn record_blocking(&mut self, one: usize, waited: Duration) {
+        if self.blocking_reset_at.elapsed() > SOLO_PERIOD {
+            self.blocking_reset_at = Instant::now();
+            self.feeds.iter_mut().for_each(|feed| feed.blocked_others = Duration::ZERO);
         }
-        self.feeds[one].kept += waited;
-        let kept = self.feeds[one].kept;
-        let others = self.feeds.iter().enumerate().filter(|(n, _)| *n != one).map(|(_, feed)| feed.kept).max();
-        self.feeds[one].slow |= kept > KEPT_MAX && kept > 3 * others.unwrap_or_default();
+        self.feeds[one].blocked_others += waited;
+        let blocked_others = self.feeds[one].blocked_others;
+        let others =
+            self.feeds.iter().enumerate().filter(|(n, _)| *n != one).map(|(_, feed)| feed.blocked_others).max();
+        self.feeds[one].slow |= blocked_others > BLOCKING_MAX && blocked_others > 3 * others.unwrap_or_default();
     }
 
-    /// The reading connection; made anew after a page was parked. Who took it puts it back, but after an error or in the
-    /// middle of an answer.
-    async fn reading(&mut self) -> Result<Wire, SourceError> {
+    /// Takes the reader's connection, or opens a new one. The caller puts it back, except after an error or in the
+    /// middle of a result.
+    async fn take_connection(&mut self) -> Result<Wire, SourceError> {
         match self.wire.take() {
             Some(wire) => Ok(wire),
             None => self.context.open().await,
         }
     }
 
-    /// The wake lease, on the settling connection: the reading one may have answers under way.
+    /// Updates the wake lease on the settle connection, because the reader's connection may have results in flight.
     async fn apply_wake_action(&mut self, wake_action: WakeAction) -> Result<(), SourceError> {
         let wake = format!("{}.wake", quote(&self.context.options.schema));
         match wake_action {
             WakeAction::None => {}
             WakeAction::Hold => {
-                let ahead = i64::try_from(WAKE_LEASE.as_millis()).expect("a few seconds");
+                let ahead = i64::try_from(WAKE_LEASE.as_millis()).expect("the wake lease lasts only seconds");
                 with_timeout(
                     STATEMENT_TIMEOUT,
-                    "set the wake lease",
+                    "extend the wake lease",
                     self.settler.execute(&self.context.reads.hold, &[&wake, &ahead]),
                 )
                 .await?;
@@ -544,13 +570,13 @@ impl Reader {
             WakeAction::Release => {
                 with_timeout(
                     STATEMENT_TIMEOUT,
-                    "end the wake lease",
+                    "release the wake lease",
                     self.settler.execute(&self.context.reads.release_wake, &[&wake]),
                 )
                 .await?;
                 let row = with_timeout(
                     STATEMENT_TIMEOUT,
-                    "take a transaction id",
+                    "allocate a transaction id",
                     self.settler.query_one(&self.context.reads.transaction_id, &[]),
                 )
                 .await?;
@@ -562,27 +588,27 @@ impl Reader {
 }
 
 impl Mark {
-    /// Few events lie between two that stand between windows.
+    /// Whether both positions are between windows and at most `CATCH_UP_IDS_MAX` ids apart.
     fn is_near(&self, other: &Mark) -> bool {
-        let stands = |mark: &Mark| mark.until.is_none() && &*mark.since != EMPTY_SNAPSHOT;
-        stands(self) && stands(other) && (self.sequence_value - other.sequence_value).abs() <= FETCH_MAX
+        let is_aligned = |mark: &Mark| mark.until.is_none() && &*mark.since != EMPTY_SNAPSHOT;
+        is_aligned(self) && is_aligned(other) && (self.sequence_value - other.sequence_value).abs() <= CATCH_UP_IDS_MAX
     }
 }
 
-/// Of two snapshots of one server the later one is greater: more transactions have begun by then, or fewer of them still run.
-fn age(snapshot: &str) -> (u64, Reverse<usize>) {
+/// A sort key for the snapshots of one server. In a later snapshot more transactions have begun, or fewer still run.
+fn snapshot_order(snapshot: &str) -> (u64, Reverse<usize>) {
     let mut parts = snapshot.split(':').skip(1);
     let xmax = parts.next().and_then(|xmax| xmax.parse().ok()).unwrap_or_default();
     (xmax, Reverse(parts.next().unwrap_or_default().split_terminator(',').count()))
 }
 
-/// The parameters of a statement, and behind them whose events it is to find.
-fn with<'a>(parameters: &[&'a str], whose: &'a Option<(String, &str)>) -> Vec<&'a str> {
-    let whose = whose.iter().flat_map(|(shards, all)| [*all, &**shards]);
-    parameters.iter().copied().chain(whose).collect()
+/// Appends the shard filter to a statement's parameters.
+fn with_shards<'a>(parameters: &[&'a str], shard_filter: &'a Option<(String, &str)>) -> Vec<&'a str> {
+    let shard_filter = shard_filter.iter().flat_map(|(shards, all)| [*all, &**shards]);
+    parameters.iter().copied().chain(shard_filter).collect()
 }
 
-/// The oldest transaction that a snapshot has running: the text begins with it.
+/// The oldest running transaction of a snapshot, which is the first field of its text form.
 fn xmin(snapshot: &str) -> u64 {
     snapshot.split(':').next().and_then(|x| x.parse().ok()).unwrap_or_default()
 }

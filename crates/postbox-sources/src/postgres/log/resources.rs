@@ -18,7 +18,7 @@ impl SharedResources {
         Arc::new(SharedResources { connections: RelayConnections::new(options), coordinators: Mutex::default() })
     }
 
-    /// Where the readers of a stream's shards meet.
+    /// The coordinator through which a stream's shards share one reader.
     pub(super) fn coordinator(&self, stream: &str) -> Arc<ReaderCoordinator> {
         let mut coordinators = self.coordinators.lock().unwrap_or_else(PoisonError::into_inner);
         coordinators.entry(stream.to_owned()).or_default().clone()

@@ -1,6 +1,8 @@
-//! One shard of one stream on PostgreSQL, as the engine's `Log`. It has two connections of its own, the reader's and the settler's
-//! (lease and cursor), and shares the hub's. Settling never waits behind reading.
-//! All state of a tenure is in `ActiveTerm`, read anew from the database when the lease is taken, and dropped with it.
+//! Implements the engine's `Log` for one shard of a stream. The shard has one connection for reading and one for
+//! settling (lease and cursor), so settling never waits for a read. Its other connections are shared within the
+//! process.
+//!
+//! `ActiveTerm` has all state of a lease term. It is loaded when the lease is acquired and dropped when the term ends.
 
 use super::read_sql::ReadSql;
 use super::reader::{Reader, ReaderContext};
@@ -41,22 +43,22 @@ pub struct PostgresLog {
     held_sql: Box<HeldSql>,
     event_bytes_max: i64,
     term: Mutex<Option<Arc<ActiveTerm>>>,
-    /// Of the lease that we took last, unless it was given back or is known to be another's.
-    taken: Mutex<Option<i64>>,
-    /// The settling connection while no lease is ours.
+    /// The epoch of the last acquired lease, unless it was released or another relay is known to hold it.
+    acquired_epoch: Mutex<Option<i64>>,
+    /// The settle connection while this relay does not hold the lease.
     standby: Mutex<Option<Box<(Session, Identity)>>>,
-    /// See `Source::trouble`.
-    trouble: Mutex<Option<String>>,
-    /// The last settle failed: what the next tenure sends, it could not record either.
-    mute: AtomicBool,
+    /// The current delivery error. See `Source::trouble`.
+    last_error: Mutex<Option<String>>,
+    /// Set after a failed settle. The next lease term must check that it can write before it sends events.
+    settle_failed: AtomicBool,
     meter: Arc<SourceMeter>,
 }
 
-/// What is ours from taking the lease until it is lost or given back.
+/// The state that lives from acquiring the lease until losing or releasing it.
 struct ActiveTerm {
     lease: LeaseTerm,
     crashes: Crashes,
-    /// Of the log, in events: the cursor passes whole pages.
+    /// Limits the events per page during poison isolation, because the cursor advances by whole pages.
     page_max: Arc<AtomicUsize>,
     state_session: Arc<Session>,
     pages: tokio::sync::Mutex<Pages>,
@@ -76,14 +78,14 @@ impl Drop for ActiveTerm {
 }
 
 impl PostgresLog {
-    /// Connects to nothing yet.
+    /// Creates the log without connecting to the database.
     pub fn new(options: PostgresOptions) -> PostgresLog {
         let resources = SharedResources::new(&options);
-        PostgresLog::of(resources, options)
+        PostgresLog::with_resources(resources, options)
     }
 
-    /// Beside others of the same process.
-    pub(crate) fn of(resources: Arc<SharedResources>, options: PostgresOptions) -> PostgresLog {
+    /// Creates a log that shares `resources` with other shards of this process.
+    pub(crate) fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions) -> PostgresLog {
         PostgresLog {
             lease_sql: Box::new(LeaseSql::new(&options.schema)),
             held_sql: Box::new(HeldSql::new(&options.schema, UNLIMITED)),
@@ -91,40 +93,40 @@ impl PostgresLog {
             options: Arc::new(options),
             resources,
             term: Mutex::default(),
-            taken: Mutex::default(),
+            acquired_epoch: Mutex::default(),
             standby: Mutex::default(),
-            trouble: Mutex::default(),
-            mute: AtomicBool::new(false),
+            last_error: Mutex::default(),
+            settle_failed: AtomicBool::new(false),
             meter: Arc::default(),
         }
     }
 
-    /// See `size_limit`.
+    /// Sets the maximum size of an event. See `size_limit`.
     pub(crate) fn limited(self, event_bytes_max: i64) -> PostgresLog {
         PostgresLog { held_sql: Box::new(HeldSql::new(&self.options.schema, event_bytes_max)), event_bytes_max, ..self }
     }
 
-    fn current(&self) -> Result<Arc<ActiveTerm>, SourceError> {
+    fn current_term(&self) -> Result<Arc<ActiveTerm>, SourceError> {
         let term = self.term.lock().unwrap_or_else(PoisonError::into_inner).clone();
         term.ok_or_else(SourceError::lease_lost)
     }
 
-    /// Ends the tenure, if there is one: its tasks stop, and so does who still waits for a page of it.
-    fn end(&self) -> Option<Arc<ActiveTerm>> {
+    /// Ends the lease term, if any. Stopping its tasks also wakes a caller that waits for a page.
+    fn end_term(&self) -> Option<Arc<ActiveTerm>> {
         let term = self.term.lock().unwrap_or_else(PoisonError::into_inner).take()?;
         term.stop();
         Some(term)
     }
 
-    fn took(&self, epoch: Option<i64>) -> Option<i64> {
-        std::mem::replace(&mut self.taken.lock().unwrap_or_else(PoisonError::into_inner), epoch)
+    fn replace_epoch(&self, epoch: Option<i64>) -> Option<i64> {
+        std::mem::replace(&mut self.acquired_epoch.lock().unwrap_or_else(PoisonError::into_inner), epoch)
     }
 
-    fn at(&self) -> held::Shard<'_> {
+    fn shard_key(&self) -> held::Shard<'_> {
         held::Shard { stream: &self.options.stream, shard: self.options.shard }
     }
 
-    /// The settling connection, examined; kept from one attempt at the lease to the next.
+    /// Returns a verified settle connection. It is reused between attempts to acquire the lease.
     async fn settler(&self) -> Result<(Session, Identity), SourceError> {
         let kept = self.standby.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(kept) = kept.filter(|kept| !kept.0.is_closed()) {
@@ -142,26 +144,28 @@ impl PostgresLog {
     }
 
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
-        self.end();
+        self.end_term();
         let pending_join = self.resources.coordinator(&self.options.stream).announce_join();
         let (settler, identity) = self.settler().await?;
-        let mine = *self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        match lease::acquire(&settler, &self.lease_sql, &self.options, &self.resources.connections.owner, mine).await? {
+        let own_epoch = *self.acquired_epoch.lock().unwrap_or_else(PoisonError::into_inner);
+        match lease::acquire(&settler, &self.lease_sql, &self.options, &self.resources.connections.owner, own_epoch)
+            .await?
+        {
             Err(remaining) => {
-                self.took(None);
+                self.replace_epoch(None);
                 *self.standby.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new((settler, identity)));
                 Ok(Err(remaining))
             }
             Ok((epoch, crashes)) => {
-                self.took(Some(epoch));
+                self.replace_epoch(Some(epoch));
                 let settler = Arc::new(settler);
-                match Box::pin(self.begin(settler.clone(), identity, epoch, crashes, pending_join)).await {
+                match Box::pin(self.begin_term(settler.clone(), identity, epoch, crashes, pending_join)).await {
                     Ok(term) => {
                         *self.term.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(term));
                         Ok(Ok(self.options.ttl))
                     }
                     Err(error) => {
-                        let _ = self.give_back(&settler, epoch).await; // what could not begin keeps no other from it
+                        let _ = self.release_lease(&settler, epoch).await; // let another relay try
                         Err(error)
                     }
                 }
@@ -169,20 +173,20 @@ impl PostgresLog {
         }
     }
 
-    async fn give_back(&self, settler: &Session, epoch: i64) -> Result<(), SourceError> {
+    async fn release_lease(&self, settler: &Session, epoch: i64) -> Result<(), SourceError> {
         let (stream, shard) = (&*self.options.stream, self.options.shard);
-        let trouble = self.lease_error(settler);
+        let last_error = self.lease_error(settler);
         with_timeout(
             self.options.ttl,
-            "give the lease back",
-            settler.execute(&self.lease_sql.release, &[&stream, &shard, &epoch, &trouble]),
+            "release the lease",
+            settler.execute(&self.lease_sql.release, &[&stream, &shard, &epoch, &last_error]),
         )
         .await
         .map(|_| ())
     }
 
-    /// Reads the cursor and starts the tasks of a tenure.
-    async fn begin(
+    /// Loads the cursor and starts the tasks of a lease term.
+    async fn begin_term(
         &self,
         settler: Arc<Session>,
         identity: Identity,
@@ -193,7 +197,7 @@ impl PostgresLog {
         let o = &self.options;
         let layout = layout::pin(&settler, &o.schema).await?;
         if layout.generation != identity.generation {
-            return Err(unavailable("PostgreSQL: the outbox was rebased while this relay stood by"));
+            return Err(unavailable("PostgreSQL: the outbox was rebased while this relay was on standby"));
         }
         let settle_sql = SettleSql::new(&o.schema);
         let statements = settle::prepare(&settler, &settle_sql, &self.lease_sql, o.ttl).await?;
@@ -203,8 +207,8 @@ impl PostgresLog {
             None => (settle::write_first_cursor(&settler, &settle_sql, o, identity, epoch).await?, 0),
         };
         let reads = ReadSql::new(o, &layout, self.event_bytes_max);
-        if self.mute.load(Relaxed) {
-            self.writes_again(&settler, &reads.barrier, epoch, mark.sequence_value).await?;
+        if self.settle_failed.load(Relaxed) {
+            self.require_writable(&settler, &reads.barrier, epoch, mark.sequence_value).await?;
         }
         let page_max = Arc::new(AtomicUsize::new(crashes.hand_max()));
         let (owner, page_max_too) = (self.resources.connections.owner.clone(), page_max.clone());
@@ -242,9 +246,9 @@ impl PostgresLog {
         })
     }
 
-    /// Whether anything can be recorded, after it could not: a full disk, a missing right. Without this, the same events would
-    /// go out again with each tenure.
-    async fn writes_again(
+    /// Checks that the cursor is writable after a failed settle, caused for example by a full disk or a missing
+    /// privilege. Otherwise every new lease term would send the same events again.
+    async fn require_writable(
         &self,
         settler: &Session,
         barrier: &str,
@@ -254,31 +258,32 @@ impl PostgresLog {
         let (stream, shard) = (&*self.options.stream, self.options.shard);
         with_timeout(
             self.options.ttl,
-            "record anything",
+            "verify that delivery progress can be recorded",
             settler.query_opt(barrier, &[&stream, &shard, &epoch, &sequence_value]),
         )
         .await?
         .ok_or_else(SourceError::lease_lost)?;
-        self.mute.store(false, Relaxed);
+        self.settle_failed.store(false, Relaxed);
         Ok(())
     }
 
-    /// What the stream's trouble is, for the lease's row.
+    /// The error to store in the lease row. A delivery error takes precedence over a retention error.
     fn lease_error(&self, session: &Session) -> Option<String> {
-        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        trouble.or_else(|| self.meter.retention_trouble()).map(|text| session.escape_for_storage(&text).into_owned())
+        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last_error.or_else(|| self.meter.retention_trouble()).map(|text| session.escape_for_storage(&text).into_owned())
     }
 
-    async fn prolong(&self) -> Result<(Duration, i64), SourceError> {
-        let (term, o) = (self.current()?, &self.options);
+    async fn renew_lease(&self) -> Result<(Duration, i64), SourceError> {
+        let (term, o) = (self.current_term()?, &self.options);
         let (ttl, asked) = (o.ttl.as_secs_f64(), Instant::now());
-        let trouble = self.lease_error(&term.lease.settler);
+        let last_error = self.lease_error(&term.lease.settler);
         let renewed = with_timeout(
             o.ttl,
             "renew the lease",
-            term.lease
-                .settler
-                .query_opt(&term.lease.statements.renew, &[&&*o.stream, &o.shard, &term.lease.epoch, &ttl, &trouble]),
+            term.lease.settler.query_opt(
+                &term.lease.statements.renew,
+                &[&&*o.stream, &o.shard, &term.lease.epoch, &ttl, &last_error],
+            ),
         )
         .await;
         let row = renewed.map_err(|mut error| {
@@ -301,11 +306,11 @@ impl Log for PostgresLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        self.prolong().await
+        self.renew_lease().await
     }
 
     fn trouble(&self, what: Option<&str>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
             what.map(|text| LeaseError::Delivery.encode(text));
     }
 
@@ -314,16 +319,16 @@ impl Log for PostgresLog {
     }
 
     fn crashes(&self) -> Crashes {
-        self.current().map(|term| term.crashes).unwrap_or_default()
+        self.current_term().map(|term| term.crashes).unwrap_or_default()
     }
 
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
-        let (term, o) = (self.current()?, &self.options);
-        let (event, trouble) = (event.map(crashes::name), self.lease_error(&term.lease.settler));
+        let (term, o) = (self.current_term()?, &self.options);
+        let (event, last_error) = (event.map(crashes::name), self.lease_error(&term.lease.settler));
         let (stream, settler) = (&*o.stream, &term.lease.settler);
-        let values: [&(dyn ToSql + Sync); 5] = [&stream, &o.shard, &term.lease.epoch, &event, &trouble];
-        let told = settler.execute(&self.lease_sql.suspect, &values);
-        if with_timeout(o.ttl, "write down what is in hand", told).await? == 0 {
+        let values: [&(dyn ToSql + Sync); 5] = [&stream, &o.shard, &term.lease.epoch, &event, &last_error];
+        let update = settler.execute(&self.lease_sql.suspect, &values);
+        if with_timeout(o.ttl, "record the in-flight event", update).await? == 0 {
             return Err(SourceError::lease_lost());
         }
         if event.is_none() {
@@ -333,44 +338,44 @@ impl Log for PostgresLog {
     }
 
     async fn release(&self) -> Result<(), SourceError> {
-        let (term, Some(epoch)) = (self.end(), self.took(None)) else { return Ok(()) };
+        let (term, Some(epoch)) = (self.end_term(), self.replace_epoch(None)) else { return Ok(()) };
         if let Some(term) = term {
-            let given = self.give_back(&term.lease.settler, epoch).await;
-            if given.is_ok() || !term.lease.settler.is_closed() {
-                return given;
+            let released = self.release_lease(&term.lease.settler, epoch).await;
+            if released.is_ok() || !term.lease.settler.is_closed() {
+                return released;
             }
         }
-        // The tenure ended with its connection, and the lease may still be ours.
-        self.give_back(&self.settler().await?.0, epoch).await
+        // The term ended with its connection, but this relay may still hold the lease.
+        self.release_lease(&self.settler().await?.0, epoch).await
     }
 
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
-        let term = self.current()?;
+        let term = self.current_term()?;
         let (o, settler) = (&self.options, term.lease.settler.backend_pid);
         let loader = Box::pin(self.resources.connections.loader_session(settler, o, term.lease.epoch)).await?;
         let session = loader.as_ref().unwrap_or(&term.state_session);
-        held::load(session, &self.held_sql, self.at(), o.dead == DeadPolicy::Block, known).await
+        held::load(session, &self.held_sql, self.shard_key(), o.dead == DeadPolicy::Block, known).await
     }
 
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<Mark>, SourceError> {
-        let term = self.current()?;
+        let term = self.current_term()?;
         let page = term.pages.lock().await.recv().await;
         if let Some(Err(SourceError { kind: SourceErrorKind::Refused, message, .. })) = &page {
             self.trouble(Some(message));
-            let _ = self.prolong().await; // stores the message for `postbox status`, if the database allows
+            let _ = self.renew_lease().await; // stores the message for `postbox status`, if the database allows
         }
-        page.unwrap_or_else(|| Err(unavailable("PostgreSQL: reading has ended with an error before")))
+        page.unwrap_or_else(|| Err(unavailable("PostgreSQL: the reader stopped after an earlier error")))
     }
 
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        let term = self.current()?;
-        held::fetch(&term.state_session, &self.held_sql, self.at(), query).await
+        let term = self.current_term()?;
+        held::fetch(&term.state_session, &self.held_sql, self.shard_key(), query).await
     }
 
     async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
-        let term = self.current()?;
+        let term = self.current_term()?;
         let recorded = settle::record(&term.lease, &self.options, changes).await;
-        self.mute.fetch_or(recorded.as_ref().is_err_and(|e| e.kind != SourceErrorKind::LeaseLost), Relaxed);
+        self.settle_failed.fetch_or(recorded.as_ref().is_err_and(|e| e.kind != SourceErrorKind::LeaseLost), Relaxed);
         recorded
     }
 }

@@ -1,6 +1,6 @@
-//! The shards of a stream that one process serves read the log together: one of their readers reads for all that stand where it
-//! does, so that the database looks at each row once, and not once for each shard. The others lend it the way to their relays, and
-//! get it back when it ends, or when their own relay takes no pages.
+//! Lets the shards of a stream in one process share a reader, so that the database scans each row once instead of once
+//! per shard. One reader, the leader, reads for all shards at its position. The other readers lend it their `Feed`,
+//! which is the channel to the engine. A feed returns to its owner when the leader stops or the shard is too slow.
 
 use crate::postgres::connection::error::unavailable;
 use crate::postgres::connection::session::Session;
@@ -13,21 +13,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-/// Pages ready for the relay: its own buffer comes on top.
+/// The capacity of a feed's channel, in addition to the engine's own buffer.
 const PAGES_READY_MAX: usize = 2;
-/// So many events of others are passed at most before the cursor moves: `postbox status` walks through them.
-const OTHERS_MAX: i64 = 100_000;
-/// Before a large window, how long to wait for readers that are on their way, and for each since it set out: nobody can join in the
-/// middle of it.
+/// The most events of other shards to skip before the cursor advances, because `postbox status` has to scan them.
+const SKIPPED_EVENTS_MAX: i64 = 100_000;
+/// How long the leader waits for joining readers before a large window, during which none can join. The limit applies
+/// to the whole wait, and to each reader from its announcement.
 const GATHER_MAX: Duration = Duration::from_secs(1);
 
-/// What the reading task sends.
+/// The receiving end of a feed.
 pub(super) type Pages = mpsc::Receiver<Result<LogPage<Mark>, SourceError>>;
 
-/// What those have in common who may read for each other: ids and snapshots mean the same to them.
+/// Readers can share only if their keys are equal, which ensures that their ids and snapshots are comparable.
 #[derive(Clone)]
 pub(super) struct SharingKey {
-    /// By this connection each has found its lease: one that still answers is of the server on which all of them work.
+    /// Each reader verified its lease on this connection. While it is open, they all use the same server.
     pub(super) state_session: Arc<Session>,
     pub(super) generation: i16,
     pub(super) shards: i16,
@@ -40,24 +40,25 @@ impl PartialEq for SharingKey {
     }
 }
 
-/// One shard's relay, as its reader sees it: where it stands, and the way to it.
+/// One shard's read position, its unfinished page, and its channel to the engine.
 pub(super) struct Feed {
     pub(super) shard: i16,
     pub(super) sharing_key: SharingKey,
-    /// Up to where its events were given out.
+    /// The position up to which events have been sent.
     pub(super) at: Mark,
     out: mpsc::Sender<Result<LogPage<Mark>, SourceError>>,
     page: PageBuilder,
     delays: Vec<(u32, i64)>,
-    /// A page that the relay did not take in time.
+    /// A page that did not fit into the channel.
     parked: Option<LogPage<Mark>>,
-    /// Where the relay stands by the last page given out, and when that was.
+    /// The position and time of the last page sent.
     offered: (Mark, Instant),
-    /// Since it was lent: another reader has read for it; its relay alone took no page.
+    /// Whether the leader has adopted this feed since it was lent.
     pub(super) served: bool,
+    /// Whether this feed delayed the others and must leave the shared read.
     pub(super) slow: bool,
-    /// For how long it was the only one for which the others waited, of late.
-    pub(super) kept: Duration,
+    /// How long the other feeds have recently waited for this one alone.
+    pub(super) blocked_others: Duration,
 }
 
 impl Feed {
@@ -65,12 +66,27 @@ impl Feed {
         let (out, pages) = mpsc::channel(PAGES_READY_MAX);
         let offered = (at.clone(), Instant::now());
         let (page, delays, parked, served, slow) = (PageBuilder::default(), Vec::new(), None, false, false);
-        (Feed { shard, sharing_key, at, out, page, delays, parked, offered, served, slow, kept: Duration::ZERO }, pages)
+        (
+            Feed {
+                shard,
+                sharing_key,
+                at,
+                out,
+                page,
+                delays,
+                parked,
+                offered,
+                served,
+                slow,
+                blocked_others: Duration::ZERO,
+            },
+            pages,
+        )
     }
 
-    /// Copies an event into its next page: how many there are, and their bytes.
-    pub(super) fn take(&mut self, event: Columns<'_>) -> (usize, usize) {
-        let index = u32::try_from(self.page.len()).expect("a page's events are few");
+    /// Copies an event into the next page. Returns the page's size in events and in bytes.
+    pub(super) fn push_event(&mut self, event: Columns<'_>) -> (usize, usize) {
+        let index = u32::try_from(self.page.len()).expect("the page size is bounded");
         let (_, available_at) = push_event(event, 0, &mut self.page);
         self.delays.extend(available_at.map(|until| (index, until)));
         (self.page.len(), self.page.bytes())
@@ -80,26 +96,33 @@ impl Feed {
         self.page.bytes()
     }
 
-    /// Gives out what was read of its events up to `mark`. Where there are none, only the mark, if it `passes` a large window or
-    /// has not been told for so long. `unseen`: when none of the events could be seen yet.
+    /// Sends the events read up to `mark`, or parks the page if the channel is full. An empty page is sent only at the
+    /// end of a large window or if the cursor must advance. `invisible_at` is a time when none of the events was
+    /// visible yet.
     ///
     /// # Errors
-    /// The relay's tenure has ended.
-    pub(super) fn offer(&mut self, mark: &Mark, passes: bool, rests: Duration, unseen: i64) -> Result<(), SourceError> {
-        assert!(self.parked.is_none(), "an earlier page waits: this one would take its place");
+    /// The shard's lease term has ended.
+    pub(super) fn offer(
+        &mut self,
+        mark: &Mark,
+        ends_window: bool,
+        idle_max: Duration,
+        invisible_at: i64,
+    ) -> Result<(), SourceError> {
+        assert!(self.parked.is_none(), "a new page would overwrite the parked page");
         if self.out.is_closed() {
-            return Err(ended());
+            return Err(term_ended());
         }
         self.at = mark.clone();
-        if self.page.is_empty() && !passes && !self.must_move(rests) {
+        if self.page.is_empty() && !ends_window && !self.must_advance(idle_max) {
             return Ok(());
         }
-        self.page.invisible_at(unseen);
+        self.page.invisible_at(invisible_at);
         let (events, delays) = (self.page.finish(), std::mem::take(&mut self.delays));
         self.offered = (mark.clone(), Instant::now());
         match self.out.try_send(Ok(LogPage { events, delays, mark: mark.clone() })) {
             Ok(()) => Ok(()),
-            Err(mpsc::error::TrySendError::Closed(_)) => Err(ended()),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(term_ended()),
             Err(mpsc::error::TrySendError::Full(page)) => {
                 self.parked = page.ok();
                 Ok(())
@@ -107,99 +130,100 @@ impl Feed {
         }
     }
 
-    /// Retention waits until every shard has passed what all have written. One that gets no events says so now and then: when
-    /// there were others, or when transactions were still running as it said so last.
-    fn must_move(&self, rests: Duration) -> bool {
+    /// Whether the cursor must advance without events. Retention waits until every shard has passed all events, so an
+    /// idle shard reports its position periodically if other shards had events or transactions were running at its last
+    /// report.
+    fn must_advance(&self, idle_max: Duration) -> bool {
         let (mark, at) = &self.offered;
         let behind = mark.sequence_value != self.at.sequence_value
             || !mark.since.ends_with(':')
             || &*mark.since == EMPTY_SNAPSHOT;
-        // Within a large window the ids passed tell, before it those drawn.
+        // Count the ids read within a large window, and otherwise the ids allocated.
         let others = if self.at.until.is_some() {
             self.at.last_id - mark.last_id
         } else {
             self.at.sequence_value - mark.sequence_value
         };
-        behind && at.elapsed() > rests || others > OTHERS_MAX
+        behind && at.elapsed() > idle_max || others > SKIPPED_EVENTS_MAX
     }
 
-    /// It can be read for together with another, from there on.
-    pub(super) fn stands_with(&self, other: &Feed, at: &Mark) -> bool {
-        let stands = (&self.at.since, &self.at.until, self.at.last_id) == (&at.since, &at.until, at.last_id);
-        stands && self.shard != other.shard && !self.is_parked()
+    /// Whether this feed can share a reader with `other` from the position `at`.
+    pub(super) fn can_join(&self, other: &Feed, at: &Mark) -> bool {
+        let is_aligned = (&self.at.since, &self.at.until, self.at.last_id) == (&at.since, &at.until, at.last_id);
+        is_aligned && self.shard != other.shard && !self.is_parked()
     }
 
-    /// The relay did not take its last page yet.
+    /// Whether a page is waiting for room in the channel.
     pub(super) fn is_parked(&self) -> bool {
         self.parked.is_some()
     }
 
-    /// Waits until the relay takes the page that it did not take at once.
+    /// Waits for room in the channel and sends the parked page, if any.
     ///
     /// # Errors
-    /// The relay's tenure has ended.
-    pub(super) async fn taken(&mut self) -> Result<(), SourceError> {
+    /// The shard's lease term has ended.
+    pub(super) async fn send_parked(&mut self) -> Result<(), SourceError> {
         if self.parked.is_some() {
-            let room = self.out.reserve().await.map_err(|_| ended())?;
-            room.send(Ok(self.parked.take().expect("it was there a moment ago")));
+            let room = self.out.reserve().await.map_err(|_| term_ended())?;
+            room.send(Ok(self.parked.take().expect("a page is parked")));
         }
         Ok(())
     }
 
-    /// Forgets what was read since the last page: it is read again from where the relay stands.
-    pub(super) fn unread(&mut self) {
+    /// Discards the unfinished page. Its events are read again from the feed's position.
+    pub(super) fn discard_page(&mut self) {
         (self.page, self.delays) = Default::default();
     }
 
-    /// The last that the relay hears.
+    /// Sends the reader's final error.
     pub(super) async fn fail(&self, error: SourceError) {
-        let _ = self.out.send(Err(error)).await; // nobody left to tell: the tenure has ended
+        let _ = self.out.send(Err(error)).await; // fails only if the lease term has ended
     }
 }
 
-fn ended() -> SourceError {
-    unavailable("PostgreSQL: the tenure has ended")
+fn term_ended() -> SourceError {
+    unavailable("PostgreSQL: the lease term has ended")
 }
 
-/// A feed that a reader reads for: its own, or that of another one, to whom it goes back when this is dropped.
+/// A reader's own feed or a borrowed one. Dropping the handle returns a borrowed feed to its owner.
 pub(super) struct FeedHandle {
     feed: Option<Feed>,
-    home: Option<Home>,
+    return_path: Option<ReturnPath>,
 }
 
-/// The way back, and where its reader will be then.
-type Home = (oneshot::Sender<Back>, Arc<ReaderCoordinator>);
-type Back = (Feed, PendingJoin);
+/// The channel that returns a feed to its owner, and the coordinator that the owner then rejoins.
+type ReturnPath = (oneshot::Sender<ReturnedFeed>, Arc<ReaderCoordinator>);
+type ReturnedFeed = (Feed, PendingJoin);
 
 impl FeedHandle {
     pub(super) fn own(feed: Feed) -> FeedHandle {
-        FeedHandle { feed: Some(feed), home: None }
+        FeedHandle { feed: Some(feed), return_path: None }
     }
 }
 
 impl Deref for FeedHandle {
     type Target = Feed;
     fn deref(&self) -> &Feed {
-        self.feed.as_ref().expect("it is there until it is dropped")
+        self.feed.as_ref().expect("a handle has its feed until it is dropped")
     }
 }
 
 impl DerefMut for FeedHandle {
     fn deref_mut(&mut self) -> &mut Feed {
-        self.feed.as_mut().expect("it is there until it is dropped")
+        self.feed.as_mut().expect("a handle has its feed until it is dropped")
     }
 }
 
 impl Drop for FeedHandle {
     fn drop(&mut self) {
-        if let (Some(mut feed), Some((home, coordinator))) = (self.feed.take(), self.home.take()) {
-            feed.unread();
-            let _ = home.send((feed, coordinator.announce_join()));
+        if let (Some(mut feed), Some((return_path, coordinator))) = (self.feed.take(), self.return_path.take()) {
+            feed.discard_page();
+            let _ = return_path.send((feed, coordinator.announce_join()));
         }
     }
 }
 
-/// Where the readers of one stream's shards meet in this process.
+/// Chooses the leader among this process's readers of one stream, and passes feeds to it.
 #[derive(Default)]
 pub(super) struct ReaderCoordinator {
     state: Mutex<State>,
@@ -210,11 +234,11 @@ type LeaderContact = (Arc<Notify>, SharingKey);
 
 #[derive(Default)]
 struct State {
-    /// When each reader that is on its way set out.
+    /// The announcement time of each reader that is about to join.
     pending_join: Vec<Instant>,
-    /// Somebody reads for all.
-    led: bool,
-    /// Wakes it, while others of its kin may join.
+    /// Whether any reader holds the `Leadership`.
+    has_leader: bool,
+    /// Wakes the leader. Present while readers with the same sharing key may join.
     leader_contact: Option<LeaderContact>,
     lent: Vec<FeedHandle>,
 }
@@ -224,49 +248,52 @@ impl ReaderCoordinator {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says that a reader will be there in a moment, as long as it keeps what it gets.
+    /// Announces that a reader is about to join. Dropping the result withdraws the announcement.
     pub(super) fn announce_join(self: &Arc<ReaderCoordinator>) -> PendingJoin {
         let now = Instant::now();
         self.state().pending_join.push(now);
         PendingJoin(self.clone(), now)
     }
 
-    /// Reads for all from now on, unless another does.
+    /// Makes the caller the leader, unless there already is one.
     pub(super) fn lead(
         self: &Arc<ReaderCoordinator>,
         wake: &Arc<Notify>,
         sharing_key: &SharingKey,
     ) -> Option<Leadership> {
         let mut state = self.state();
-        if state.led {
+        if state.has_leader {
             return None;
         }
         let leader_contact = (wake.clone(), sharing_key.clone());
-        (state.led, state.leader_contact) = (true, Some(leader_contact.clone()));
+        (state.has_leader, state.leader_contact) = (true, Some(leader_contact.clone()));
         Some(Leadership { coordinator: self.clone(), leader_contact })
     }
 
-    /// Gives a reader's own feed to the one who reads for all, if that one can be asked now. It comes back some time.
-    pub(super) fn lend(self: &Arc<ReaderCoordinator>, own: &mut Vec<FeedHandle>) -> Option<oneshot::Receiver<Back>> {
+    /// Lends a reader's feed to the leader, if the leader can accept it. The feed comes back through the receiver.
+    pub(super) fn lend(
+        self: &Arc<ReaderCoordinator>,
+        own: &mut Vec<FeedHandle>,
+    ) -> Option<oneshot::Receiver<ReturnedFeed>> {
         let mut state = self.state();
         let (wake, _) = state
             .leader_contact
             .clone()
             .filter(|(_, sharing_key)| own.first().is_some_and(|own| own.sharing_key == *sharing_key))?;
-        let (home, back) = oneshot::channel();
+        let (return_path, back) = oneshot::channel();
         let mut lent = own.pop()?;
-        lent.home = Some((home, self.clone()));
+        lent.return_path = Some((return_path, self.clone()));
         state.lent.push(lent);
         wake.notify_one();
         Some(back)
     }
 }
 
-/// A reader on its way.
+/// The announcement of a reader that is about to join.
 pub(super) struct PendingJoin(Arc<ReaderCoordinator>, Instant);
 
 impl PendingJoin {
-    /// To which.
+    /// The coordinator that the reader will join.
     pub(super) fn coordinator(&self) -> Arc<ReaderCoordinator> {
         self.0.clone()
     }
@@ -275,28 +302,28 @@ impl PendingJoin {
 impl Drop for PendingJoin {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        let place = state.pending_join.iter().position(|since| *since == self.1).expect("it is there as long as this");
-        state.pending_join.swap_remove(place);
+        let index = state.pending_join.iter().position(|since| *since == self.1).expect("a pending join is registered");
+        state.pending_join.swap_remove(index);
         drop(state);
         self.0.arrived.notify_waiters();
     }
 }
 
-/// Who has it reads for all; dropped, another may.
+/// Held by the leader. Dropping it lets another reader lead.
 pub(super) struct Leadership {
     coordinator: Arc<ReaderCoordinator>,
     leader_contact: LeaderContact,
 }
 
 impl Leadership {
-    /// Who has come since the last look. More may.
+    /// Takes the feeds lent since the last call, and allows more readers to join.
     pub(super) fn receive(&self) -> Vec<FeedHandle> {
         let mut state = self.coordinator.state();
         state.leader_contact = Some(self.leader_contact.clone());
         std::mem::take(&mut state.lent)
     }
 
-    /// Waits a moment for those on their way. Nobody can come after that, until the next look.
+    /// Waits briefly for announced readers and takes their feeds. No reader can then join until the next `receive`.
     pub(super) async fn gather(&self) -> Vec<FeedHandle> {
         let all_are_here = async {
             loop {
@@ -305,11 +332,11 @@ impl Leadership {
                     |state: &State| state.pending_join.iter().max().filter(|_| state.leader_contact.is_some()).copied();
                 let Some(newest) = newest(&self.coordinator.state()) else { return };
                 if tokio::time::timeout_at((newest + GATHER_MAX).into(), arrived).await.is_err() {
-                    return; // it may take much longer
+                    return; // that reader may take much longer
                 }
             }
         };
-        let _ = tokio::time::timeout(GATHER_MAX, all_are_here).await; // the others read for themselves
+        let _ = tokio::time::timeout(GATHER_MAX, all_are_here).await; // late readers read by themselves
         let mut state = self.coordinator.state();
         state.leader_contact = None;
         std::mem::take(&mut state.lent)
@@ -319,9 +346,9 @@ impl Leadership {
 impl Drop for Leadership {
     fn drop(&mut self) {
         let mut state = self.coordinator.state();
-        (state.led, state.leader_contact) = (false, None);
+        (state.has_leader, state.leader_contact) = (false, None);
         let lent = std::mem::take(&mut state.lent);
-        drop(state); // they go back, and say so there
+        drop(state); // returning a feed locks the state again
         drop(lent);
     }
 }

@@ -7,7 +7,7 @@ use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_engine::SourceError;
 
 impl RetentionTask {
-    /// Gives dead events up that nobody decided on in their time: for the stream, by the hand of its first shard.
+    /// Discards events that have been dead for longer than `dead_retention`. Shard 0 does this for the whole stream.
     pub(super) async fn discard_expired_dead(&self) -> Result<(), SourceError> {
         let o = &self.options;
         let Some(after) = o.dead_retention.filter(|_| o.shard == 0) else { return Ok(()) };
@@ -16,8 +16,8 @@ impl RetentionTask {
             self.schema
         );
         let (stream, seconds) = (&*o.stream, after.as_secs_f64());
-        let asked = async { self.session.query_one(&sql, &[&stream, &seconds]).await };
-        if with_timeout(STATEMENT_TIMEOUT, "look for old dead events", asked).await?.get(0) {
+        let query = async { self.session.query_one(&sql, &[&stream, &seconds]).await };
+        if with_timeout(STATEMENT_TIMEOUT, "check for expired dead events", query).await?.get(0) {
             let act = Act::discard_expired_dead(&o.stream, &o.relay, after);
             let done = Box::pin(operations::act(&Pool::new(&o.url, &o.schema), &act, &mut |_| ())).await?;
             act.log_discarded(done);
@@ -25,7 +25,8 @@ impl RetentionTask {
         Ok(())
     }
 
-    /// After five minutes one row a second is enough to say when an event was published. True: there is more to do.
+    /// Reduces cursor rows older than five minutes to one per second, which is enough to report when an event was
+    /// published. Returns true if more rows remain.
     pub(super) async fn thin_cursor(&mut self) -> Result<bool, SourceError> {
         let sql = format!(
             "WITH old AS (SELECT seq, date_trunc('second', at) AS second, lead(date_trunc('second', at)) OVER (ORDER BY seq) AS following \
@@ -37,31 +38,33 @@ impl RetentionTask {
         );
         let row = with_timeout(
             STATEMENT_TIMEOUT,
-            "thin the cursor out",
-            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.thinned]),
+            "compact the cursor history",
+            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.thinned_to]),
         )
         .await?;
-        self.thinned = row.get(0);
+        self.thinned_to = row.get(0);
         Ok(row.get::<_, i64>(1) == ROWS_MAX)
     }
 
-    /// Removes the cursor rows of shards that the stream was divided into once, when their time is over and no event is left that
-    /// they tell of.
+    /// Deletes the cursor rows of shards that a reshard removed, once they have expired and cover no remaining event.
     pub(super) async fn prune_former_shards(&self) -> Result<(), SourceError> {
         let sql = format!(
             "DELETE FROM {0}.cursor WHERE stream = $1 AND shard >= $2 AND at < now() - 2 * {1} AND {2}",
             self.schema,
             self.retention_sql(),
-            self.idle_row()
+            self.unused_cursor_row_sql()
         );
         let (stream, shards) = (&*self.options.stream, self.options.shards);
         let swept = async { self.session.execute(&sql, &[&stream, &shards]).await };
-        with_timeout(STATEMENT_TIMEOUT, "remove what former shards left", swept).await.map(drop)
+        with_timeout(STATEMENT_TIMEOUT, "delete the cursors of removed shards", swept).await.map(drop)
     }
 
-    /// Removes cursor rows that passed none of the events that are left, and held rows that are done or given up and whose event is gone:
-    /// until then they tell when it was published. The newest hundred of the cursor stay: they say where reading goes on, and
-    /// from which id. A million delayed events may be held: each look is at the next few of all, for the stream by the hand of its first shard. True: there are more, and some were to go.
+    /// Deletes cursor rows, and done or discarded held rows, whose events are gone. Until then these rows record when
+    /// an event was published. The newest 100 cursor rows always stay, because they have the read position and the id
+    /// floor.
+    ///
+    /// Millions of delayed events may be held, so each call scans only the next `ROWS_MAX` held rows. Shard 0 does this
+    /// for the whole stream. Returns true if it deleted held rows and more remain to be scanned.
     pub(super) async fn prune_expired_rows(&mut self) -> Result<bool, SourceError> {
         let sql = format!(
             "WITH next AS MATERIALIZED (SELECT id, state, changed_at FROM {0}.held WHERE stream = $1 AND $2::smallint = 0 AND id > $3 ORDER BY id LIMIT {ROWS_MAX}), \
@@ -73,20 +76,21 @@ impl RetentionTask {
              SELECT CASE count(*) WHEN {ROWS_MAX} THEN max(id) ELSE -1 END, EXISTS (SELECT FROM gone) FROM next",
             self.schema,
             self.retention_sql(),
-            self.idle_row()
+            self.unused_cursor_row_sql()
         );
         let row = with_timeout(
             STATEMENT_TIMEOUT,
-            "remove what retention is over for",
-            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.swept]),
+            "delete expired cursor rows and held rows",
+            self.session.query_one(&sql, &[&&*self.options.stream, &self.options.shard, &self.held_scanned_to]),
         )
         .await?;
-        self.swept = row.get(0);
-        Ok(self.swept >= 0 && row.get(1))
+        self.held_scanned_to = row.get(0);
+        Ok(self.held_scanned_to >= 0 && row.get(1))
     }
 
-    /// A row of the cursor passed none of the events that are left. Each row tells something of those of older generations.
-    fn idle_row(&self) -> String {
+    /// SQL condition: a cursor row covers no remaining event. Every row counts as covering the events of older
+    /// generations.
+    fn unused_cursor_row_sql(&self) -> String {
         let (schema, generation) = (&self.schema, self.generation);
         format!(
             "NOT EXISTS (SELECT FROM {schema}.outbox WHERE bin >= 0 AND bin < 6 * {generation}) \

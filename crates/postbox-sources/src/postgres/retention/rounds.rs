@@ -1,6 +1,6 @@
-//! Retention: a bin of the ring is emptied, whole, once every stream has passed all of it a retention ago. What is still held
-//! leaves it before (see `held_events`). Nobody ever waits for it: the lock is asked for with NOWAIT, and refused tries come again.
-//! `prune` thins the cursor's rows out and removes them with the events they tell of.
+//! The retention task's loop. A partition expires one retention period after every stream has passed all its events.
+//! The task then moves out the held events (see `held_events`) and truncates the partition. It requests the lock with
+//! `NOWAIT` and retries later, so other sessions never queue behind the request. Each round also runs `prune`.
 
 use super::task::{BUSY_INTERVAL, RetentionTask};
 use crate::crashes::LeaseError;
@@ -13,46 +13,47 @@ use postbox_engine::{SourceError, SourceMeter};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// While a table stays in use, as by a dump, the pause doubles so often: each refused try is an error in the server's log.
+/// How often the backoff doubles while a table stays in use, for example by a dump. Each failed attempt at the lock
+/// writes an error to the server's log.
 const DOUBLINGS_MAX: u32 = 5;
-/// Between looks otherwise: an idle relay sends few statements.
-const LOOK_IDLE: Duration = Duration::from_secs(20);
-/// Between looks for what former shards left.
-const SWEEP_EVERY: Duration = Duration::from_secs(3600);
+/// The longest interval between rounds. It keeps the statements of an idle relay rare.
+const IDLE_INTERVAL: Duration = Duration::from_secs(20);
+/// The interval for deleting the cursor rows of removed shards.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Runs as long as the tenure. An error is told and costs nothing: retention is tried again.
-/// `meter` is told what keeps it from its work; `connected` gives a connection, and another one when that is lost.
+/// Runs until the lease term ends. An error is logged and reported to `meter`, and the next round tries again.
+/// `connect` provides the first connection and replaces a lost one.
 pub(crate) async fn run(
     options: Arc<PostgresOptions>,
     generation: i16,
     meter: Arc<SourceMeter>,
-    connected: impl AsyncFn() -> Result<Arc<Session>, SourceError>,
+    connect: impl AsyncFn() -> Result<Arc<Session>, SourceError>,
 ) {
-    let idle = (options.retention / 8).clamp(BUSY_INTERVAL / 10, LOOK_IDLE); // a bin is due each quarter
+    let idle = (options.retention / 8).clamp(BUSY_INTERVAL / 10, IDLE_INTERVAL); // a partition expires every quarter
     let (mut working, mut failed) = (None, false);
     loop {
         let round = async {
             let task = match &mut working {
                 Some(task) => task,
                 none => {
-                    let task = RetentionTask::new(options.clone(), connected().await?, generation);
+                    let task = RetentionTask::new(options.clone(), connect().await?, generation);
                     if let Some(what) = task.mismatch().await? {
-                        tracing::warn!("{what}; mend: postbox migrate");
+                        tracing::warn!("{what}; hint: run `postbox migrate`");
                     }
                     none.insert(task)
                 }
             };
             if failed || task.session.is_closed() {
-                task.session = connected().await?;
-                task.move_progress.clear(); // events may have been held anew
+                task.session = connect().await?;
+                task.move_progress.clear(); // more events may have become held
             }
             task.round().await
         };
         let done = round.await;
         if let (Err(_), Some(task)) = (&done, &mut working) {
-            task.archiver = None; // another relay may have the archive's disk
+            task.archiver = None; // another relay may be able to write the archive
         }
-        failed = done.is_err(); // the connection may hang: then it is forgotten
+        failed = done.is_err(); // the connection may hang, so the next round requests one again
         let now = match &done {
             Err(error) => Some(LeaseError::Retention.encode(&error.message)),
             Ok(_) if working.as_ref().is_some_and(|task| task.other_relay_archives) => meter.retention_trouble(),
@@ -61,30 +62,32 @@ pub(crate) async fn run(
         let before = meter.retention_is(now.clone());
         match &now {
             Some(what) if now != before => tracing::warn!("{what}"),
-            None if before.is_some() => tracing::info!("retention goes on"),
+            None if before.is_some() => tracing::info!("retention resumed"),
             _ => {}
         }
-        let busy = working.as_ref().map_or(0, |task| task.busy.min(DOUBLINGS_MAX));
-        let pause = if matches!(done, Ok(true)) { (BUSY_INTERVAL.min(idle) * (1 << busy)).min(idle) } else { idle };
+        let lock_failures = working.as_ref().map_or(0, |task| task.lock_failures.min(DOUBLINGS_MAX));
+        let pause =
+            if matches!(done, Ok(true)) { (BUSY_INTERVAL.min(idle) * (1 << lock_failures)).min(idle) } else { idle };
         tokio::time::sleep(pause).await;
     }
 }
 
 impl RetentionTask {
-    /// True: look again soon, since a ripe bin was in use, or rows are left that are to go.
+    /// Returns true if the next round should follow soon, because an expired partition was in use or rows remain to
+    /// delete.
     async fn round(&mut self) -> Result<bool, SourceError> {
         self.other_relay_archives = false;
         let thinning = self.thin_cursor().await? | self.prune_expired_rows().await?;
         self.discard_expired_dead().await?;
         if self.options.shard == 0 && Instant::now() >= self.sweep_at {
-            self.sweep_at += SWEEP_EVERY;
+            self.sweep_at += SWEEP_INTERVAL;
             self.prune_former_shards().await?;
         }
-        // Last, since a full archive holds it up.
-        let (mut again, ripe) = (false, self.candidates().await?);
-        self.move_progress.retain(|bin, _| ripe.contains(bin));
-        for bin in ripe {
-            again |= !self.empty(&bin).await?;
+        // This step comes last, because it fails while the archive's disk is full.
+        let (mut again, expired) = (false, self.candidates().await?);
+        self.move_progress.retain(|bin, _| expired.contains(bin));
+        for bin in expired {
+            again |= !self.truncate_if_expired(&bin).await?;
         }
         again |= self.options.shard == 0 && self.delete_expired_kept().await?;
         if !again {
@@ -95,17 +98,18 @@ impl RetentionTask {
 
     async fn mismatch(&self) -> Result<Option<String>, SourceError> {
         let sql = partitions::read_retention_sql(&self.options.schema);
-        let row = with_timeout(STATEMENT_TIMEOUT, "read the retention", self.session.query_one(&sql, &[])).await?;
+        let row =
+            with_timeout(STATEMENT_TIMEOUT, "read the retention period", self.session.query_one(&sql, &[])).await?;
         Ok(partitions::retention_mismatch(row.get(0), self.options.retention))
     }
 
-    /// Bins whose newest transaction is followed by a row of the cursor that is older than the retention: a time of the
-    /// database's, whatever a writer says in `created_at`. Only a hint that a closer look is worth its cost.
+    /// A cheap prefilter for `expired_sql`: the partitions whose newest transaction precedes a cursor row that is older
+    /// than the retention period. It uses the database's time, because writers can set `created_at`.
     async fn candidates(&self) -> Result<Vec<String>, SourceError> {
         let sql = "SELECT format('%I.%I', n.nspname, c.relname) FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid \
                    JOIN pg_namespace n ON n.oid = c.relnamespace WHERE i.inhparent = $1::text::regclass AND c.relname <> 'outbox_kept' ORDER BY c.relname";
         let outbox = format!("{}.outbox", self.schema);
-        let rows = with_timeout(STATEMENT_TIMEOUT, "list the bins", self.session.query(sql, &[&outbox])).await?;
+        let rows = with_timeout(STATEMENT_TIMEOUT, "list the partitions", self.session.query(sql, &[&outbox])).await?;
         let bins: Vec<String> = rows.iter().map(|r| r.get(0)).collect();
         if bins.is_empty() {
             return Ok(bins);
@@ -120,17 +124,20 @@ impl RetentionTask {
         };
         let sql = format!("SELECT ARRAY[{}]", bins.iter().map(old).collect::<Vec<_>>().join(", "));
         let (stream, shard, shards) = (&*self.options.stream, self.options.shard, self.options.shards);
-        let asked = async { self.session.query_one(&sql, &[&stream, &shard, &shards]).await };
-        let row = with_timeout(STATEMENT_TIMEOUT, "look at the bins", asked).await?;
-        let ripe: Vec<bool> = row.get(0);
-        Ok(bins.into_iter().zip(ripe).filter_map(|(bin, ripe)| ripe.then_some(bin)).collect())
+        let query = async { self.session.query_one(&sql, &[&stream, &shard, &shards]).await };
+        let row = with_timeout(STATEMENT_TIMEOUT, "find expired partitions", query).await?;
+        let expired: Vec<bool> = row.get(0);
+        Ok(bins.into_iter().zip(expired).filter_map(|(bin, expired)| expired.then_some(bin)).collect())
     }
 
-    /// Whether all of a bin was passed by every stream and shard a retention ago. The first
-    /// cursor row that passed its newest transaction tells when, of those since the stream was divided as it is: xmin, not xmax, since transactions above xmin may have
-    /// been running then. Of this generation only: older rows count in another cluster's ids, and what nobody has read would go.
-    /// All events of an older one had been passed, or are held, when this one began.
-    fn ripe(&self, bin: &str, kept: &str) -> String {
+    /// SQL condition: every shard of every stream passed the whole partition at least the interval `kept` ago.
+    ///
+    /// The time comes from the first cursor row, with the current number of shards, that passed the partition's newest
+    /// transaction. The test uses xmin rather than xmax, because transactions above xmin may still have been running.
+    ///
+    /// Only cursor rows of this generation count. Older rows have another cluster's transaction ids, and trusting them
+    /// could delete unread events. All events of older generations were passed or held when this generation began.
+    fn expired_sql(&self, bin: &str, kept: &str) -> String {
         let (schema, generation) = (&self.schema, self.generation);
         let too_early = format!(
             "coalesce((SELECT c.at >= clock_timestamp() - {kept} FROM {schema}.cursor c \
@@ -143,35 +150,37 @@ impl RetentionTask {
         )
     }
 
-    /// False: the bin is ripe, but in use.
-    async fn empty(&mut self, bin: &str) -> Result<bool, SourceError> {
-        // A dump that is older than the move of an event, and has not locked the bin yet, would have that event nowhere.
+    /// Truncates the partition if it has expired. Returns false if it is in use or still has held events to move.
+    async fn truncate_if_expired(&mut self, bin: &str) -> Result<bool, SourceError> {
+        // Leave a grace period between moving held events and truncating. A dump that took its snapshot before the
+        // move, and has not locked the partition yet, would otherwise miss those events.
         let kept = self.retention_sql();
-        let ripe = self.ripe(bin, &format!("({kept} + least({kept} / 8, interval '1 minute'))"));
-        let sql = format!("SELECT {}, {ripe}", self.ripe(bin, &kept));
-        let row = self.query_one("look at a bin", &sql).await?;
+        let expired = self.expired_sql(bin, &format!("({kept} + least({kept} / 8, interval '1 minute'))"));
+        let sql = format!("SELECT {}, {expired}", self.expired_sql(bin, &kept));
+        let row = self.query_one("inspect a partition", &sql).await?;
         if !row.get::<_, bool>(0) {
-            self.move_progress.remove(bin); // a new stream may hold some of it anew
-            return Ok(true); // not ripe, or emptied by another relay
+            self.move_progress.remove(bin); // a new stream may hold more of its events
+            return Ok(true); // not expired, or truncated by another relay
         }
         if !self.move_held_events(bin).await? {
             return Ok(false);
         }
         if !row.get::<_, bool>(1) {
-            return Ok(true); // the next look is soon enough
+            return Ok(true); // still in the grace period
         }
-        let Some(archived) = self.archive_partition(bin, &ripe).await? else { return Ok(true) };
-        // One statement, so that nothing else on this connection runs inside its transaction. Looked at again under the lock.
-        let held = self.held_since(bin);
-        let emptying = format!("IF {ripe} AND {archived} AND NOT EXISTS ({held}) THEN TRUNCATE {bin}; END IF");
-        if !self.with_table_lock("empty a bin", bin, &emptying).await? {
+        let Some(archived) = self.archive_partition(bin, &expired).await? else { return Ok(true) };
+        // One statement, so that nothing else on this shared connection runs inside its transaction. It checks the
+        // conditions again under the lock.
+        let held = self.newly_held_sql(bin);
+        let truncate = format!("IF {expired} AND {archived} AND NOT EXISTS ({held}) THEN TRUNCATE {bin}; END IF");
+        if !self.with_table_lock("truncate a partition", bin, &truncate).await? {
             return Ok(false);
         }
         failpoint::pass(Failpoint::Emptying)?;
-        // Under the lock it may have been seen that an operator wants one of its events again.
-        let row = self.query_one("look at a bin", &format!("SELECT EXISTS (SELECT FROM {bin})")).await?;
+        // The truncation was skipped if an operator has just retried or replayed one of the events.
+        let row = self.query_one("inspect a partition", &format!("SELECT EXISTS (SELECT FROM {bin})")).await?;
         if !row.get::<_, bool>(0) {
-            tracing::info!(bin, "emptied a bin: a retention ago every stream had passed all of it");
+            tracing::info!(bin, "truncated an expired partition");
         }
         Ok(true)
     }

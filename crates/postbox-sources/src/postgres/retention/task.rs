@@ -14,62 +14,63 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-/// Between looks while there is something to do: a ripe bin in use, rows of the cursor to thin out.
+/// The interval between rounds while work remains, such as an expired partition in use or cursor rows to thin.
 pub(super) const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Rows of the cursor looked at by one statement.
+/// Rows scanned per statement.
 pub(super) const ROWS_MAX: i64 = 20_000;
 
 pub(super) struct RetentionTask {
     pub(super) options: Arc<PostgresOptions>,
     pub(super) session: Arc<Session>,
-    /// Quoted.
+    /// The schema name, quoted.
     pub(super) schema: String,
     pub(super) generation: i16,
-    /// The cursor is thinned out up to here.
-    pub(super) thinned: i64,
-    /// Held rows were looked at up to this event, whether theirs is gone.
-    pub(super) swept: i64,
-    /// Kept events were looked at up to this one, whether somebody still holds them.
-    pub(super) kept_at: i64,
-    /// Bins that held events are being moved out of, each up to this one.
+    /// The `seq` up to which the cursor rows are thinned.
+    pub(super) thinned_to: i64,
+    /// The id up to which `held` was scanned for rows whose event is gone.
+    pub(super) held_scanned_to: i64,
+    /// The id up to which `outbox_kept` was scanned for expired events.
+    pub(super) kept_scanned_to: i64,
+    /// For each partition, the id up to which its held events have been moved out.
     pub(super) move_progress: BTreeMap<String, i64>,
-    /// Kept events that nobody holds any more and that are archived, while their table is in use.
-    pub(super) free: Option<String>,
-    /// When to look for rows of shards that are no more.
+    /// The ids, as a SQL array, of expired and archived events whose deletion waits for the lock on `outbox_kept`.
+    pub(super) deletable_ids: Option<String>,
+    /// When to next delete the cursor rows of removed shards.
     pub(super) sweep_at: Instant,
-    /// While there is something to archive, and no other relay does it.
+    /// Present while this relay has events to archive and holds the advisory lock.
     pub(super) archiver: Option<Archiver>,
-    /// So many locks in a row were not had.
-    pub(super) busy: u32,
-    /// Another relay archives: what kept this one from it may still do.
+    /// Consecutive failures to lock a table.
+    pub(super) lock_failures: u32,
+    /// Another relay holds the archive lock, so this round cannot show whether an earlier archive error is resolved.
     pub(super) other_relay_archives: bool,
 }
 
 impl RetentionTask {
     pub(super) fn new(options: Arc<PostgresOptions>, session: Arc<Session>, generation: i16) -> RetentionTask {
         let (schema, sweep_at) = (quote(&options.schema), Instant::now());
-        let (thinned, swept, kept_at, move_progress, free, archiver) = (0, -1, 0, BTreeMap::new(), None, None);
-        let (busy, other_relay_archives) = (0, false);
+        let (thinned_to, held_scanned_to, kept_scanned_to, move_progress, deletable_ids, archiver) =
+            (0, -1, 0, BTreeMap::new(), None, None);
+        let (lock_failures, other_relay_archives) = (0, false);
         RetentionTask {
             options,
             session,
             schema,
             generation,
-            thinned,
-            swept,
-            kept_at,
+            thinned_to,
+            held_scanned_to,
+            kept_scanned_to,
             move_progress,
-            free,
+            deletable_ids,
             sweep_at,
             archiver,
-            busy,
+            lock_failures,
             other_relay_archives,
         }
     }
 
-    /// For how long events stay: of what is configured and what the schema was migrated with, the longer. So a relay that
-    /// was started before or after a change never empties a bin too early for it.
+    /// The retention period as a SQL interval: the longer of the configured and the migrated value. While the two
+    /// differ, no relay truncates a partition too early for either.
     pub(super) fn retention_sql(&self) -> String {
         format!(
             "make_interval(secs => greatest({}, {}.retention_seconds()))",
@@ -78,42 +79,47 @@ impl RetentionTask {
         )
     }
 
-    /// Does something with a table that nobody else uses. False: somebody does.
-    pub(super) async fn with_table_lock(&mut self, doing: &str, table: &str, what: &str) -> Result<bool, SourceError> {
-        let body = format!("BEGIN LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE NOWAIT; {what}; END");
+    /// Runs statements under an exclusive table lock. Returns false, without waiting, if the table is in use.
+    pub(super) async fn with_table_lock(
+        &mut self,
+        doing: &str,
+        table: &str,
+        statements: &str,
+    ) -> Result<bool, SourceError> {
+        let body = format!("BEGIN LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE NOWAIT; {statements}; END");
         let done = self.unless_busy(doing, &format!("DO {}", literal(&body))).await?.is_some();
-        self.busy = if done { 0 } else { self.busy + 1 };
+        self.lock_failures = if done { 0 } else { self.lock_failures + 1 };
         Ok(done)
     }
 
-    /// Runs a statement that waits for nobody. `None`: somebody was at the same rows or has a lock, so it comes again later.
+    /// Runs a statement. Returns `None` after a lock conflict, serialization failure or deadlock, for a later retry.
     pub(super) async fn unless_busy(&self, doing: &str, sql: &str) -> Result<Option<Vec<Row>>, SourceError> {
         const BUSY: [SqlState; 3] =
             [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
-        let busy = |error: &SourceError| sqlstate(error).is_some_and(|code| BUSY.contains(code));
+        let is_busy = |error: &SourceError| sqlstate(error).is_some_and(|code| BUSY.contains(code));
         match with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &[])).await {
-            Err(error) if busy(&error) => Ok(None),
+            Err(error) if is_busy(&error) => Ok(None),
             done => done.map(Some),
         }
     }
 
-    /// One row.
+    /// Runs a query that returns exactly one row.
     pub(super) async fn query_one(&self, doing: &str, sql: &str) -> Result<Row, SourceError> {
         with_timeout(STATEMENT_TIMEOUT, doing, self.session.query_one(sql, &[])).await
     }
 
-    /// Has a bin archived, where that is wanted. Returns the condition under which all of it is; `None`: another relay does it, or
-    /// the bin is not ripe any more.
-    pub(super) async fn archive_partition(&mut self, bin: &str, ripe: &str) -> Result<Option<String>, SourceError> {
+    /// Archives a partition if an archive is configured. Returns a SQL condition that holds while the archived copy is
+    /// complete. Returns `None` if another relay archives, or the partition no longer counts as expired.
+    pub(super) async fn archive_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
         if self.options.archive.is_none() {
             return Ok((!self.others_archive().await?).then(|| "true".into()));
         }
         let Some(archiver) = self.archiver().await? else { return Ok(None) };
-        let seen = archiver.write_partition(bin, ripe).await?;
+        let seen = archiver.write_partition(bin, expired).await?;
         Ok(seen.map(|seen| format!("{} = {}", newest_event_sql(bin), literal(&seen))))
     }
 
-    /// The same for kept events; those that came from the archive are there. False: another relay archives.
+    /// Archives kept events, except those restored from the archive. Returns false if another relay archives.
     pub(super) async fn archive_kept(&mut self, ids: &str) -> Result<bool, SourceError> {
         if self.options.archive.is_none() {
             return Ok(!self.others_archive().await?);
@@ -124,10 +130,11 @@ impl RetentionTask {
         Ok(true)
     }
 
-    /// A relay at work for another stream or shard was told to archive, and this one was not: removing is the other's.
+    /// Whether the relay of any stream or shard has an archive. A relay without one must leave the removal to that
+    /// relay.
     async fn others_archive(&self) -> Result<bool, SourceError> {
         let sql = format!("SELECT EXISTS (SELECT FROM {}.lease WHERE archives)", self.schema);
-        Ok(self.query_one("ask whether another relay archives", &sql).await?.get(0))
+        Ok(self.query_one("check whether another relay archives", &sql).await?.get(0))
     }
 
     async fn archiver(&mut self) -> Result<Option<&mut Archiver>, SourceError> {
