@@ -5,46 +5,48 @@ use postbox_engine::DeadPolicy;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Which events to carry, and for whom.
+/// The source settings of one stream, for any database.
 #[derive(Clone, Debug)]
 pub struct SourceConfig {
-    /// Which database, and how to reach it.
+    /// The outbox's database and schema.
     pub location: Location,
-    /// The stream's name, which is part of its progress.
+    /// The stream's name, under which its progress is stored.
     pub stream: String,
     /// Names this relay in the lease and in traces; unique per process.
     pub relay: String,
-    /// How long the lease holds when this relay dies.
+    /// How long the lease stays valid without renewal, for example after a crash.
     pub lease: Duration,
     /// How long published events are kept.
     pub retention: Duration,
-    /// The folder where events go before retention deletes them; `None`: nowhere.
+    /// The directory in which events are archived before deletion. `None` disables the archive.
     pub archive: Option<PathBuf>,
-    /// How long a dead event waits for somebody to decide on it; then the relay gives it up. `None`: for ever.
+    /// How long an event stays dead before the relay discards it. `None` keeps dead events forever.
     pub dead_retention: Option<Duration>,
-    /// Where a new stream begins: with what committed so long ago; `None`: with the oldest event that is kept.
+    /// A new stream starts with the events committed this long ago. `None` starts with the oldest retained event.
     pub begin: Option<Duration>,
-    /// What a dead event does to those behind it in its key.
+    /// Whether a dead event blocks later events with the same key.
     pub policy: DeadPolicy,
-    /// Its relay has a topic for dead letters.
+    /// Whether the stream has a dead-letter topic.
     pub letters: bool,
-    /// While an event is dead, the whole stream stands still.
+    /// Whether the whole stream halts while it has a dead event.
     pub halts: bool,
-    /// Where its events go.
+    /// Whether the relay has a configured sink, was asked to print events, or prints them by default.
     pub told: Told,
-    /// Into how many shards the stream is divided; `None`: as it is, and a new one not at all.
+    /// The number of shards. `None` keeps the count of an existing stream, and gives a new stream one shard.
     pub shards: Option<u16>,
 }
 
-/// What a relay was told of where a stream's events go. Once one was told of a place, nobody gets them who was told nothing: a command typed
-/// in a shell, say, would print what the broker waits for, and count it as published.
+/// How a relay's sink was chosen.
+///
+/// Once a stream has run with a configured sink, the source rejects relays that have none. Otherwise, a relay started
+/// without its configuration would print events meant for the broker and mark them as published.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Told {
-    /// Of a place.
+    /// A sink other than stdout is configured.
     #[default]
     Place,
-    /// To print them.
+    /// The stdout sink was chosen explicitly.
     Print,
-    /// Nothing, so that it would print them.
+    /// No sink is configured, so the relay defaults to stdout.
     Nothing,
 }

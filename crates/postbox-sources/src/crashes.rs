@@ -1,16 +1,20 @@
-//! What a lease's row keeps of relays that ended in silence: the same on every database.
+//! Tracks relay crashes in the lease row, so that the engine can isolate an event that crashes relays. PostgreSQL and
+//! SQLite share this SQL.
+//!
+//! `crashes` counts consecutive holders that did not release the lease. `hand` is the only event in flight during
+//! poison isolation. `suspect` is the event blamed for the crashes, and `alone` counts the crashes blamed on it.
 
 mod lease_error;
 
 pub(crate) use lease_error::LeaseError;
 use postbox_engine::{Crashes, HeldId};
 
-/// An event as the row names it.
+/// Formats an event's id for the `hand` and `suspect` columns.
 pub(crate) fn name((id, replay): HeldId) -> String {
     format!("{id}/{replay}")
 }
 
-/// The columns crashes, suspect and alone.
+/// Decodes the columns `crashes`, `suspect` and `alone`.
 pub(crate) fn read(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
     let suspect = suspect.and_then(|text| {
         let (id, replay) = text.split_once('/')?;
@@ -19,9 +23,10 @@ pub(crate) fn read(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
     Crashes { relays: relays.unsigned_abs(), suspect, alone: alone.unsigned_abs() }
 }
 
-/// What the row says once its lease is taken: `crashed` is the condition that its last holder ended in silence. It is blamed
-/// on the event that was alone in hand, if the destination was not out: then relays are killed for other reasons. What keeps
-/// retention from working ([`LeaseError::Retention`]) is none.
+/// The `SET` assignments for acquiring a lease. `crashed` is the SQL condition that the previous holder crashed.
+///
+/// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays
+/// are killed for unrelated reasons. A [`LeaseError::Retention`] is not a delivery error.
 pub(crate) fn counted(crashed: &str) -> String {
     let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {})", LeaseError::Retention.predicate());
     format!(
@@ -30,11 +35,11 @@ pub(crate) fn counted(crashed: &str) -> String {
     )
 }
 
-/// The event that is alone in hand from now on; none: earlier crashes are past. With what keeps the relay from sending, which
-/// may be nothing any more.
-pub(crate) fn suspected(hand: &str, trouble: &str) -> String {
+/// The `SET` assignments that record the only event in flight and the relay's current error. Both arguments are SQL
+/// expressions that may be NULL. A NULL `event` clears the crash history.
+pub(crate) fn suspected(event: &str, error: &str) -> String {
     format!(
-        "hand = {hand}, error = {trouble}, crashes = CASE WHEN {hand} IS NULL THEN 0 ELSE crashes END, \
-         suspect = CASE WHEN {hand} IS NULL THEN NULL ELSE suspect END, alone = CASE WHEN {hand} IS NULL THEN 0 ELSE alone END"
+        "hand = {event}, error = {error}, crashes = CASE WHEN {event} IS NULL THEN 0 ELSE crashes END, \
+         suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END, alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"
     )
 }

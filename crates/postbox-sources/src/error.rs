@@ -7,12 +7,12 @@ pub(crate) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
 }
 
-/// See [`Told`](crate::Told).
+/// The error for a relay without a sink on a stream that has run with one. See [`Told`](crate::Told).
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(crate) fn sink_not_configured(stream: &str) -> SourceError {
     refused(format!(
-        "stream {stream} goes to a place that a configuration names, and this one names none: its events would be printed here, and count as published. \
-         Start the relay with its configuration (postbox relay --config FILE), or say sink = \"stdout\" under [stream.{stream}] \
-         and remove its other sink tables"
+        "stream {stream} has run with a sink, but this relay has no sink configured, so it would print the events \
+         and mark them as published; hint: run `postbox relay --config FILE`, or set sink = \"stdout\" under \
+         [stream.{stream}] and remove its other sink tables"
     ))
 }

@@ -4,29 +4,29 @@ use crate::error::refused;
 use postbox_engine::SourceError;
 use std::path::PathBuf;
 
-/// Where an outbox is.
+/// The database and schema of an outbox.
 #[derive(Clone)]
 pub struct Location {
-    /// `sqlite:FILE`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to measure without a database.
+    /// `sqlite:FILE`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to benchmark without a database.
     pub url: String,
-    /// PostgreSQL: where to `LISTEN` when `url` leads through a pooler.
+    /// PostgreSQL only: a separate URL for the `LISTEN` connection, for example to bypass a pooler.
     pub listen_url: Option<String>,
-    /// PostgreSQL: instead of one in the URL.
+    /// PostgreSQL only: a password that overrides the one in the URL.
     pub password: Option<Password>,
-    /// PostgreSQL: the schema; SQLite: what the tables' names begin with.
+    /// The schema on PostgreSQL, or the table name prefix on SQLite.
     pub schema: String,
 }
 
-/// A database's password, as it is: not percent-encoded.
+/// A database password, without percent-encoding.
 #[derive(Clone)]
 pub enum Password {
     /// The password itself.
     Text(String),
-    /// The file that holds it, read for each connection: a password may be changed while a relay runs.
+    /// A file that contains the password. It is read for each connection, so rotating the password needs no restart.
     File(PathBuf),
 }
 
-/// What a URL names.
+/// The database that a URL refers to.
 pub(crate) enum Database {
     Memory { events: u64 },
     Sqlite(PathBuf),
@@ -42,36 +42,38 @@ impl Location {
         }
     }
 
-    /// Both are the same outbox, as far as that can be told without connecting.
+    /// Whether both locations refer to the same outbox, as far as can be determined without connecting.
     pub fn is_same(&self, other: &Location) -> bool {
-        let place = |location: &Location| match location.database().ok()? {
-            Database::Memory { .. } => None, // each makes up its own events
+        let address = |location: &Location| match location.database().ok()? {
+            Database::Memory { .. } => None, // each memory source generates its own events
             Database::Sqlite(path) => Some(path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?),
             #[cfg(feature = "postgres")]
             Database::Postgres(url) => Some(crate::postgres::place(&url)?.into()),
             #[cfg(not(feature = "postgres"))]
             Database::Postgres(_) => None,
         };
-        self.schema == other.schema && place(self).is_some_and(|here| place(other) == Some(here))
+        self.schema == other.schema && address(self).is_some_and(|here| address(other) == Some(here))
     }
 
     pub(crate) fn database(&self) -> Result<Database, SourceError> {
         let url = self.url.trim();
         if let Some(rest) = url.strip_prefix("sqlite:") {
             return match rest.strip_prefix("//").unwrap_or(rest) {
-                "" => Err(refused("the database URL names no file; write sqlite:postbox.db")),
+                "" => Err(refused("the database URL has no file name; hint: use a URL such as sqlite:postbox.db")),
                 ":memory:" => Err(refused(
-                    "a database in memory is gone with its connection; name a file, as in sqlite:postbox.db",
+                    "an in-memory SQLite database is not supported, because it is lost with its connection; hint: \
+                     use a file, such as sqlite:postbox.db",
                 )),
                 path if path.contains('?') => Err(refused(
-                    "the database URL has options after ?, of which SQLite's takes none; write sqlite:postbox.db",
+                    "a SQLite database URL takes no options after ?; hint: use a URL such as sqlite:postbox.db",
                 )),
                 path => Ok(Database::Sqlite(path.into())),
             };
         }
         if let Some(events) = url.strip_prefix("memory:") {
-            let events =
-                events.parse().map_err(|_| refused("write memory: with a number of events, as in memory:2000000"))?;
+            let events = events.parse().map_err(|_| {
+                refused("a memory: URL needs a number of events; hint: use a URL such as memory:2000000")
+            })?;
             return Ok(Database::Memory { events });
         }
         let keywords =
@@ -80,12 +82,12 @@ impl Location {
             return self.postgres(self.with_password(url));
         }
         let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-        let what = if scheme.is_empty() {
+        let problem = if scheme.is_empty() {
             "the database URL has no scheme".into()
         } else {
-            format!("no source for {scheme}://")
+            format!("unsupported database URL scheme {scheme}://")
         };
-        Err(refused(format!("{what}; write postgres://USER@HOST:PORT/DATABASE or sqlite:FILE")))
+        Err(refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE or sqlite:FILE")))
     }
 
     #[cfg(feature = "postgres")]
@@ -99,7 +101,7 @@ impl Location {
         Ok(Database::Postgres(url))
     }
 
-    /// The URL with the separate password in it, or with the name of its file.
+    /// Appends the separately configured password, or the path of its file, to `url`.
     pub(crate) fn with_password(&self, url: &str) -> String {
         let keywords = !url.contains("://");
         let encoded = |bytes: &[u8]| bytes.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
@@ -111,32 +113,32 @@ impl Location {
             Some(Password::Text(text)) => format!("password={}", encoded(text.as_bytes())),
             Some(Password::File(path)) => format!("password_file={}", encoded(path.as_os_str().as_encoded_bytes())),
         };
-        let between = if keywords {
+        let separator = if keywords {
             ' '
         } else if url.contains('?') {
             '&'
         } else {
             '?'
         };
-        format!("{url}{between}{option}")
+        format!("{url}{separator}{option}")
     }
 }
 
 impl std::fmt::Debug for Location {
-    /// Never the URL: there may be a password in it.
+    /// Omits the URLs and the password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Location").field("schema", &self.schema).finish_non_exhaustive()
     }
 }
 
 impl Database {
-    pub(crate) fn missing(&self) -> SourceError {
+    pub(crate) fn not_built_error(&self) -> SourceError {
         let (name, feature) = match self {
             Database::Memory { .. } => ("memory", "default"),
             Database::Sqlite(_) => ("SQLite", "sqlite"),
             Database::Postgres(_) => ("PostgreSQL", "postgres"),
         };
-        refused(format!("this build has no {name}; build it with: cargo build --features {feature}"))
+        refused(format!("this build lacks {name} support; hint: rebuild with `cargo build --features {feature}`"))
     }
 }
 

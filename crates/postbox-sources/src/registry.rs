@@ -21,13 +21,13 @@ pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Ad
     Ok(crate::released::admin::admin(location, retention)?.open())
 }
 
-/// The databases of one process. Streams over the same one share connections there.
+/// Creates the sources of one process. Streams on the same database share connections.
 #[derive(Default)]
 pub struct Databases {
     #[cfg(feature = "postgres")]
-    hubs: Vec<Arc<postgres::SharedResources>>,
-    /// Of all streams.
-    hands: Arc<Hands>,
+    shared: Vec<Arc<postgres::SharedResources>>,
+    /// The in-flight accounting that all streams share.
+    in_flight: Arc<Hands>,
 }
 
 impl Databases {
@@ -39,11 +39,11 @@ impl Databases {
         Ok(BoxGroup::new(self.stream(config)?.with_event_bytes_max(event_bytes_max)))
     }
 
-    /// One stream, as one process of perhaps several serves it. It connects when it runs.
+    /// Creates this process's member of a stream's relay group. It connects on first use.
     ///
     /// # Errors
-    /// A URL that names no database of this build or cannot be read, a file that it names and that cannot be read, a name that
-    /// cannot be a schema's, shards where there can be none: wrong configuration, all of it, and nothing else.
+    /// Fails only for invalid configuration: a malformed URL, a database that this build lacks, an unreadable password
+    /// or certificate file, an invalid schema name, or several shards on a database other than PostgreSQL.
     pub fn stream(&mut self, config: &SourceConfig) -> Result<AnyGroup, SourceError> {
         match config.location.database()? {
             #[cfg(feature = "postgres")]
@@ -62,19 +62,20 @@ impl Databases {
                     told: config.told,
                     ..postgres::PostgresOptions::new(url)
                 };
-                let group = postgres::PostgresGroup::beside(&mut self.hubs, options, config.shards);
+                let group = postgres::PostgresGroup::beside(&mut self.shared, options, config.shards);
                 let group = group.halting(config.halts);
-                Ok(AnyGroup::Postgres(Box::new(group), config.clone(), self.hands.clone()))
+                Ok(AnyGroup::Postgres(Box::new(group), config.clone(), self.in_flight.clone()))
             }
             #[cfg(not(feature = "postgres"))]
-            database @ Database::Postgres(_) => Err(database.missing()),
+            database @ Database::Postgres(_) => Err(database.not_built_error()),
             #[cfg(not(feature = "sqlite"))]
-            database @ Database::Sqlite(_) => Err(database.missing()),
+            database @ Database::Sqlite(_) => Err(database.not_built_error()),
             _ if config.shards.is_some_and(|shards| shards != 1) => Err(refused(format!(
-                "stream.{}.shards: SQLite has one writer, and a stream there one shard; leave the key out, or use PostgreSQL",
+                "stream.{}.shards: SQLite has one writer and supports only one shard; hint: remove the key, or \
+                 use PostgreSQL",
                 config.stream
             ))),
-            _ => Ok(AnyGroup::Undivided(config.clone(), self.hands.clone())),
+            _ => Ok(AnyGroup::Undivided(config.clone(), self.in_flight.clone())),
         }
     }
 }

@@ -2,48 +2,49 @@
 
 use std::time::Duration;
 
-/// One stream's shard, as its tables tell it; works while no relay runs.
+/// The status of one shard of a stream. It is read from the tables, so it is available even when no relay is running.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 pub struct StreamStatus {
     /// The stream's name.
     pub stream: String,
-    /// Which of its shards, from 0 on.
+    /// The shard's number, starting at 0.
     pub shard: i16,
     /// The relay that holds the lease now.
     pub owner: Option<String>,
-    /// Age of the oldest event that is neither published nor dead. `None`: there is none.
+    /// Age of the oldest event that is neither published nor dead, if there is one.
     pub oldest_unpublished: Option<Duration>,
-    /// Age of the oldest of them that has not failed nor waits behind one that did; a delayed event counts from its time on.
+    /// Age of the oldest unpublished event that has not failed and is not waiting behind a failed event. A delayed
+    /// event's age counts from its due time.
     pub oldest_pending: Option<Duration>,
-    /// Events neither published nor held; exact up to 10,000, above that estimated.
+    /// The number of events that are neither published nor held. Exact up to 10,000, and estimated above that.
     pub pending: u64,
-    /// `pending` is an estimate.
+    /// Whether `pending` is an estimate.
     pub pending_is_estimate: bool,
-    /// Held events that failed and are tried again.
+    /// The number of events that failed and will be retried.
     pub retry: u64,
-    /// Held events behind a failed one of their key.
+    /// The number of events waiting behind a failed event with the same key.
     pub waiting: u64,
-    /// Held events whose time has not come.
+    /// The number of delayed events that are not due yet.
     pub delayed: u64,
-    /// Held events that need an operator.
+    /// The number of dead events, which need an operator.
     pub dead: u64,
-    /// Published events that an operator has sent once more, and that have not gone yet.
+    /// The number of events that are queued for replay and not sent yet.
     pub replay: u64,
-    /// Age of the oldest event in retry or waiting.
+    /// Age of the oldest event in state `retry` or `waiting`.
     pub oldest_held: Option<Duration>,
     /// Age of the oldest dead event.
     pub oldest_dead: Option<Duration>,
-    /// Since the cursor moved last.
+    /// Time since the cursor last advanced.
     pub last_settled: Option<Duration>,
-    /// PostgreSQL: since this stream passed the oldest event that retention has left. Bins are emptied whole, so up to one and a half
-    /// times the retention is in order.
+    /// PostgreSQL only: time since this stream passed the oldest retained event. Retention truncates whole partitions
+    /// (bins), so up to 1.5 times the retention period is normal.
     pub oldest_bin: Option<Duration>,
-    /// What keeps the relay from sending, as it said when it renewed its lease last; else of the held event that failed last.
+    /// The error that the relay stored with its last lease renewal, or else the most recent error of a held event.
     pub last_error: Option<String>,
 }
 
 impl StreamStatus {
-    /// Two shards as one: the sums, and the greatest ages.
+    /// Merges the status of two shards by adding the counts and taking the greater of each age.
     pub fn and(self, other: StreamStatus) -> StreamStatus {
         StreamStatus {
             stream: self.stream,
@@ -66,63 +67,64 @@ impl StreamStatus {
         }
     }
 
-    /// For how long retention has waited for this shard, which has not passed an event that is older than that. What it holds
-    /// stays itself, and keeps nothing else.
+    /// How long this shard has blocked retention: the time by which its oldest pending event exceeds `retention`.
+    /// Failed events do not count, because retention keeps them individually.
     pub fn retention_waits(&self, retention: Duration) -> Option<Duration> {
         self.oldest_pending?.checked_sub(retention).filter(|beyond| !beyond.is_zero())
     }
 }
 
-/// One thing that `postbox check` looked at.
+/// The result of one check of `postbox check`.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Finding {
-    /// Nothing is to be mended.
+    /// Whether the check passed.
     pub ok: bool,
-    /// What was looked at and what was found: "schema postbox: version 1".
+    /// The subject and the result of the check, such as "schema postbox: version 1".
     pub what: String,
-    /// The command or statement that mends it.
+    /// The command or statement that fixes the problem.
     pub remedy: Option<String>,
 }
 
-/// What became of an event in one stream.
+/// The delivery history of an event in one stream.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Trace {
     /// The stream's name.
     pub stream: String,
-    /// pending, published, skipped (the stream was to begin after it), retry, waiting, delayed, dead, replay, discarded.
+    /// One of `pending`, `published`, `skipped` (the stream started after the event), `retry`, `waiting`, `delayed`,
+    /// `dead`, `replay` and `discarded`.
     pub state: String,
-    /// RFC 3339, as the database's clock had it.
+    /// When the event was written, in RFC 3339 format, by the database's clock.
     pub written_at: String,
-    /// By when the relay had handed it to the sink, the last time if it went more often. SEMANTICS says how exact that is.
+    /// An upper bound on the time at which the relay last sent the event to the sink.
     pub sent_at: Option<String>,
-    /// When its publication was recorded.
+    /// When the event was recorded as published.
     pub published_at: Option<String>,
-    /// The relay that recorded it.
+    /// The relay that recorded the outcome.
     pub relay: Option<String>,
-    /// How often it was tried, as far as the tables tell.
+    /// The number of recorded delivery attempts.
     pub attempts: u32,
-    /// What the destination said last, if the event is held; none once it is published.
+    /// The last delivery error of a held event. `None` once the event is published.
     pub error: Option<String>,
-    /// What an operator did with it last, who it was, and why.
+    /// The last admin operation on the event, with the operator's name and reason.
     pub operator: Option<String>,
 }
 
-/// What a migration did with one part: from this version (0: nothing was there) to that one.
+/// The result of migrating one part of the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Migrated {
-    /// The version before; 0: nothing was there.
+    /// The version before the migration, or 0 if the part was not installed.
     pub from: i32,
-    /// The version now.
+    /// The version after the migration.
     pub to: i32,
-    /// PostgreSQL: the ring of bins turned by another retention before.
+    /// PostgreSQL only: whether the migration changed the retention of an existing outbox.
     pub retention_changed: bool,
 }
 
-/// The roles that get rights: who writes, and who relays.
+/// The database roles to grant privileges to.
 #[derive(Clone, Debug)]
 pub struct Roles {
-    /// The service's role.
+    /// The role of the service that writes.
     pub writer: String,
-    /// The relay's role, where there is an outbox.
+    /// The relay's role, which only the outbox needs.
     pub relay: Option<String>,
 }

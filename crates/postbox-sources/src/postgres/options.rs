@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What can be known to be wrong before anything is connected to.
+/// Validates the URLs, the files that they refer to and the schema name, without connecting.
 pub(crate) fn check_options(url: &str, listen_url: Option<&str>, schema: &str) -> Result<(), SourceError> {
     Target::parse(url)?.check()?;
     if let Some(url) = listen_url {
@@ -19,42 +19,43 @@ pub(crate) fn check_options(url: &str, listen_url: Option<&str>, schema: &str) -
     migrate::validate_name(schema).map(drop)
 }
 
-/// Where the log is, and as whom to read it.
+/// Settings of the PostgreSQL source: the database, the stream and the relay.
 #[derive(Clone)]
 pub struct PostgresOptions {
-    /// A URL or key/value string as libpq takes it. Never printed.
+    /// A libpq URL or key/value string. Never printed.
     pub url: String,
-    /// Where to `LISTEN`, when `url` leads through a pooler: that needs a session of its own.
+    /// A separate URL for the `LISTEN` connection, for example to bypass a pooler. `None` uses `url`.
     pub listen_url: Option<String>,
     /// The schema with the outbox, unquoted.
     pub schema: String,
-    /// The stream's name, which is part of its progress.
+    /// The stream's name, under which its progress is stored.
     pub stream: Arc<str>,
-    /// Which share of the keys: 0 to `shards - 1`.
+    /// The shard to read, from 0 to `shards - 1`.
     pub shard: i16,
-    /// Into how many shares the keys are divided.
+    /// The number of shards among which the stream's keys are divided.
     pub shards: i16,
-    /// This relay's name, for people.
+    /// Names this relay in the lease and in traces.
     pub relay: Arc<str>,
-    /// How long a lease lasts when its holder falls silent.
+    /// How long the lease stays valid without renewal, for example after a crash.
     pub ttl: Duration,
-    /// How long passed events are kept.
+    /// How long events are kept after the cursor has passed them.
     pub retention: Duration,
-    /// The folder where events go before they are removed; `None`: nowhere.
+    /// The directory in which events are archived before deletion. `None` disables the archive.
     pub archive: Option<PathBuf>,
-    /// How long dead events wait for somebody to decide; `None`: for ever.
+    /// How long an event stays dead before the relay discards it. `None` keeps dead events forever.
     pub dead_retention: Option<Duration>,
-    /// A new stream begins with what committed so long ago, as nearly as another stream's progress tells; `None`: with the oldest.
+    /// A new stream starts with the events committed this long ago, as estimated from the cursors of other streams.
+    /// `None` starts with the oldest event.
     pub begin: Option<Duration>,
-    /// What a dead event does to those behind it in its key.
+    /// Whether a dead event blocks later events with the same key.
     pub dead: DeadPolicy,
-    /// Where its events go.
+    /// Whether the relay has a configured sink, was asked to print events, or prints them by default.
     pub told: Told,
-    /// Events in a page: fewer cost round trips, more cost memory.
+    /// The maximum number of events in a page. Smaller pages need more round trips, and larger pages more memory.
     pub page_events_max: usize,
-    /// Bytes in a page, one event more at most.
+    /// The maximum size of a page in bytes. A page may exceed it by one event.
     pub page_bytes_max: usize,
-    /// Events that one poll may return; a window with more is paged.
+    /// The maximum number of events that one poll returns. A larger backlog is read in pages.
     pub poll_events_max: usize,
 }
 
@@ -84,7 +85,7 @@ impl PostgresOptions {
 }
 
 impl std::fmt::Debug for PostgresOptions {
-    /// Without the URLs: they hold passwords.
+    /// Omits the URLs, which may contain passwords.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PostgresOptions")
             .field("schema", &self.schema)

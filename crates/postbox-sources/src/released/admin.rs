@@ -12,29 +12,29 @@ use std::time::Duration;
 /// [`open_admin`](crate::open_admin), which covers every source and reuses connections.
 #[derive(Clone, Debug)]
 pub enum AnyAdmin {
-    /// A schema of a database on PostgreSQL.
+    /// An outbox in a PostgreSQL schema.
     #[cfg(feature = "postgres")]
     Postgres {
-        /// Never printed.
+        /// The database URL. Never printed.
         url: Hidden,
-        /// Of the connection that listens, if it has one of its own.
+        /// A separate URL for the `LISTEN` connection, if configured.
         listen_url: Option<Hidden>,
-        /// Its name, unquoted.
+        /// The schema name, unquoted.
         schema: String,
-        /// What `source.retention` asks for.
+        /// The value of `source.retention`.
         retention: Duration,
     },
-    /// A file of SQLite.
+    /// An outbox in a SQLite file.
     #[cfg(feature = "sqlite")]
     Sqlite {
-        /// Where it is.
+        /// The database file.
         path: std::path::PathBuf,
-        /// What the names of the tables begin with.
+        /// The table name prefix.
         schema: String,
     },
 }
 
-/// A URL that Debug does not show.
+/// A URL that is redacted in `Debug` output.
 #[derive(Clone)]
 pub struct Hidden(String);
 
@@ -44,13 +44,15 @@ impl std::fmt::Debug for Hidden {
     }
 }
 
-/// What people ask of the database, and what they have it do. `retention`: how long published events are to be kept.
+/// Creates an [`AnyAdmin`] for an outbox, without connecting. `retention` is how long published events are kept.
 ///
 /// # Errors
-/// As [`open_admin`](crate::open_admin).
+/// The same as for [`open_admin`](crate::open_admin).
 pub fn admin(location: &Location, retention: Duration) -> Result<AnyAdmin, SourceError> {
     match location.database()? {
-        Database::Memory { .. } => Err(refused("events made in memory leave nothing to look at")),
+        Database::Memory { .. } => {
+            Err(refused("the memory source stores nothing, so it does not support admin commands"))
+        }
         #[cfg(feature = "postgres")]
         Database::Postgres(url) => {
             let listen_url = location.listen_url.as_deref().map(|url| Hidden(location.with_password(url)));
@@ -58,8 +60,8 @@ pub fn admin(location: &Location, retention: Duration) -> Result<AnyAdmin, Sourc
         }
         #[cfg(feature = "sqlite")]
         Database::Sqlite(path) => Ok(AnyAdmin::Sqlite { path, schema: location.schema.clone() }),
-        #[allow(unreachable_patterns)] // all are reachable without the features
-        database => Err(database.missing()),
+        #[allow(unreachable_patterns)] // reachable only when a database feature is disabled
+        database => Err(database.not_built_error()),
     }
 }
 

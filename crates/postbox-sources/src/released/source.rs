@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Any source of this build; [`crate::Databases`] makes them.
+/// The source of one shard, on any database that this build supports. Created by an [`AnyGroup`].
 pub enum AnySource {
-    /// Events made up in memory.
+    /// Synthetic events generated in memory.
     Memory(LogSource<crate::memory::MemoryLog>),
     /// The log on PostgreSQL.
     #[cfg(feature = "postgres")]
@@ -35,7 +35,7 @@ macro_rules! inner {
 
 impl Source for AnySource {
     async fn acquire(&self) -> Result<Duration, SourceError> {
-        // Boxed: it is large on PostgreSQL, and rare.
+        // Boxed, because the PostgreSQL future is large and this call is rare.
         inner!(self, source => Box::pin(source.acquire()).await)
     }
     async fn renew(&self) -> Result<Duration, SourceError> {
@@ -61,27 +61,35 @@ impl Source for AnySource {
     }
 }
 
-/// Any stream's group of this build; made by [`crate::Databases::stream`].
+/// A stream's group of relays, on any database that this build supports. Created by [`crate::Databases::stream`].
 pub enum AnyGroup {
-    /// One shard, which whoever has its lease serves: events made up in memory, and SQLite.
+    /// A stream with a single shard, served by the lease holder. Used by the memory and SQLite sources.
     Undivided(SourceConfig, Arc<Hands>),
-    /// Shards, shared by the relays that live.
+    /// A PostgreSQL stream, whose shards are balanced among the live relays.
     #[cfg(feature = "postgres")]
     Postgres(Box<crate::postgres::PostgresGroup>, SourceConfig, Arc<Hands>),
 }
 
 impl AnyGroup {
-    pub(crate) fn limited_source(&self, shard: u16, shards: u16, hand: ClaimLimit, event_bytes_max: i64) -> AnySource {
+    pub(crate) fn limited_source(
+        &self,
+        shard: u16,
+        shards: u16,
+        in_flight_limit: ClaimLimit,
+        event_bytes_max: i64,
+    ) -> AnySource {
         match self {
-            AnyGroup::Undivided(config, hands) => undivided(config, hand, hands.clone(), event_bytes_max),
+            AnyGroup::Undivided(config, in_flight) => {
+                unsharded_source(config, in_flight_limit, in_flight.clone(), event_bytes_max)
+            }
             #[cfg(feature = "postgres")]
-            AnyGroup::Postgres(group, config, hands) => {
-                let log = group.log(shard, shards, hand.events_max).limited(event_bytes_max);
+            AnyGroup::Postgres(group, config, in_flight) => {
+                let log = group.log(shard, shards, in_flight_limit.events_max).limited(event_bytes_max);
                 AnySource::Postgres(Box::new(
                     LogSource::new(log, config.policy)
                         .with_letters(config.letters)
-                        .for_hand(hand)
-                        .beside(hands.clone()),
+                        .for_hand(in_flight_limit)
+                        .beside(in_flight.clone()),
                 ))
             }
         }
@@ -104,8 +112,8 @@ impl Group for AnyGroup {
         }
     }
 
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
-        self.limited_source(shard, shards, hand, UNLIMITED)
+    fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
+        self.limited_source(shard, shards, in_flight_limit, UNLIMITED)
     }
 
     async fn leave(&self) {
@@ -113,7 +121,7 @@ impl Group for AnyGroup {
             #[cfg(feature = "sqlite")]
             AnyGroup::Undivided(config, _) if config.halts => {
                 if let Some(path) = config.location.sqlite_path() {
-                    // Untold, it counts as dead in a while.
+                    // If this fails, the heartbeat expires on its own.
                     let _ = crate::sqlite::admin::clear_heartbeat(&path, &config.location.schema, &config.stream).await;
                 }
             }
@@ -124,8 +132,13 @@ impl Group for AnyGroup {
     }
 }
 
-/// The source of a stream that is not divided.
-fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>, event_bytes_max: i64) -> AnySource {
+/// Creates the source of a memory or SQLite stream.
+fn unsharded_source(
+    config: &SourceConfig,
+    in_flight_limit: ClaimLimit,
+    in_flight: Arc<Hands>,
+    event_bytes_max: i64,
+) -> AnySource {
     match config.location.database() {
         #[cfg(feature = "sqlite")]
         Ok(Database::Sqlite(path)) => {
@@ -146,25 +159,25 @@ fn undivided(config: &SourceConfig, hand: ClaimLimit, hands: Arc<Hands>, event_b
             AnySource::Sqlite(
                 LogSource::new(crate::sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
                     .with_letters(config.letters)
-                    .for_hand(hand)
-                    .beside(hands),
+                    .for_hand(in_flight_limit)
+                    .beside(in_flight),
             )
         }
-        Ok(Database::Memory { events }) => {
-            AnySource::Memory(LogSource::new(crate::memory::MemoryLog::new(events), config.policy).for_hand(hand))
-        }
-        _ => unreachable!("the URL was looked at, and is neither"),
+        Ok(Database::Memory { events }) => AnySource::Memory(
+            LogSource::new(crate::memory::MemoryLog::new(events), config.policy).for_hand(in_flight_limit),
+        ),
+        _ => unreachable!("an unsharded stream has a validated memory or SQLite URL"),
     }
 }
 
-/// A stream whose sources do not fetch oversized events; made by [`AnyGroup::with_event_bytes_max`].
+/// A stream whose sources do not fetch oversized events. Created by [`AnyGroup::with_event_bytes_max`].
 pub struct SizeLimited {
     group: AnyGroup,
     bytes_max: i64,
 }
 
 impl AnyGroup {
-    /// Makes every event dead whose payload, headers and names together exceed `bytes`.
+    /// Sets a size limit. An event becomes dead if its payload, headers and names together exceed `bytes`.
     pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
         SizeLimited { group: self, bytes_max: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
     }
@@ -177,8 +190,8 @@ impl Group for SizeLimited {
         self.group.look().await
     }
 
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> AnySource {
-        self.group.limited_source(shard, shards, hand, self.bytes_max)
+    fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
+        self.group.limited_source(shard, shards, in_flight_limit, self.bytes_max)
     }
 
     async fn leave(&self) {

@@ -1,5 +1,7 @@
-//! From PostgreSQL's errors to the engine's: what to do about it, and what an operator can do. A message names the
-//! statement's purpose, the server's words and the SQLSTATE; never a parameter, a row's content or a password.
+//! Converts PostgreSQL's errors into `SourceError`s, whose kind tells the engine whether an operator is needed.
+//!
+//! A message contains the failed action, the server's message, the SQLSTATE and a hint. It never contains a parameter,
+//! row data or a password.
 
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::error::Error as _;
@@ -7,17 +9,17 @@ use std::future::Future;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
-/// How long one statement may take before the connection counts as lost. Longer than the longest that is sound (a
-/// walk over a bulk writer's uncommitted rows), since TCP's own time-outs notice a dead peer earlier.
+/// How long a statement may run before its connection is considered lost. This exceeds the slowest legitimate
+/// statement, a scan over a bulk writer's uncommitted rows. TCP timeouts detect a dead peer sooner.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The code that a read raises after the definition of the outbox has changed. Plain SQL cannot choose a SQLSTATE, so the
-/// statement casts this token to a number, and the server quotes it in the error, in every locale.
+/// The code that a read raises after the definition of the outbox has changed. Plain SQL cannot choose a SQLSTATE, so
+/// the statement casts this token to a number, and the server quotes it in the error, in every locale.
 pub(crate) const LAYOUT_CHANGED: &str = "postbox_outbox_layout_changed";
 
-/// What a pooler does that gives a client another of the server's sessions for each transaction.
-pub(crate) const POOLER_HINT: &str = "a pooler in transaction mode stands between (PgBouncer: pool_mode = transaction). \
-     Give source.url, and source.listen_url if it is set, a pool in session mode or the server's own address; one of the two alone does not do";
+/// The hint for a pooler that assigns a different server session to each transaction.
+pub(crate) const POOLER_HINT: &str = "a pooler in transaction mode (PgBouncer: pool_mode = transaction) is not supported. Point both source.url and \
+ source.listen_url, if set, to a pool in session mode or directly to the server";
 
 pub(crate) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
@@ -27,30 +29,31 @@ pub(crate) fn unavailable(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Unavailable, message)
 }
 
-/// `doing` completes "PostgreSQL: could not ..".
-pub(crate) fn failed(doing: &str, error: tokio_postgres::Error) -> SourceError {
+/// Classifies a driver error and adds a hint. `action` completes "PostgreSQL: could not ...".
+pub(crate) fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
     let (kind, message) = match error.as_db_error() {
-        Some(db) => by_state(doing, db.code(), db.message()),
-        None if distrusted(&error) => (
+        Some(db) => classify(action, db.code(), db.message()),
+        None if is_certificate_error(&error) => (
             SourceErrorKind::Refused,
             format!(
-                "PostgreSQL: could not {doing}: {}. Name the authority by sslrootcert=FILE and the host as its certificate does; \
-                 sslmode=verify-ca leaves the host's name out, sslmode=require checks nothing",
+                "PostgreSQL: could not {action}: {}; hint: set sslrootcert=FILE to the CA certificate, and use the \
+                 host name in the server's certificate (sslmode=verify-ca skips the host name check, \
+                 sslmode=require skips all checks)",
                 chain(&error)
             ),
         ),
-        None => (SourceErrorKind::Unavailable, format!("PostgreSQL: could not {doing}: {}", chain(&error))),
+        None => (SourceErrorKind::Unavailable, format!("PostgreSQL: could not {action}: {}", chain(&error))),
     };
     SourceError::new(kind, message).caused_by(error)
 }
 
-/// The same for what a server answered where tokio-postgres does not read.
-pub(crate) fn answered(doing: &str, code: &str, message: &str) -> SourceError {
-    let (kind, message) = by_state(doing, &SqlState::from_code(code), message);
+/// Like [`failed`], for an error response that `wire` received.
+pub(crate) fn server_error(action: &str, code: &str, message: &str) -> SourceError {
+    let (kind, message) = classify(action, &SqlState::from_code(code), message);
     SourceError::new(kind, message)
 }
 
-/// The SQLSTATE behind an error that [`failed`] made.
+/// Returns the SQLSTATE of an error created by [`failed`].
 pub(crate) fn sqlstate(error: &SourceError) -> Option<&SqlState> {
     error.source.as_ref()?.downcast_ref::<tokio_postgres::Error>()?.code()
 }
@@ -64,88 +67,89 @@ fn chain(error: &tokio_postgres::Error) -> String {
     causes(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// The server showed a certificate that is not to be trusted.
-fn distrusted(error: &tokio_postgres::Error) -> bool {
+/// Whether the server's certificate failed verification.
+fn is_certificate_error(error: &tokio_postgres::Error) -> bool {
     causes(error).any(|cause| {
         let inner = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         inner.is_some_and(|e| matches!(e.downcast_ref(), Some(rustls::Error::InvalidCertificate(_))))
     })
 }
 
-fn by_state(doing: &str, code: &SqlState, message: &str) -> (SourceErrorKind, String) {
-    let plain = format!("PostgreSQL: could not {doing}: {message} (SQLSTATE {})", code.code());
-    let remedy = match code {
+fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, String) {
+    let problem = format!("PostgreSQL: could not {action}: {message} (SQLSTATE {})", code.code());
+    let hint = match code {
         c if *c == SqlState::UNDEFINED_TABLE
             || *c == SqlState::UNDEFINED_COLUMN
             || *c == SqlState::UNDEFINED_FUNCTION
             || *c == SqlState::INVALID_SCHEMA_NAME =>
         {
-            "postbox's tables are missing or were altered; hint: `postbox repair` recreates what was dropped"
+            "postbox's tables are missing or were altered; `postbox repair` recreates dropped objects"
         }
         c if *c == SqlState::INSUFFICIENT_PRIVILEGE => {
-            "the relay's role lacks a right or is subject to row-level security; `postbox migrate --print --roles WRITER,RELAY` prints the grants that it needs"
+            "the relay's role lacks a privilege or is subject to row-level security; `postbox migrate --print \
+             --roles WRITER,RELAY` prints the required grants"
         }
         c if *c == SqlState::INVALID_PASSWORD || *c == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
-            "check user, password and pg_hba.conf, and whether the role may log in"
+            "check the user, the password and pg_hba.conf, and that the role has LOGIN"
         }
         c if *c == SqlState::INVALID_SQL_STATEMENT_NAME || *c == SqlState::DUPLICATE_PSTATEMENT => {
-            return (SourceErrorKind::Refused, format!("{plain}: another's session answered, as where {POOLER_HINT}"));
+            return (SourceErrorKind::Refused, format!("{problem}; hint: {POOLER_HINT}"));
         }
         c if *c == SqlState::INVALID_TEXT_REPRESENTATION && message.contains(LAYOUT_CHANGED) => {
             return (
                 SourceErrorKind::Unavailable,
-                "PostgreSQL: the outbox table may have been altered; the relay verifies it again".into(),
+                "PostgreSQL: the outbox table may have been altered; the relay will verify it again".into(),
             );
         }
         c if *c == SqlState::INVALID_CATALOG_NAME => "create the database, or correct the URL",
         _ => {
-            let remedy = passes(code).map(|remedy| format!(". {remedy}"));
-            return (SourceErrorKind::Unavailable, plain + &remedy.unwrap_or_default());
+            let hint = transient_hint(code).map(|hint| format!("; hint: {hint}"));
+            return (SourceErrorKind::Unavailable, problem + &hint.unwrap_or_default());
         }
     };
-    (SourceErrorKind::Refused, format!("{plain}. {remedy}"))
+    (SourceErrorKind::Refused, format!("{problem}; hint: {hint}"))
 }
 
-/// What mends a trouble of the server as a whole, which is waited out.
-fn passes(code: &SqlState) -> Option<&'static str> {
+/// Returns the hint for a temporary, server-wide error, which the relay retries.
+fn transient_hint(code: &SqlState) -> Option<&'static str> {
     match code {
-        c if *c == SqlState::DISK_FULL => Some(
-            "free some space on the server's disk, which is full; nothing is lost, and the relay goes on by itself",
-        ),
+        c if *c == SqlState::DISK_FULL => {
+            Some("free some space on the server's disk; nothing is lost, and the relay resumes automatically")
+        }
         c if *c == SqlState::TOO_MANY_CONNECTIONS => Some(
-            "end some of the others' connections, or raise max_connections or the CONNECTION LIMIT of the role or the database; \
-             the relay goes on by itself",
+            "close other connections, or raise max_connections or the CONNECTION LIMIT of the role or the \
+             database; the relay resumes automatically",
         ),
-        // A fail-over in progress looks like this, too.
+        // This error also occurs during a failover.
         c if *c == SqlState::READ_ONLY_SQL_TRANSACTION => {
-            Some("the server takes no writes now; `postbox check` says why")
+            Some("the server is read-only; run `postbox check` to see why")
         }
         _ => None,
     }
 }
 
-/// Awaits a statement, but not for ever: a connection whose peer is gone gives no answer.
+/// Awaits a statement for at most `limit`, because a dead peer never responds. See [`failed`] for `action`.
 pub(crate) async fn with_timeout<T>(
     limit: Duration,
-    doing: &str,
+    action: &str,
     statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, SourceError> {
     match tokio::time::timeout(limit, statement).await {
-        Ok(result) => result.map_err(|e| failed(doing, e)),
-        Err(_) => Err(unavailable(format!("PostgreSQL: could not {doing}: no answer within {limit:?}"))),
+        Ok(result) => result.map_err(|e| failed(action, e)),
+        Err(_) => Err(unavailable(format!("PostgreSQL: could not {action}: timed out after {limit:?}"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::answered;
+    use super::server_error;
 
     #[test]
     fn a_statement_of_another_session_names_the_pooler() {
         for code in ["26000", "42P05"] {
-            let error = answered("read events", code, "prepared statement \"poll\"").message;
+            let error = server_error("read events", code, "prepared statement \"poll\"").message;
             assert!(error.contains(code) && error.contains("pool_mode = transaction"), "{error}");
         }
-        assert!(!answered("read events", "57014", "canceled").message.contains("pool_mode"));
+        assert!(!server_error("read events", "57014", "canceled").message.contains("pool_mode"));
     }
 }

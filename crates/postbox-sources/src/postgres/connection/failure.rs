@@ -41,11 +41,12 @@ pub(super) fn with_hint(mut error: SourceError, target: &Target) -> SourceError 
     let failure = ConnectFailure::of(&error, target);
     error.message += match failure {
         ConnectFailure::Rejected => "",
-        ConnectFailure::ReadOnly => ": each server there is a standby, or default_transaction_read_only is on",
+        ConnectFailure::ReadOnly => "; hint: every listed server is a standby or has default_transaction_read_only on",
         ConnectFailure::Tls => {
-            "; if the server has no TLS, turn it on there, or put sslmode=disable into the database URL"
+            "; hint: if the server has no TLS, enable TLS on the server or add sslmode=disable to the database \
+             URL"
         }
-        ConnectFailure::Unreachable => "; is the server running there, and does the database URL name it rightly?",
+        ConnectFailure::Unreachable => "; hint: check that the server is running and that the database URL is correct",
     };
     error
 }

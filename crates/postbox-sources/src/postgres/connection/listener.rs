@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// What wakes one reader.
+/// One reader's subscription to the writers' notifications.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     pub(crate) notified: Arc<Notify>,
@@ -33,20 +33,20 @@ impl Subscription {
         u32::try_from(live).unwrap_or(u32::MAX)
     }
 
-    /// Notifications arrive, so that sleep is safe.
+    /// Whether notifications are being received. A reader may stop polling only while this is true.
     pub(crate) fn is_listening(&self) -> bool {
-        self.listener.on.load(Relaxed)
+        self.listener.listening.load(Relaxed)
     }
 }
 
-/// Between attempts to listen again; polling goes on meanwhile.
-const LISTEN_AGAIN: Duration = Duration::from_secs(5);
+/// The delay before the listener reconnects. Readers poll in the meantime.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// The connection that listens for writers, for all readers of this process. It ends when the last of them is gone; lost, it costs
-/// nothing but sleep.
+/// The `LISTEN` connection that all readers of this process share. It closes when the last subscription is dropped. If
+/// the connection is lost, the readers fall back to polling.
 #[derive(Debug, Default)]
 pub(crate) struct Listener {
-    on: AtomicBool,
+    listening: AtomicBool,
     readers: Mutex<Vec<Weak<Notify>>>,
     task: OnceLock<AbortHandle>,
 }
@@ -54,8 +54,8 @@ pub(crate) struct Listener {
 impl Listener {
     pub(crate) fn start(url: String, channel: String) -> Arc<Listener> {
         let listener = Arc::new(Listener::default());
-        let task = tokio::spawn(listen_on(Arc::downgrade(&listener), url, channel));
-        listener.task.set(task.abort_handle()).expect("it is set once");
+        let task = tokio::spawn(listen_loop(Arc::downgrade(&listener), url, channel));
+        listener.task.set(task.abort_handle()).expect("the task is set only once");
         listener
     }
 
@@ -67,9 +67,9 @@ impl Listener {
         self.readers().retain(|reader| reader.upgrade().map(|reader| reader.notify_one()).is_some());
     }
 
-    fn turn(&self, on: bool) {
-        self.on.store(on, Relaxed);
-        self.wake_all(); // they may be asleep, which is safe no more, or may be soon
+    fn set_listening(&self, listening: bool) {
+        self.listening.store(listening, Relaxed);
+        self.wake_all(); // each reader must decide again whether to poll or to sleep
     }
 }
 
@@ -79,29 +79,30 @@ impl Drop for Listener {
     }
 }
 
-async fn listen_on(listener: Weak<Listener>, url: String, channel: String) {
-    let turn = |on| listener.upgrade().inspect(|listener| listener.turn(on));
+async fn listen_loop(listener: Weak<Listener>, url: String, channel: String) {
+    let set_listening = |listening| listener.upgrade().inspect(|listener| listener.set_listening(listening));
     loop {
         let lost = Arc::new(Notify::new());
-        match begin(&url, &channel, &listener, &lost).await {
+        match connect_and_listen(&url, &channel, &listener, &lost).await {
             Ok(Some(session)) => {
-                turn(true);
+                set_listening(true);
                 lost.notified().await;
                 drop(session);
-                turn(false);
+                set_listening(false);
             }
             Ok(None) => {
-                tracing::debug!("writers may prepare transactions and do not notify; the relay polls");
+                tracing::debug!("writers do not send notifications on this server, polling instead");
                 return;
             }
-            Err(error) => tracing::warn!(%error, "cannot listen; the relay polls"),
+            Err(error) => tracing::warn!(%error, "cannot listen for notifications, polling instead"),
         }
-        tokio::time::sleep(LISTEN_AGAIN).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-/// `None`: writers do not notify here, since NOTIFY bars PREPARE TRANSACTION and this server allows that.
-async fn begin(
+/// Connects and runs `LISTEN`. Returns `None` if writers do not notify. That is the default on a server with prepared
+/// transactions enabled, because a transaction that has run `NOTIFY` cannot be prepared.
+async fn connect_and_listen(
     url: &str,
     channel: &str,
     listener: &Weak<Listener>,
@@ -120,8 +121,10 @@ async fn begin(
     Ok(Some(session))
 }
 
-/// As the trigger on the outbox decides it, for a session with this one's settings.
+/// Whether the outbox's trigger would send notifications for a writer with this session's settings.
 pub(crate) async fn writers_notify(session: &Session) -> Result<bool, SourceError> {
     let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')";
-    Ok(with_timeout(LISTEN_AGAIN, "ask whether writers notify", session.query_one(sql, &[])).await?.get(0))
+    Ok(with_timeout(RECONNECT_DELAY, "check whether writers send notifications", session.query_one(sql, &[]))
+        .await?
+        .get(0))
 }

@@ -1,10 +1,11 @@
-//! Connections: each owned by one role, none from a pool, so that settling never waits behind reading.
-//! A connection is handed out only after its server has shown that it is PostgreSQL 14 or later and no standby.
-//! No error and no log line here ever shows the URL.
+//! Opens, verifies and configures connections. Each has one `Role`, so that settling never waits behind reading.
+//!
+//! The server must be PostgreSQL 14 or later and, except for admin connections, a writable primary. Errors and log
+//! lines never include the URL.
 
 use super::error::{POOLER_HINT, STATEMENT_TIMEOUT, failed, refused, unavailable, with_timeout};
 use super::failure::{ConnectFailure, with_hint};
-use super::target::{Protection, Target};
+use super::target::{Target, TlsMode};
 use super::transport::{Connector, SharedStream};
 use super::wire::Wire;
 use postbox::schema::quote;
@@ -21,31 +22,32 @@ use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Client, Connection, SimpleQueryMessage, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// A server that does not answer a connection attempt within this is tried again later.
+/// The timeout for a whole connection attempt, including TLS and authentication.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for the network's answer from one address: where a machine is gone, nobody refuses.
+/// The default TCP connect timeout per address. A host that is down does not refuse the connection.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(4);
-/// Of several hosts, by their names, the one that took writes last: it is asked first.
-static PRIMARY: Mutex<BTreeMap<String, usize>> = Mutex::new(BTreeMap::new());
-/// When unanswered packets end a connection. Less than the lease, so that a half-open connection costs one tenure at most.
-const UNANSWERED_MAX: Duration = Duration::from_secs(8);
+/// For each list of hosts, the index of the last known primary, which is tried first.
+static LAST_PRIMARY: Mutex<BTreeMap<String, usize>> = Mutex::new(BTreeMap::new());
+/// How long packets may go unacknowledged before the connection is closed. This is shorter than the default lease, so a
+/// half-open connection costs at most one lease term.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What a connection is for; its name in `pg_stat_activity`, after the relay's.
+/// The purpose of a connection, which determines its settings and its name in `pg_stat_activity`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Windows and pages.
+    /// Reads new events.
     Reader,
-    /// The lease and the cursor.
+    /// Writes the lease and the cursor.
     Settler,
-    /// Held events, and who else lives.
+    /// Reads held events and sends membership heartbeats.
     State,
-    /// The keys in trouble, of which there may be millions.
+    /// Loads the keys that have held events. There may be millions.
     Loader,
-    /// What is old goes.
+    /// Removes expired events.
     Retention,
-    /// `LISTEN`.
+    /// Receives notifications.
     Listener,
-    /// The command line.
+    /// Runs admin commands.
     Admin,
 }
 
@@ -64,32 +66,33 @@ impl Role {
     }
 }
 
-/// One connection and the task that drives it; dropping it ends both.
+/// A connection and the task that drives it. Dropping the session closes the connection and aborts the task.
 pub(crate) struct Session {
     pub(crate) client: Client,
     driver: JoinHandle<()>,
     stream: SharedStream,
     /// Process id of the server's session: as announced at startup, then as queried when the session is set up.
     pub(crate) backend_pid: i32,
-    /// The database's encoding may lack characters.
-    narrow: bool,
+    /// Whether the database's encoding cannot represent all of Unicode.
+    limited_encoding: bool,
 }
 
 impl Session {
-    /// Gives the connection to who reads it otherwise.
+    /// Takes the connection over from tokio-postgres, to read rows without allocating.
     pub(crate) async fn into_wire(mut self) -> Result<Wire, SourceError> {
-        // Statements that were dropped are closed in the background: what answers after that has found nothing under way.
-        with_timeout(STATEMENT_TIMEOUT, "end what is under way", self.batch_execute("")).await?;
+        // The driver closes dropped statements in the background. An empty query waits until those requests finish.
+        with_timeout(STATEMENT_TIMEOUT, "finish pending requests", self.batch_execute("")).await?;
         self.driver.abort();
-        let _ = (&mut self.driver).await; // then it holds the stream no more
+        let _ = (&mut self.driver).await; // the task drops its handle to the stream
         let stream = self.stream.clone();
         drop(self);
         stream.into_stream().map(Wire::new).ok_or_else(|| unavailable("PostgreSQL: the connection is in use"))
     }
 
-    /// A text of ours as any database takes it: an error that cannot be stored would stop the settle that it is in.
+    /// Escapes characters that the database may be unable to store. Such a character in an error message would fail the
+    /// whole settle statement.
     pub(crate) fn escape_for_storage<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        let fits = |c: char| c != '\0' && (c.is_ascii() || !self.narrow);
+        let fits = |c: char| c != '\0' && (c.is_ascii() || !self.limited_encoding);
         if text.chars().all(fits) {
             return text.into();
         }
@@ -110,19 +113,20 @@ impl std::ops::Deref for Session {
     }
 }
 
-/// Connects. `on_notice` runs in the driving task for each notification, and once with `None` when the connection ends.
+/// Connects, verifies the server and configures the session. The driver task calls `on_notice` with `Some` for each
+/// notification, and once with `None` when the connection closes.
 ///
 /// # Errors
-/// `Refused` for what only an operator can mend, `Unavailable` for the rest.
+/// `Refused` if an operator must fix the problem, otherwise `Unavailable`.
 pub(crate) async fn connect(
     url: &str,
     role: Role,
     on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> Result<Session, SourceError> {
-    let (mut session, raw) = reach(url, role, on_notice).await?;
-    require_fit(&session, role).await?;
+    let (mut session, sql_ascii) = connect_unchecked(url, role, on_notice).await?;
+    require_supported(&session, role).await?;
     require_dedicated(&session, url, role).await?;
-    session.backend_pid = set_up(&session, role, raw).await?;
+    session.backend_pid = configure(&session, role, sql_ascii).await?;
     Ok(session)
 }
 
@@ -140,19 +144,19 @@ async fn require_dedicated(session: &Session, url: &str, role: Role) -> Result<(
     if own.starts_with(&format!("{} of ", session.backend_pid)) {
         return Ok(());
     }
-    let (second, _) = reach(url, role, |_| ()).await?;
+    let (second, _) = connect_unchecked(url, role, |_| ()).await?;
     let other = first_cell(&second, IDENTITY).await?;
     // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
     for (connection, expected) in [(session, &own), (session, &own), (&second, &other)].repeat(PROBE_ROUNDS) {
         if own == other || first_cell(connection, IDENTITY).await? != *expected {
-            return Err(pooled());
+            return Err(pooler_error());
         }
     }
     Ok(())
 }
 
-/// A connection on which nothing is set yet. True: the database's encoding is SQL_ASCII.
-async fn reach(
+/// Opens a connection without verifying or configuring it. Also returns whether the database's encoding is SQL_ASCII.
+async fn connect_unchecked(
     url: &str,
     role: Role,
     on_notice: impl FnMut(Option<()>) + Send + 'static,
@@ -165,94 +169,96 @@ async fn reach(
     if config.get_connect_timeout().is_none() {
         config.connect_timeout(ADDRESS_TIMEOUT);
     }
-    config.tcp_user_timeout(UNANSWERED_MAX).keepalives(true);
-    config.keepalives_idle(UNANSWERED_MAX / 2).keepalives_interval(Duration::from_secs(2)).keepalives_retries(2);
-    let tls = match target.protection {
-        Protection::Plain => None,
+    config.tcp_user_timeout(TCP_USER_TIMEOUT).keepalives(true);
+    config.keepalives_idle(TCP_USER_TIMEOUT / 2).keepalives_interval(Duration::from_secs(2)).keepalives_retries(2);
+    let tls = match target.tls_mode {
+        TlsMode::Plain => None,
         _ => Some(MakeRustlsConnect::new(target.tls()?)),
     };
-    let (connector, doing) = (Connector::new(tls, &mut target.config), format!("connect to {}", target.places()));
+    let (connector, action) = (Connector::new(tls, &mut target.config), format!("connect to {}", target.endpoints()));
     let unreachable = |error| with_hint(error, &target);
     match target.socket() {
         None => {
-            let connected = match first_host(&target, &connector, &doing).await {
+            let connected = match connect_to_any_host(&target, &connector, &action).await {
                 Err(error)
                     if role == Role::Admin && ConnectFailure::of(&error, &target) == ConnectFailure::ReadOnly =>
                 {
-                    who_would_be_primary(&target, &connector, &doing).await.map_err(|_| error)
+                    connect_read_only(&target, &connector, &action).await.map_err(|_| error)
                 }
                 connected => connected,
             };
             let (client, connection) = connected.map_err(unreachable)?;
-            Ok(drive(client, connection, &connector, on_notice))
+            Ok(spawn_driver(client, connection, &connector, on_notice))
         }
         Some(path) => {
             let stream = UnixStream::connect(path).await;
-            let stream = stream.map_err(|e| unreachable(unavailable(format!("PostgreSQL: could not {doing}: {e}"))))?;
+            let stream =
+                stream.map_err(|e| unreachable(unavailable(format!("PostgreSQL: could not {action}: {e}"))))?;
             let connecting = target.config.connect_raw(stream, connector.clone());
-            let (client, connection) = with_timeout(CONNECT_TIMEOUT, &doing, connecting).await.map_err(unreachable)?;
-            Ok(drive(client, connection, &connector, on_notice))
+            let (client, connection) = with_timeout(CONNECT_TIMEOUT, &action, connecting).await.map_err(unreachable)?;
+            Ok(spawn_driver(client, connection, &connector, on_notice))
         }
     }
 }
 
-/// The first host that takes us, each in its turn.
-async fn first_host(
+/// Tries each host until one accepts the connection, starting with the last known primary.
+async fn connect_to_any_host(
     target: &Target,
     connector: &Connector,
-    doing: &str,
+    action: &str,
 ) -> Result<(Client, Connection<Socket, SharedStream>), SourceError> {
     let hosts = target.hosts();
     if hosts.len() == 1 {
-        return with_timeout(CONNECT_TIMEOUT, doing, hosts[0].connect(connector.clone())).await;
+        return with_timeout(CONNECT_TIMEOUT, action, hosts[0].connect(connector.clone())).await;
     }
-    let primary = || PRIMARY.lock().unwrap_or_else(PoisonError::into_inner);
-    let wanted = target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite;
-    let known = primary().get(doing).copied().filter(|_| wanted);
+    let primary = || LAST_PRIMARY.lock().unwrap_or_else(PoisonError::into_inner);
+    let wants_primary = target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite;
+    let known = primary().get(action).copied().filter(|_| wants_primary);
     let limit = target.config.get_connect_timeout().map_or(CONNECT_TIMEOUT, |time| CONNECT_TIMEOUT.max(*time));
     let standby = |error: &SourceError| ConnectFailure::of(error, target) == ConnectFailure::ReadOnly;
     let mut failed: Option<SourceError> = None;
     for n in known.into_iter().chain((0..hosts.len()).filter(|n| Some(*n) != known)) {
-        match with_timeout(limit, doing, hosts[n].connect(connector.clone())).await {
+        match with_timeout(limit, action, hosts[n].connect(connector.clone())).await {
             Ok(connected) => {
-                primary().insert(doing.into(), n);
+                primary().insert(action.into(), n);
                 return Ok(connected);
             }
-            // That another one is no primary explains less.
+            // Keep the first error, unless it only says that a host is read-only: any other error is more informative.
             Err(error) => failed = failed.filter(|before| !standby(before)).or(Some(error)),
         }
     }
     Err(failed.expect("there is a host"))
 }
 
-/// Where no server takes writes, for who only looks: the first that is no standby, or else the first.
-async fn who_would_be_primary(
+/// The fallback for admin queries when no server accepts writes. Connects to the first host that is not a standby, or
+/// else to the first host.
+async fn connect_read_only(
     target: &Target,
     connector: &Connector,
-    doing: &str,
+    action: &str,
 ) -> Result<(Client, Connection<Socket, SharedStream>), SourceError> {
     let mut hosts = target.hosts();
     for host in &mut hosts {
         host.target_session_attrs(TargetSessionAttrs::Any);
-        let connected = with_timeout(CONNECT_TIMEOUT, doing, host.connect(connector.clone())).await;
+        let connected = with_timeout(CONNECT_TIMEOUT, action, host.connect(connector.clone())).await;
         if let Ok((client, connection)) = connected
             && connection.parameter("in_hot_standby") == Some("off")
         {
             return Ok((client, connection));
         }
     }
-    with_timeout(CONNECT_TIMEOUT, doing, hosts[0].connect(connector.clone())).await
+    with_timeout(CONNECT_TIMEOUT, action, hosts[0].connect(connector.clone())).await
 }
 
-/// Starts the task that drives the connection. True: the database's encoding is SQL_ASCII.
-fn drive<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+/// Spawns the task that drives the connection. Also returns whether the database's encoding is SQL_ASCII.
+fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     client: Client,
     mut connection: Connection<S, SharedStream>,
     connector: &Connector,
     mut on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> (Session, bool) {
     let encoding = connection.parameter("server_encoding").unwrap_or("UTF8");
-    let (raw, narrow) = (encoding == "SQL_ASCII", !matches!(encoding, "SQL_ASCII" | "UTF8"));
+    let (sql_ascii, limited_encoding) = (encoding == "SQL_ASCII", !matches!(encoding, "SQL_ASCII" | "UTF8"));
     let driver = tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
             if matches!(message, AsyncMessage::Notification(_)) {
@@ -261,87 +267,97 @@ fn drive<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
         on_notice(None);
     });
-    let stream = connector.made().expect("a connection has a stream");
+    let stream = connector.take_stream().expect("a connection has a stream");
     let backend_pid = stream.finish_startup().unwrap_or_default();
-    (Session { client, driver, stream, backend_pid, narrow }, raw)
+    (Session { client, driver, stream, backend_pid, limited_encoding }, sql_ascii)
 }
 
-/// Whether nobody can write there now: `standby`, `on` or `off`.
+/// Selects the session's read-only state: `standby`, `on` or `off`.
 pub(crate) const READ_ONLY_SQL: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE pg_catalog.current_setting('transaction_read_only') END";
 
-/// Refuses servers whose snapshots would not say what the log rests on.
-async fn require_fit(session: &Session, role: Role) -> Result<(), SourceError> {
+/// Rejects a server that is read-only, or whose transaction snapshots the cursor cannot rely on.
+async fn require_supported(session: &Session, role: Role) -> Result<(), SourceError> {
     let version = first_cell(session, "SELECT version()").await?;
-    if let Some(why) = unfit(&version) {
+    if let Some(why) = unsupported_reason(&version) {
         return Err(refused(why));
     }
     if role == Role::Admin {
-        return Ok(()); // looking needs no more
+        return Ok(()); // admin queries also work on a read-only server
     }
     match &*first_cell(session, READ_ONLY_SQL).await? {
         "standby" => Err(refused(
-            "this server is a standby: its snapshots list no running transactions, so their events would be skipped. \
-             Connect to the primary (several hosts in the URL with target_session_attrs=read-write find it)",
+            "this server is a standby, whose snapshots omit running transactions, so events would be skipped; \
+             hint: connect to the primary, or list several hosts in the URL with target_session_attrs=read-write",
         )),
-        // Such a session stays so when the database takes writes again, and we would keep it.
+        // Do not keep this session: it would stay read-only after the database accepts writes again.
         "on" => Err(unavailable(
-            "PostgreSQL: sessions are read-only now: default_transaction_read_only is on, and `postbox check` says where; \
-             the relay goes on when it is off",
+            "PostgreSQL: sessions are read-only because default_transaction_read_only is on; hint: `postbox \
+             check` shows where it is set, and the relay resumes once it is off",
         )),
         _ => Ok(()),
     }
 }
 
-/// Sets the session up. Returns its process id.
-async fn set_up(session: &Session, role: Role, raw: bool) -> Result<i32, SourceError> {
-    // A database of encoding SQL_ASCII takes any bytes; asked for UTF-8 it would fail the whole page that they are in.
-    let encoding = if raw { "; SET client_encoding = SQL_ASCII" } else { "" };
-    let patient = if role == Role::Loader { "; SET statement_timeout = '30min'" } else { "" };
+/// Applies the role's settings, and returns the backend's process id.
+async fn configure(session: &Session, role: Role, sql_ascii: bool) -> Result<i32, SourceError> {
+    // A SQL_ASCII database stores arbitrary bytes. With a UTF-8 client, one invalid byte would fail a whole page.
+    let encoding = if sql_ascii { "; SET client_encoding = SQL_ASCII" } else { "" };
+    let long_timeout = if role == Role::Loader { "; SET statement_timeout = '30min'" } else { "" };
     // With row_security off, a query fails where a policy would have hidden rows from the cursor.
-    let settings =
-        format!("{}; SET row_security = off{encoding}{patient}; SELECT pg_catalog.pg_backend_pid()", settings(role));
+    let settings = format!(
+        "{}; SET row_security = off{encoding}{long_timeout}; SELECT pg_catalog.pg_backend_pid()",
+        settings(role)
+    );
     let backend_pid = first_cell(session, &settings).await?;
     if matches!(role, Role::Admin | Role::Loader) {
-        // The statement of a command that was ended keeps its locks no longer, nor that of a relay its snapshot; not every
-        // platform can tell.
+        // Makes the server cancel a killed client's statement, which releases its locks and its snapshot. Errors are
+        // ignored, because not every platform supports this setting.
         let _ = session.batch_execute("SET client_connection_check_interval = '1s'").await;
     }
-    backend_pid.parse().map_err(|_| unavailable("PostgreSQL: the server's answer to pg_backend_pid() is no number"))
+    backend_pid.parse().map_err(|_| unavailable("PostgreSQL: pg_backend_pid() did not return a number"))
 }
 
-/// Refuses a pooler that lends one of the server's sessions to several of ours, or several to one: settings, prepared
-/// statements and LISTEN would be another's. `now`: the process id of `session` as a statement just read it; `other`:
-/// that of a connection that is open beside it. The pool's mode may have changed since `connect`; then what was set up is undone
-/// where it is found: others get that session next.
-pub(crate) async fn require_own_backend(session: &Session, now: i32, other: i32) -> Result<(), SourceError> {
-    if now == session.backend_pid && now != other {
+/// Rejects a pooler that shares or switches server sessions, which would mix up settings, prepared statements and
+/// `LISTEN`. The pool's mode may have changed since `connect` checked it.
+///
+/// `current_pid` is the process id that a statement on `session` just returned, and `other_pid` belongs to another open
+/// connection. On failure, the session's settings are reset, because other clients will use that server session next.
+pub(crate) async fn require_own_backend(
+    session: &Session,
+    current_pid: i32,
+    other_pid: i32,
+) -> Result<(), SourceError> {
+    if current_pid == session.backend_pid && current_pid != other_pid {
         return Ok(());
     }
     let _ = with_timeout(STATEMENT_TIMEOUT, "reset the session", session.batch_execute("RESET ALL")).await;
-    Err(pooled())
+    Err(pooler_error())
 }
 
-fn pooled() -> SourceError {
-    refused(format!("PostgreSQL: connections do not keep sessions of their own: {POOLER_HINT}"))
+fn pooler_error() -> SourceError {
+    refused(format!("PostgreSQL: connections do not have dedicated server sessions; hint: {POOLER_HINT}"))
 }
 
 fn settings(role: Role) -> &'static str {
     match role {
-        // JIT costs 83 ms a poll. Plans made while the table was empty cost 4x, and custom plans plan six bins anew.
-        // A command that falls silent in the middle (a laptop that sleeps) must not keep its locks: relays and writers wait for them. Nor
-        // must a relay that hangs keep its snapshot: no other time-out ends an answer that nobody reads.
+        // JIT adds 83 ms per poll. A plan made for an empty table is four times slower, and a custom plan replans all
+        // six partitions on every execution.
+        //
+        // A stalled command (on a suspended laptop, for example) must release its locks, because relays and writers
+        // wait for them. A hung relay must release its snapshot, and only tcp_user_timeout aborts an unread response.
         Role::Reader | Role::Admin => {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET idle_in_transaction_session_timeout = '10s'; SET tcp_user_timeout = '20s'; \
              SET statement_timeout = '60s'; SET lock_timeout = '10s'; SET bytea_output = hex; SET default_transaction_isolation = 'read committed'"
         }
-        // What it writes can be lost in a crash: who lives, and what retention removed. It must not wait for a standby that is gone.
+        // Heartbeats and retention's deletes can safely be lost in a crash, and must not wait for an unavailable
+        // standby.
         Role::State | Role::Loader | Role::Retention => {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET statement_timeout = '60s'; SET lock_timeout = '10s'; SET bytea_output = hex; SET default_transaction_isolation = 'read committed'; SET synchronous_commit = off; \
              SET tcp_user_timeout = '20s'"
         }
-        // A settle lost in a crash is a duplicate, never a loss.
+        // A settle that is lost in a server crash causes duplicates, but never loses an event.
         Role::Settler => {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET statement_timeout = '10s'; SET synchronous_commit = off; SET default_transaction_isolation = 'read committed'"
@@ -351,17 +367,17 @@ fn settings(role: Role) -> &'static str {
 }
 
 async fn first_cell(session: &Session, sql: &str) -> Result<String, SourceError> {
-    let messages = with_timeout(CONNECT_TIMEOUT, "set the session up", session.simple_query(sql)).await?;
+    let messages = with_timeout(CONNECT_TIMEOUT, "configure the connection", session.simple_query(sql)).await?;
     let cell = messages.iter().find_map(|m| match m {
         SimpleQueryMessage::Row(row) => row.get(0),
         _ => None,
     });
     cell.map(str::to_string)
-        .ok_or_else(|| unavailable("PostgreSQL: the server answers nothing when the session is set up"))
+        .ok_or_else(|| unavailable("PostgreSQL: could not configure the connection: the query returned no value"))
 }
 
-/// Why a server that calls itself so cannot hold the log; `None` for PostgreSQL 14 and later.
-fn unfit(version: &str) -> Option<String> {
+/// Returns why a server with this `version()` string is unsupported, or `None` for PostgreSQL 14 and later.
+fn unsupported_reason(version: &str) -> Option<String> {
     const PROTOCOL_ONLY: [&str; 7] =
         ["CockroachDB", "-YB-", "Redshift", "Materialize", "Greenplum", "Spanner", "CrateDB"];
     let number = version.strip_prefix("PostgreSQL ").and_then(|rest| {
@@ -371,36 +387,36 @@ fn unfit(version: &str) -> Option<String> {
     let name = version.split(" (").next().unwrap_or(version);
     if PROTOCOL_ONLY.iter().any(|other| version.contains(other)) || number.is_none() {
         return Some(format!(
-            "this server is {name}: it speaks PostgreSQL's protocol, but has not its transaction snapshots, on which the log \
-             rests. Use PostgreSQL 14 or later"
+            "unsupported server {name}: it lacks PostgreSQL's transaction snapshots, which postbox requires; \
+             hint: use PostgreSQL 14 or later"
         ));
     }
-    number.filter(|n| *n < 14).map(|_| format!("this server is {name}: the log needs PostgreSQL 14 or later"))
+    number.filter(|n| *n < 14).map(|_| format!("unsupported server {name}; hint: use PostgreSQL 14 or later"))
 }
 
-/// `LISTEN channel` on a connection made for it.
+/// Runs `LISTEN channel`. The session must be dedicated to listening.
 pub(crate) async fn listen(session: &Session, channel: &str) -> Result<(), SourceError> {
     let sql = format!("LISTEN {}", quote(channel));
     tokio::time::timeout(CONNECT_TIMEOUT, session.batch_execute(&sql))
         .await
-        .map_err(|_| unavailable("PostgreSQL: could not listen: no answer"))?
-        .map_err(|e| failed("listen", e))
+        .map_err(|_| unavailable("PostgreSQL: could not listen for notifications: timed out"))?
+        .map_err(|e| failed("listen for notifications", e))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::unfit;
+    use super::unsupported_reason;
 
     #[test]
     fn only_postgresql_14_and_later_will_do() {
         for good in
             ["PostgreSQL 14.23 on x86_64", "PostgreSQL 18.6 (Debian 18.6-1) on x86_64", "PostgreSQL 19beta1 on arm"]
         {
-            assert_eq!(unfit(good), None);
+            assert_eq!(unsupported_reason(good), None);
         }
-        assert!(unfit("PostgreSQL 13.9 on x86_64").unwrap().contains("14 or later"));
-        assert!(unfit("CockroachDB CCL v25.1.0 (x86_64)").unwrap().contains("CockroachDB CCL v25.1.0"));
-        assert!(unfit("PostgreSQL 15.2-YB-2.25.1.0 on x86_64").unwrap().contains("snapshots"));
-        assert!(unfit("PostgreSQL 8.0.2 on i686, Redshift 1.0.48805").is_some());
+        assert!(unsupported_reason("PostgreSQL 13.9 on x86_64").unwrap().contains("14 or later"));
+        assert!(unsupported_reason("CockroachDB CCL v25.1.0 (x86_64)").unwrap().contains("CockroachDB CCL v25.1.0"));
+        assert!(unsupported_reason("PostgreSQL 15.2-YB-2.25.1.0 on x86_64").unwrap().contains("snapshots"));
+        assert!(unsupported_reason("PostgreSQL 8.0.2 on i686, Redshift 1.0.48805").is_some());
     }
 }

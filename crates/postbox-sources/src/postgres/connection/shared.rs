@@ -4,11 +4,12 @@ use super::session::{Role, Session, connect};
 use postbox_engine::SourceError;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// A connection for many, made anew when it is lost.
+/// Opens a connection on first use, and again after the connection is closed or discarded.
 pub(crate) struct SharedSession {
     role: Role,
     session: tokio::sync::Mutex<Weak<Session>>,
-    /// The look who else lives goes on without a lease; retention ends with the last one, and its connection with it.
+    /// Keeps the connection open between uses, because heartbeats continue without a lease. The retention connection is
+    /// not pinned, so it closes with the last lease.
     pinned: Mutex<Option<Arc<Session>>>,
 }
 
@@ -28,7 +29,7 @@ impl SharedSession {
         Ok(session)
     }
 
-    /// The next who asks gets another one, unless that has happened.
+    /// Makes the next `get` open a new connection, unless `session` has already been replaced.
     pub(crate) async fn discard(&self, session: &Arc<Session>) {
         let mut shared = self.session.lock().await;
         if shared.ptr_eq(&Arc::downgrade(session)) {

@@ -1,6 +1,7 @@
-//! The database URL as libpq writes it, and TLS as it asks for it. Verified in full unless the URL says otherwise, and
-//! never a quiet step down to plain text: `allow` and `prefer` are refused by name. No error shows more of the URL
-//! than host and port.
+//! Parses a libpq connection string into the driver's configuration and the TLS settings, which `session` uses.
+//!
+//! A remote host defaults to `sslmode=verify-full`. `allow` and `prefer` are rejected, because they can silently fall
+//! back to plain text. Errors never include the URL, which may contain a password.
 
 use super::conninfo::ConnInfo;
 use super::error::refused;
@@ -19,49 +20,51 @@ use std::sync::Arc;
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-/// How a connection is protected.
+/// The effective `sslmode` of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protection {
+pub(crate) enum TlsMode {
     Plain,
-    /// Encrypted, to whomever answers.
+    /// Encrypts without verifying the server's certificate.
     Require,
-    /// The certificate's chain is checked, its name is not.
+    /// Verifies the certificate chain, but not the host name.
     VerifyCa,
     VerifyFull,
 }
 
-/// Where to connect to and how, read from a URL or a key/value string.
+/// The connection settings, parsed from a URL or a key/value string.
 pub(crate) struct Target {
     pub(crate) config: Config,
-    pub(crate) protection: Protection,
-    root: Option<String>,
+    pub(crate) tls_mode: TlsMode,
+    root_cert: Option<String>,
 }
 
 impl Target {
     /// # Errors
-    /// `Refused` when the URL cannot be read. The message never holds a part of it but the names of options.
+    /// `Refused` if the URL is invalid or its password file cannot be read. The message never contains the password.
     pub(crate) fn parse(url: &str) -> Result<Target, SourceError> {
         let unreadable = || {
             refused(
-                "the database URL cannot be read; it is postgres://USER:PASSWORD@HOST:PORT/DATABASE, and characters such as \
-                 @ : / % in the password must be percent-encoded",
+                "invalid database URL; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE, with characters \
+                 such as @ : / % in the password percent-encoded",
             )
         };
         let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
         // The driver knows neither `verify-full`, nor `sslrootcert`, nor a password file.
-        let (mode, root, password_file) = (info.take("sslmode"), info.take("sslrootcert"), info.take("password_file"));
+        let (mode, root_cert, password_file) =
+            (info.take("sslmode"), info.take("sslrootcert"), info.take("password_file"));
         let password = info.take_bytes("password");
         let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
-            // Names an option, which is no part of a password unless that has an @ in it.
-            Some(option) if url.contains("://") && url.matches('@').count() <= 1 => {
-                refused(format!("the database URL: {option}; it is postgres://USER:PASSWORD@HOST:PORT/DATABASE"))
-            }
+            // The driver's error quotes an option name, which could be part of a password that has an unencoded @.
+            Some(option) if url.contains("://") && url.matches('@').count() <= 1 => refused(format!(
+                "invalid database URL: {option}; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE"
+            )),
             _ => unreadable(),
         })?;
         password.map(|password| config.password(password));
         if let Some(file) = password_file {
             let password = std::fs::read_to_string(&file);
-            let password = password.map_err(|e| refused(format!("the database's password file {file}: {e}")))?;
+            let password =
+                password.map_err(|e| refused(format!("cannot read the database password file {file}: {e}")))?;
             config.password(password.trim_end_matches(['\r', '\n']));
         }
         let addresses = config.get_hostaddrs().to_vec();
@@ -74,41 +77,42 @@ impl Target {
         let (hosts, ports) = (config.get_hosts().len(), config.get_ports().len());
         if !addresses.is_empty() && addresses.len() != hosts {
             return Err(refused(format!(
-                "the database URL names {hosts} hosts and {} addresses for them",
+                "the database URL has {hosts} hosts and {} addresses; hint: give one hostaddr per host",
                 addresses.len()
             )));
         }
         if ports > 1 && ports != hosts {
             return Err(refused(format!(
-                "the database URL names {hosts} hosts and {ports} ports: name one for each, or one for all"
+                "the database URL has {hosts} hosts and {ports} ports; hint: give one port per host, or one for \
+                 all"
             )));
         }
         let local = config.get_hosts().iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback);
-        let protection = match mode.as_deref() {
-            None if local => Protection::Plain,
-            None | Some("verify-full") => Protection::VerifyFull,
-            Some("disable") => Protection::Plain,
-            Some("require") if root.is_none() => Protection::Require,
-            Some("require" | "verify-ca") => Protection::VerifyCa, // as libpq does where a root is given
+        let tls_mode = match mode.as_deref() {
+            None if local => TlsMode::Plain,
+            None | Some("verify-full") => TlsMode::VerifyFull,
+            Some("disable") => TlsMode::Plain,
+            Some("require") if root_cert.is_none() => TlsMode::Require,
+            Some("require" | "verify-ca") => TlsMode::VerifyCa, // as in libpq when sslrootcert is set
             Some("allow" | "prefer") => {
                 return Err(refused(
-                    "sslmode=allow and sslmode=prefer may fall back to plain text and are not taken; \
-                     use verify-full, verify-ca, require, or disable",
+                    "sslmode=allow and sslmode=prefer are not supported, because they can fall back to plain \
+                     text; hint: use verify-full, verify-ca, require or disable",
                 ));
             }
-            Some(_) => return Err(refused("sslmode is one of verify-full, verify-ca, require, disable")),
+            Some(_) => return Err(refused("invalid sslmode; hint: use verify-full, verify-ca, require or disable")),
         };
-        config.ssl_mode(if protection == Protection::Plain { SslMode::Disable } else { SslMode::Require });
-        Ok(Target { config, protection, root })
+        config.ssl_mode(if tls_mode == TlsMode::Plain { SslMode::Disable } else { SslMode::Require });
+        Ok(Target { config, tls_mode, root_cert })
     }
 
     /// # Errors
-    /// `Refused` when a file that the URL names cannot be used.
+    /// `Refused` if the `sslrootcert` file cannot be used.
     pub(crate) fn check(&self) -> Result<(), SourceError> {
-        if self.root.is_some() && self.protection != Protection::Plain { self.roots().map(drop) } else { Ok(()) }
+        if self.root_cert.is_some() && self.tls_mode != TlsMode::Plain { self.roots().map(drop) } else { Ok(()) }
     }
 
-    /// The configuration of each host alone.
+    /// Returns a separate configuration for each host.
     pub(crate) fn hosts(&self) -> Vec<Config> {
         let all = &self.config;
         let one = |n: usize| {
@@ -121,7 +125,7 @@ impl Target {
             match &all.get_hosts()[n] {
                 Host::Tcp(name) => one.host(name),
                 #[cfg(unix)]
-                Host::Unix(folder) => one.host_path(folder),
+                Host::Unix(directory) => one.host_path(directory),
             };
             all.get_hostaddrs().get(n).map(|address| one.hostaddr(*address));
             all.get_ports().get(n).or(all.get_ports().first()).map(|port| one.port(*port));
@@ -138,44 +142,44 @@ impl Target {
         (0..all.get_hosts().len()).map(one).collect()
     }
 
-    /// The socket's file, where the host is a folder with one.
+    /// The path of the Unix socket, if the only host is a socket directory.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
         let port = self.config.get_ports().first().unwrap_or(&5432);
         match self.config.get_hosts() {
-            [Host::Unix(folder)] => Some(folder.join(format!(".s.PGSQL.{port}"))),
+            [Host::Unix(directory)] => Some(directory.join(format!(".s.PGSQL.{port}"))),
             _ => None,
         }
     }
 
-    /// The hosts and ports, for people.
-    pub(crate) fn places(&self) -> String {
+    /// Formats the hosts and ports for messages.
+    pub(crate) fn endpoints(&self) -> String {
         let ports = self.config.get_ports();
-        let place = |(n, host): (usize, &Host)| {
+        let endpoint = |(n, host): (usize, &Host)| {
             let port = ports.get(n).or(ports.first()).unwrap_or(&5432);
             match host {
                 Host::Tcp(name) => format!("{name}:{port}"),
-                Host::Unix(folder) => format!("{} (port {port})", folder.display()),
+                Host::Unix(directory) => format!("{} (port {port})", directory.display()),
             }
         };
-        self.config.get_hosts().iter().enumerate().map(place).collect::<Vec<_>>().join(", ")
+        self.config.get_hosts().iter().enumerate().map(endpoint).collect::<Vec<_>>().join(", ")
     }
 
-    /// The TLS settings; the provider is ring, whatever the process has installed.
+    /// Builds the TLS settings. They always use ring, regardless of the process's default crypto provider.
     pub(crate) fn tls(&self) -> Result<ClientConfig, SourceError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
-            .expect("ring speaks TLS 1.2 and 1.3");
-        if self.protection == Protection::Require {
-            let verifier = Arc::new(Lenient { provider, chain: None });
+            .expect("ring supports TLS 1.2 and 1.3");
+        if self.tls_mode == TlsMode::Require {
+            let verifier = Arc::new(AnyHostVerifier { provider, chain: None });
             return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
         }
         let roots = Arc::new(self.roots()?);
-        if self.protection == Protection::VerifyCa {
+        if self.tls_mode == TlsMode::VerifyCa {
             let chain = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
                 .build()
                 .map_err(|e| refused(format!("sslrootcert: {e}")))?;
-            let verifier = Arc::new(Lenient { provider, chain: Some(chain) });
+            let verifier = Arc::new(AnyHostVerifier { provider, chain: Some(chain) });
             return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
         }
         Ok(builder.with_root_certificates(roots).with_no_client_auth())
@@ -183,18 +187,16 @@ impl Target {
 
     fn roots(&self) -> Result<RootCertStore, SourceError> {
         let mut roots = RootCertStore::empty();
-        if let Some(path) = self.root.as_deref().filter(|r| *r != "system") {
+        if let Some(path) = self.root_cert.as_deref().filter(|r| *r != "system") {
             let unreadable = |e: &dyn std::fmt::Display| refused(format!("sslrootcert {path}: {e}"));
             for certificate in CertificateDer::pem_file_iter(path).map_err(|e| unreadable(&e))? {
                 roots.add(certificate.map_err(|e| unreadable(&e))?).map_err(|e| unreadable(&e))?;
             }
-        } else if self.protection != Protection::Plain {
+        } else if self.tls_mode != TlsMode::Plain {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        if roots.is_empty() && self.protection != Protection::Plain {
-            return Err(refused(
-                "no certificate authority is known to check the database's certificate with; name one by sslrootcert=FILE",
-            ));
+        if roots.is_empty() && self.tls_mode != TlsMode::Plain {
+            return Err(refused("no CA certificates found to verify the database server; hint: set sslrootcert=FILE"));
         }
         Ok(roots)
     }
@@ -210,24 +212,25 @@ fn is_local(host: &Host) -> bool {
     }
 }
 
-/// Checks signatures always, the chain where there is one to check against, and the host's name never.
+/// The verifier for `sslmode=require` and `verify-ca`. Checks handshake signatures, and the certificate chain if
+/// `chain` is set. Never checks the host name.
 #[derive(Debug)]
-struct Lenient {
+struct AnyHostVerifier {
     provider: Arc<CryptoProvider>,
     chain: Option<Arc<WebPkiServerVerifier>>,
 }
 
-impl ServerCertVerifier for Lenient {
+impl ServerCertVerifier for AnyHostVerifier {
     fn verify_server_cert(
         &self,
-        end: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        match chain.verify_server_cert(end, between, name, ocsp, now) {
+        match chain.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),
@@ -257,29 +260,29 @@ impl ServerCertVerifier for Lenient {
     }
 }
 
-/// Servers and database of a URL, whoever connects.
+/// Returns the hosts, ports and database name of a URL, which identify the database regardless of the credentials.
 pub(crate) fn place(url: &str) -> Option<String> {
     let target = Target::parse(url).ok()?;
     let database = target.config.get_dbname().or(target.config.get_user()).unwrap_or_default();
-    Some(format!("{}/{database}", target.places()))
+    Some(format!("{}/{database}", target.endpoints()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn protection(url: &str) -> Protection {
-        Target::parse(url).map(|t| t.protection).unwrap()
+    fn tls_mode(url: &str) -> TlsMode {
+        Target::parse(url).map(|t| t.tls_mode).unwrap()
     }
 
     #[test]
     fn case_t1_tls_is_verified_in_full_unless_the_url_says_otherwise() {
-        assert_eq!(protection("postgres://u@db.example.org/shop"), Protection::VerifyFull);
-        assert_eq!(protection("host=db.example.org user=u sslmode=require"), Protection::Require);
-        assert_eq!(protection("postgres://u@db/shop?sslmode=require&sslrootcert=%2Fca.pem"), Protection::VerifyCa);
-        assert_eq!(protection("postgres://u@db/shop?sslmode=disable"), Protection::Plain);
-        assert_eq!(protection("postgres://u@127.0.0.1:5433/shop"), Protection::Plain);
-        assert_eq!(protection("postgres://u@127.0.0.1/shop?sslmode=verify-full"), Protection::VerifyFull);
+        assert_eq!(tls_mode("postgres://u@db.example.org/shop"), TlsMode::VerifyFull);
+        assert_eq!(tls_mode("host=db.example.org user=u sslmode=require"), TlsMode::Require);
+        assert_eq!(tls_mode("postgres://u@db/shop?sslmode=require&sslrootcert=%2Fca.pem"), TlsMode::VerifyCa);
+        assert_eq!(tls_mode("postgres://u@db/shop?sslmode=disable"), TlsMode::Plain);
+        assert_eq!(tls_mode("postgres://u@127.0.0.1:5433/shop"), TlsMode::Plain);
+        assert_eq!(tls_mode("postgres://u@127.0.0.1/shop?sslmode=verify-full"), TlsMode::VerifyFull);
         for mode in ["prefer", "allow"] {
             let error = Target::parse(&format!("postgres://u@127.0.0.1/shop?sslmode={mode}")).err().unwrap();
             assert!(error.message.contains("plain text"), "{error}");
@@ -288,7 +291,7 @@ mod tests {
 
     #[test]
     fn case_t2_a_bad_url_is_explained_without_its_password() {
-        for (url, says) in [
+        for (url, expected) in [
             ("postgres://u:p@ss:/%word@h/d", "percent-encoded"),
             ("postgres://u:p@x?hunter2=1@h/d", "percent-encoded"),
             ("host=h port=x password=hunter2", "percent-encoded"),
@@ -297,7 +300,7 @@ mod tests {
         ] {
             let error = Target::parse(url).err().unwrap();
             assert!(!error.message.contains("hunter2") && !error.message.contains("word@"), "{error}");
-            assert!(error.message.contains(says), "{error}");
+            assert!(error.message.contains(expected), "{error}");
         }
         assert_eq!(
             Target::parse("postgres://u:p%40ss%3A%2F%25word@h/d").unwrap().config.get_password(),

@@ -1,6 +1,8 @@
-//! Under a connection: its stream, plain or TLS. tokio-postgres connects, and reads through a handle that shares the
-//! stream, so that it can be taken over once the connection is set up (see `wire`). It lets nobody but TLS have a stream;
-//! so plain text is, for it, a TLS that is not negotiated and changes nothing.
+//! The byte stream of a connection, plain or TLS. tokio-postgres uses it through a shared handle, so that `wire` can
+//! take over the stream once the connection is set up.
+//!
+//! tokio-postgres exposes the stream only to its TLS connector. A plain connection is therefore configured as direct
+//! TLS, with a connector that passes the bytes through unchanged.
 
 use bytes::BytesMut;
 use postgres_protocol::message::backend::Message;
@@ -19,26 +21,26 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 /// A connection's stream.
 pub(crate) type Stream = Box<dyn TlsStream + Send + Sync + Unpin>;
 
-/// Makes the stream of a connection, and keeps a handle on the last one that it made.
+/// Creates the stream of a connection, and keeps a handle to the most recent stream.
 #[derive(Clone)]
 pub(crate) struct Connector {
     tls: Option<MakeRustlsConnect>,
     host: String,
-    made: Arc<Mutex<Option<SharedStream>>>,
+    last_stream: Arc<Mutex<Option<SharedStream>>>,
 }
 
 impl Connector {
-    /// `tls`: none for plain text. The configuration is set accordingly.
+    /// Pass `None` as `tls` for plain text. `config` is then adjusted so that the driver still calls this connector.
     pub(crate) fn new(tls: Option<MakeRustlsConnect>, config: &mut Config) -> Connector {
         if tls.is_none() {
             config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         }
-        Connector { tls, host: String::new(), made: Arc::default() }
+        Connector { tls, host: String::new(), last_stream: Arc::default() }
     }
 
-    /// The stream of the connection that was made.
-    pub(crate) fn made(&self) -> Option<SharedStream> {
-        lock(&self.made).take()
+    /// Takes the stream of the most recent connection.
+    pub(crate) fn take_stream(&self) -> Option<SharedStream> {
+        lock(&self.last_stream).take()
     }
 }
 
@@ -71,13 +73,13 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> fo
                 }
             };
             let shared = SharedStream(Arc::new(Mutex::new(stream)), Arc::new(Mutex::new(Some(Vec::new()))));
-            *lock(&self.made) = Some(shared.clone());
+            *lock(&self.last_stream) = Some(shared.clone());
             Ok(shared)
         })
     }
 }
 
-/// What tokio-postgres reads from and writes to, and a copy of the server's startup messages.
+/// The stream that tokio-postgres uses, and a copy of the server's startup messages.
 #[derive(Clone)]
 pub(crate) struct SharedStream(Arc<Mutex<Stream>>, Arc<Mutex<Option<Vec<u8>>>>);
 
@@ -92,7 +94,7 @@ impl SharedStream {
         }
     }
 
-    /// The stream itself, if this is the last handle on it.
+    /// Returns the inner stream if this is the last handle to it.
     pub(crate) fn into_stream(self) -> Option<Stream> {
         Arc::into_inner(self.0).map(|stream| stream.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
@@ -127,7 +129,7 @@ impl AsyncWrite for SharedStream {
     }
 }
 
-/// A stream as it is.
+/// Implements `TlsStream` for an unencrypted stream.
 pub(crate) struct Plain<S>(pub(crate) S);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Plain<S> {

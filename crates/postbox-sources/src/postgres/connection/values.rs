@@ -9,7 +9,7 @@ pub(crate) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// A column as it came over the wire.
+/// The undecoded bytes of a column of any type.
 struct Raw<'a>(&'a [u8]);
 
 impl<'a> FromSql<'a> for Raw<'a> {
@@ -21,12 +21,12 @@ impl<'a> FromSql<'a> for Raw<'a> {
     }
 }
 
-/// The columns of a row that tokio-postgres read.
+/// Returns the undecoded columns of a tokio-postgres row.
 pub(crate) fn raw_columns(row: &Row) -> impl Iterator<Item = Option<&[u8]>> {
     (0..row.len()).map(|n| row.get::<_, Option<Raw<'_>>>(n).map(|column| column.0))
 }
 
-/// A text for people, also where the database takes bytes that are none.
+/// Decodes a non-null text column for display. Replaces invalid UTF-8, which a SQL_ASCII database can contain.
 pub(crate) fn lossy_text(row: &Row, column: usize) -> String {
     optional_lossy_text(row, column).expect("the column is not null")
 }
@@ -35,7 +35,7 @@ pub(crate) fn optional_lossy_text(row: &Row, column: usize) -> Option<String> {
     row.get::<_, Option<Raw<'_>>>(column).map(|text| String::from_utf8_lossy(text.0).into_owned())
 }
 
-/// A snapshot, sent as text: the server's own form is that too.
+/// A `pg_snapshot` parameter, sent in the text format in which it was read.
 #[derive(Debug)]
 pub(crate) struct SnapshotText<'a>(pub(crate) &'a str);
 

@@ -1,8 +1,10 @@
-//! The reading connection, once it is connected: its answers are looked at row by row in the buffer in which they
-//! arrived, without an object or an allocation for each. Connecting, TLS and authentication are tokio-postgres's, which
-//! then hands the stream over; here is what remains of PostgreSQL's protocol (version 3) to ask prepared statements.
+//! A minimal client for PostgreSQL's wire protocol (version 3), with which the log reader runs prepared statements.
+//! Rows are borrowed from the receive buffer, so no row needs an allocation.
+//!
+//! tokio-postgres connects, negotiates TLS and authenticates. `Session::into_wire` then hands the stream to this
+//! module.
 
-use super::error::{STATEMENT_TIMEOUT, answered, unavailable};
+use super::error::{STATEMENT_TIMEOUT, server_error, unavailable};
 use super::transport::Stream;
 use bytes::BytesMut;
 use postbox_engine::SourceError;
@@ -13,13 +15,13 @@ use std::io;
 use std::ops::Range;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// What one read takes at most: many rows, so that a read costs little of each. A larger row gets a larger buffer while
-/// it lasts.
-const BUFFER: usize = 128 << 10;
-/// What a server can put into one message.
-const ROW_MAX: usize = 1 << 30;
-/// Tag and length of a message.
-const HEAD: usize = 5;
+/// The size of the receive buffer, chosen so that one read returns many rows. A larger row grows the buffer
+/// temporarily.
+const BUFFER_BYTES: usize = 128 << 10;
+/// PostgreSQL's limit on the size of one message.
+const MESSAGE_BYTES_MAX: usize = 1 << 30;
+/// The size of a message's header: its tag and its length.
+const HEADER_BYTES: usize = 5;
 const TEXT: i16 = 0;
 const BINARY: i16 = 1;
 
@@ -27,40 +29,40 @@ pub(crate) struct Wire {
     stream: Stream,
     out: BytesMut,
     buffer: Vec<u8>,
-    /// What of the buffer is not looked at yet.
+    /// The part of `buffer` that was received but is not parsed yet.
     unread: Range<usize>,
 }
 
 impl Wire {
-    /// Takes over a connection on which nothing is under way.
+    /// Takes over a connection that has no request in progress.
     pub(crate) fn new(stream: Stream) -> Wire {
-        Wire { stream, out: BytesMut::new(), buffer: vec![0; BUFFER], unread: 0..0 }
+        Wire { stream, out: BytesMut::new(), buffer: vec![0; BUFFER_BYTES], unread: 0..0 }
     }
 
     /// Prepares a statement under a name.
     pub(crate) async fn prepare(&mut self, name: &str, sql: &str) -> Result<(), SourceError> {
-        frontend::parse(name, sql, [], &mut self.out).map_err(unsendable)?;
+        frontend::parse(name, sql, [], &mut self.out).map_err(encode_error)?;
         frontend::sync(&mut self.out);
         self.send().await?;
         self.finish().await
     }
 
-    /// Asks a prepared statement; its parameters as text. Several may be asked ahead: the answers come in turn.
+    /// Executes a prepared statement with text parameters. Queries may be pipelined, and responses arrive in order.
     pub(crate) async fn send_query(&mut self, name: &str, parameters: &[&str]) -> Result<(), SourceError> {
         let write = |text: &&str, out: &mut BytesMut| {
             out.extend_from_slice(text.as_bytes());
             Ok(IsNull::No)
         };
         frontend::bind("", name, [TEXT], parameters, write, [BINARY], &mut self.out).map_err(|e| match e {
-            frontend::BindError::Conversion(e) => unsendable(e),
-            frontend::BindError::Serialization(e) => unsendable(e),
+            frontend::BindError::Conversion(e) => encode_error(e),
+            frontend::BindError::Serialization(e) => encode_error(e),
         })?;
-        frontend::execute("", 0, &mut self.out).map_err(unsendable)?;
+        frontend::execute("", 0, &mut self.out).map_err(encode_error)?;
         frontend::sync(&mut self.out);
         self.send().await
     }
 
-    /// The next row of the answer; none at its end. After an error the connection is of no use any more.
+    /// Returns the next row, or `None` at the end of the response. After an error, the connection is unusable.
     pub(crate) async fn row(&mut self) -> Result<Option<Columns<'_>>, SourceError> {
         loop {
             let Some((tag, body)) = self.message() else {
@@ -70,25 +72,25 @@ impl Wire {
             match tag {
                 backend::DATA_ROW_TAG => return Ok(Some(Columns { rest: &self.buffer[body.start + 2..body.end] })),
                 backend::READY_FOR_QUERY_TAG => return Ok(None),
-                backend::ERROR_RESPONSE_TAG => return Err(refusal(&self.buffer[body])),
+                backend::ERROR_RESPONSE_TAG => return Err(parse_error_response(&self.buffer[body])),
                 backend::PARSE_COMPLETE_TAG
                 | backend::BIND_COMPLETE_TAG
                 | backend::COMMAND_COMPLETE_TAG
                 | backend::NOTICE_RESPONSE_TAG
                 | backend::NOTIFICATION_RESPONSE_TAG
                 | backend::PARAMETER_STATUS_TAG => {}
-                other => return Err(unavailable(format!("PostgreSQL: an answer of kind {other} was not expected"))),
+                other => return Err(unavailable(format!("PostgreSQL: unexpected message type {other}"))),
             }
         }
     }
 
-    /// Reads the answer to its end.
+    /// Discards the rest of the current response.
     pub(crate) async fn finish(&mut self) -> Result<(), SourceError> {
         while self.row().await?.is_some() {}
         Ok(())
     }
 
-    /// The one row that a statement returns.
+    /// Executes a statement that returns one row, and decodes the row with `read`.
     pub(crate) async fn query_one<T>(
         &mut self,
         name: &str,
@@ -96,13 +98,14 @@ impl Wire {
         read: impl FnOnce(Columns<'_>) -> T,
     ) -> Result<T, SourceError> {
         self.send_query(name, parameters).await?;
-        let row = self.row().await?.ok_or_else(|| unavailable(format!("PostgreSQL: {name} returned no row")))?;
+        let row =
+            self.row().await?.ok_or_else(|| unavailable(format!("PostgreSQL: statement {name} returned no row")))?;
         let read = read(row);
         self.finish().await?;
         Ok(read)
     }
 
-    /// The next message, if all of it is here.
+    /// Consumes the next message if it is fully buffered, and returns its tag and the range of its body.
     fn message(&mut self) -> Option<(u8, Range<usize>)> {
         let length = self.length()?;
         if self.unread.len() < length {
@@ -110,26 +113,26 @@ impl Wire {
         }
         let start = self.unread.start;
         self.unread.start += length;
-        Some((self.buffer[start], start + HEAD..start + length))
+        Some((self.buffer[start], start + HEADER_BYTES..start + length))
     }
 
-    /// How long the next message is, its head included.
+    /// The length of the next message including its header, or `None` if the header is incomplete.
     fn length(&self) -> Option<usize> {
-        let head = self.buffer[self.unread.clone()].first_chunk::<HEAD>()?;
+        let head = self.buffer[self.unread.clone()].first_chunk::<HEADER_BYTES>()?;
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]);
-        Some(1 + (length as usize).max(HEAD - 1))
+        Some(1 + (length as usize).max(HEADER_BYTES - 1))
     }
 
-    /// Reads more of the answer.
+    /// Makes room for the next message and reads from the stream once.
     async fn fill(&mut self) -> Result<(), SourceError> {
-        let needed = self.length().unwrap_or(HEAD);
-        if needed > ROW_MAX {
-            return Err(unavailable(format!("PostgreSQL: an answer of {needed} bytes cannot be one")));
+        let needed = self.length().unwrap_or(HEADER_BYTES);
+        if needed > MESSAGE_BYTES_MAX {
+            return Err(unavailable(format!("PostgreSQL: invalid message length {needed}")));
         }
         if self.unread.is_empty() {
             self.unread = 0..0;
-            if self.buffer.len() > BUFFER && needed <= BUFFER {
-                self.buffer = vec![0; BUFFER]; // a large row is over
+            if self.buffer.len() > BUFFER_BYTES && needed <= BUFFER_BYTES {
+                self.buffer = vec![0; BUFFER_BYTES]; // shrink after a large row
             }
         } else if self.unread.start + needed > self.buffer.len() {
             self.buffer.copy_within(self.unread.clone(), 0);
@@ -139,7 +142,7 @@ impl Wire {
             self.buffer.resize(needed, 0);
         }
         let read = self.stream.read(&mut self.buffer[self.unread.end..]);
-        match in_time("read events", read).await? {
+        match with_io_timeout("read events", read).await? {
             0 => Err(unavailable("PostgreSQL: could not read events: the server closed the connection")),
             n => {
                 self.unread.end += n;
@@ -150,7 +153,7 @@ impl Wire {
 
     async fn send(&mut self) -> Result<(), SourceError> {
         let (stream, out) = (&mut self.stream, &mut self.out);
-        in_time("ask for events", async {
+        with_io_timeout("query events", async {
             stream.write_all_buf(out).await?;
             stream.flush().await
         })
@@ -158,25 +161,25 @@ impl Wire {
     }
 }
 
-async fn in_time<T>(doing: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, SourceError> {
+async fn with_io_timeout<T>(action: &str, work: impl Future<Output = io::Result<T>>) -> Result<T, SourceError> {
     match tokio::time::timeout(STATEMENT_TIMEOUT, work).await {
-        Ok(done) => done.map_err(|e| unavailable(format!("PostgreSQL: could not {doing}: {e}"))),
-        Err(_) => Err(unavailable(format!("PostgreSQL: could not {doing}: no answer within {STATEMENT_TIMEOUT:?}"))),
+        Ok(done) => done.map_err(|e| unavailable(format!("PostgreSQL: could not {action}: {e}"))),
+        Err(_) => Err(unavailable(format!("PostgreSQL: could not {action}: timed out after {STATEMENT_TIMEOUT:?}"))),
     }
 }
 
-fn unsendable(error: impl std::fmt::Display) -> SourceError {
-    unavailable(format!("PostgreSQL: a statement cannot be sent: {error}"))
+fn encode_error(error: impl std::fmt::Display) -> SourceError {
+    unavailable(format!("PostgreSQL: could not encode a statement: {error}"))
 }
 
-/// What the server says is wrong: its fields are each a letter and a text that ends with a zero, as is their list.
-fn refusal(body: &[u8]) -> SourceError {
+/// Parses an `ErrorResponse`. Each field is a type byte and a NUL-terminated string, and a NUL ends the list.
+fn parse_error_response(body: &[u8]) -> SourceError {
     let field = |kind: u8| {
         let mut fields = body.split(|byte| *byte == 0);
         let text = fields.find(|field| field.first() == Some(&kind)).map(|field| &field[1..]);
         String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
     };
-    answered("read events", &field(b'C'), &field(b'M'))
+    server_error("read events", &field(b'C'), &field(b'M'))
 }
 
 /// The columns of a row from left to right, in binary format.
@@ -187,19 +190,19 @@ pub(crate) struct Columns<'a> {
 
 impl<'a> Columns<'a> {
     /// # Panics
-    /// The statement returns fewer columns, or this one is no bigint.
+    /// If no column is left, or the column is not a bigint.
     pub(crate) fn i64(&mut self) -> Option<i64> {
         self.next().expect("a column").map(|b| i64::from_be_bytes(b.try_into().expect("a bigint has eight bytes")))
     }
     /// # Panics
-    /// The statement returns fewer columns.
+    /// If no column is left, or the column is not UTF-8.
     pub(crate) fn text(&mut self) -> Option<&'a str> {
-        self.next().expect("a column").map(|text| std::str::from_utf8(text).expect("a snapshot is of digits"))
+        self.next().expect("a column").map(|text| std::str::from_utf8(text).expect("snapshots and ids are ASCII"))
     }
 }
 
 impl<'a> Iterator for Columns<'a> {
-    /// `None`: NULL.
+    /// `None` stands for SQL NULL.
     type Item = Option<&'a [u8]>;
 
     fn next(&mut self) -> Option<Option<&'a [u8]>> {
@@ -234,45 +237,45 @@ mod tests {
         message(backend::DATA_ROW_TAG, &body)
     }
     fn wire() -> (Wire, DuplexStream) {
-        let (ours, servers) = tokio::io::duplex(1 << 20);
-        (Wire::new(Box::new(Plain(ours))), servers)
+        let (client, server) = tokio::io::duplex(1 << 20);
+        (Wire::new(Box::new(Plain(client))), server)
     }
-    /// The answer to a statement, in pieces of so many bytes.
-    async fn answer(mut server: DuplexStream, answer: Vec<u8>, piece: usize) {
-        for piece in answer.chunks(piece) {
-            server.write_all(piece).await.unwrap();
+    /// Sends a response in chunks of `chunk_size` bytes.
+    async fn respond(mut server: DuplexStream, response: Vec<u8>, chunk_size: usize) {
+        for chunk in response.chunks(chunk_size) {
+            server.write_all(chunk).await.unwrap();
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test]
     async fn rows_of_any_size_arrive_whole_however_they_are_cut() {
-        let large = vec![7; 3 * BUFFER];
-        for (piece, filler) in [(1, 10), (5, 10), (1000, 5_000), (usize::MAX, 5_000)] {
+        let large = vec![7; 3 * BUFFER_BYTES];
+        for (chunk_size, filler) in [(1, 10), (5, 10), (1000, 5_000), (usize::MAX, 5_000)] {
             let mut all = message(backend::BIND_COMPLETE_TAG, &[]);
             let cells: Vec<Vec<u8>> = (0..40).map(|n| vec![n; n as usize * filler / 10]).collect();
             for cell in &cells {
                 all.extend(message(backend::NOTICE_RESPONSE_TAG, b"\0"));
                 all.extend(row(&[Some(cell), None, Some(&[])]));
             }
-            if piece > 5 {
+            if chunk_size > 5 {
                 all.extend(row(&[Some(&large)]));
                 all.extend(row(&[Some(b"after it")]));
             }
             all.extend(message(backend::COMMAND_COMPLETE_TAG, b"SELECT 1\0"));
             all.extend(message(backend::READY_FOR_QUERY_TAG, b"I"));
             let (mut wire, server) = wire();
-            tokio::spawn(answer(server, all, piece));
+            tokio::spawn(respond(server, all, chunk_size));
             for cell in &cells {
                 let row = wire.row().await.unwrap().unwrap();
                 assert_eq!(row.collect::<Vec<_>>(), [Some(&cell[..]), None, Some(&[])]);
             }
-            if piece > 5 {
+            if chunk_size > 5 {
                 assert_eq!(wire.row().await.unwrap().unwrap().next(), Some(Some(&large[..])));
                 assert_eq!(wire.row().await.unwrap().unwrap().next(), Some(Some(&b"after it"[..])));
             }
             assert!(wire.row().await.unwrap().is_none(), "the answer ends");
-            assert_eq!(wire.buffer.len().max(BUFFER), wire.buffer.len());
+            assert_eq!(wire.buffer.len().max(BUFFER_BYTES), wire.buffer.len());
         }
     }
 
@@ -282,36 +285,36 @@ mod tests {
         server.write_all(&row(&[Some(b"one")])).await.unwrap();
         assert!(wire.row().await.unwrap().is_some());
         let error = wire.finish().await.unwrap_err();
-        assert!(error.message.contains("no answer within 60s"), "{error}");
+        assert!(error.message.contains("timed out after 60s"), "{error}");
     }
 
     #[tokio::test]
     async fn after_a_large_row_the_buffer_is_as_it_was() {
         let (mut wire, server) = wire();
-        let large = vec![7; 3 * BUFFER];
+        let large = vec![7; 3 * BUFFER_BYTES];
         let small = row(&[Some(b"small")]);
-        tokio::spawn(answer(server, [row(&[Some(&large)]), small.clone(), small].concat(), 3 * BUFFER + 11));
+        tokio::spawn(respond(server, [row(&[Some(&large)]), small.clone(), small].concat(), 3 * BUFFER_BYTES + 11));
         for _ in 0..3 {
             wire.row().await.unwrap().unwrap();
         }
-        assert_eq!(wire.buffer.len(), BUFFER);
+        assert_eq!(wire.buffer.len(), BUFFER_BYTES);
     }
 
     #[tokio::test]
     async fn what_is_no_answer_is_an_error() {
         let refused = message(backend::ERROR_RESPONSE_TAG, b"SERROR\0C42P01\0Mrelation \"x\" does not exist\0\0");
-        let refused_why = "relation \"x\" does not exist (SQLSTATE 42P01). postbox's tables are missing";
-        for (said, kind, why) in [
-            (refused, SourceErrorKind::Refused, refused_why),
+        let refused_message = "relation \"x\" does not exist (SQLSTATE 42P01); hint: postbox's tables are missing";
+        for (response, kind, expected) in [
+            (refused, SourceErrorKind::Refused, refused_message),
             (Vec::new(), SourceErrorKind::Unavailable, "closed the connection"),
             (row(&[None])[..6].to_vec(), SourceErrorKind::Unavailable, "closed the connection"),
-            (b"HTTP/1.1 400 Bad Request".to_vec(), SourceErrorKind::Unavailable, "bytes cannot be one"),
-            (message(b'?', b""), SourceErrorKind::Unavailable, "of kind 63 was not expected"),
+            (b"HTTP/1.1 400 Bad Request".to_vec(), SourceErrorKind::Unavailable, "invalid message length"),
+            (message(b'?', b""), SourceErrorKind::Unavailable, "unexpected message type 63"),
         ] {
             let (mut wire, server) = wire();
-            answer(server, said, usize::MAX).await;
+            respond(server, response, usize::MAX).await;
             let error = wire.finish().await.unwrap_err();
-            assert!(error.kind == kind && error.message.contains(why), "{why}: {error}");
+            assert!(error.kind == kind && error.message.contains(expected), "{expected}: {error}");
         }
     }
 }

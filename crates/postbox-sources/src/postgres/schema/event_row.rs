@@ -11,8 +11,8 @@ pub(crate) fn stored_columns(bytes_max: i64) -> String {
     // For text and bytea, octet_length reads only the value's header.
     let plain = "octet_length(aggregate_type)::bigint + octet_length(aggregate_id) + octet_length(event_type) \
                  + octet_length(content_type) + coalesce(octet_length(destination), 0) + coalesce(octet_length(payload_binary), 0)";
-    // JSON has to be decompressed to be measured. Its stored size usually decides: compression gains less than 256 times,
-    // and jsonb is up to six times as long as text.
+    // Measuring JSON requires decompressing it, so a cheap upper bound is checked first. The compression ratio is below
+    // 256, and the text form of jsonb is at most six times its binary size.
     let at_most = "coalesce(pg_column_size(payload), 0) * 256::bigint + pg_column_size(headers) * 1536::bigint";
     let json = format!(
         "CASE WHEN pg_column_size(payload) - 4 > {bytes_max} THEN pg_column_size(payload) - 4 \
@@ -36,11 +36,11 @@ pub(crate) fn sent_columns() -> String {
     )
 }
 
-/// Microseconds from 1970 to 2000, where PostgreSQL's time begins.
+/// Microseconds from the Unix epoch to PostgreSQL's epoch, 2000-01-01.
 const EPOCH_MICROS: i64 = 946_684_800_000_000;
 
-/// The columns of an event, as errors name them.
-const NAMES: [&str; 14] = [
+/// The names of an event's columns, for error messages.
+const COLUMN_NAMES: [&str; 14] = [
     "id",
     "event_id",
     "aggregate_type",
@@ -61,8 +61,8 @@ const NAMES: [&str; 14] = [
 struct Fields<I> {
     columns: I,
     next: usize,
-    /// The first column whose text is no UTF-8.
-    wrong: Option<&'static str>,
+    /// The first column that contains invalid UTF-8.
+    invalid_column: Option<&'static str>,
 }
 
 impl<'a, I: Iterator<Item = Option<&'a [u8]>>> Fields<I> {
@@ -70,20 +70,20 @@ impl<'a, I: Iterator<Item = Option<&'a [u8]>>> Fields<I> {
         self.next += 1;
         self.columns.next().expect("the statement returns an event's columns")
     }
-    /// Text arrives in UTF-8 but from a database of encoding SQL_ASCII, which takes and gives any bytes.
+    /// Decodes a text column. Only a SQL_ASCII database can return invalid UTF-8.
     fn text(&mut self) -> Option<Cow<'a, str>> {
         self.raw().map(|bytes| self.utf8(bytes))
     }
     fn utf8(&mut self, bytes: &'a [u8]) -> Cow<'a, str> {
         std::str::from_utf8(bytes).map_or_else(
             |_| {
-                self.wrong.get_or_insert(NAMES[self.next - 1]);
+                self.invalid_column.get_or_insert(COLUMN_NAMES[self.next - 1]);
                 String::from_utf8_lossy(bytes)
             },
             Cow::Borrowed,
         )
     }
-    /// jsonb, which begins with its version.
+    /// Decodes a jsonb column, skipping its leading version byte.
     fn headers(&mut self) -> Cow<'a, str> {
         let bytes = self.raw().unwrap_or_default();
         self.utf8(bytes.get(1..).unwrap_or_default())
@@ -96,13 +96,14 @@ impl<'a, I: Iterator<Item = Option<&'a [u8]>>> Fields<I> {
     }
 }
 
-/// Copies an event into the page, as the request `replay` sends it, if one does. Returns its id, and until when it is not available.
+/// Copies an event into the page. `replay` identifies the replay that sends the event, or is 0 for the original
+/// delivery. Returns the event's id and, if the event is delayed, its `available_at` in Unix microseconds.
 pub(crate) fn push_event<'a>(
     columns: impl Iterator<Item = Option<&'a [u8]>>,
     replay: i64,
     page: &mut PageBuilder,
 ) -> (i64, Option<i64>) {
-    let mut fields = Fields { columns, next: 0, wrong: None };
+    let mut fields = Fields { columns, next: 0, invalid_column: None };
     let id = fields.i64().expect("id is not null");
     let event_id = fields.raw().and_then(|b| b.try_into().ok()).expect("a uuid has sixteen bytes");
     let (aggregate_type, aggregate_id) = (fields.text().unwrap_or_default(), fields.text().unwrap_or_default());
@@ -116,7 +117,7 @@ pub(crate) fn push_event<'a>(
     let created_at = fields.i64().unwrap_or_default().saturating_add(EPOCH_MICROS);
     let available_at = fields.i64().map(|micros| micros.saturating_add(EPOCH_MICROS));
     let oversize = fields.i64();
-    let undecodable = fields.wrong.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    let undecodable = fields.invalid_column.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
     let unreadable = oversize.map(size_limit::reason).or(undecodable);
     page.push(&EventParts {
         id,

@@ -1,6 +1,7 @@
-//! What the cursor assumes about the definition of the outbox table: partitions, defaults, column types and sequence
-//! settings. A lease term begins by verifying them. Every read then compares a fingerprint of their catalog rows, in the
-//! same statement, so a later change fails the read before the cursor can pass an event.
+//! Verifies the cursor's assumptions about the outbox table: partitions, defaults, column types and sequence settings.
+//!
+//! A lease term begins with this check. Every read then compares a fingerprint of the catalog rows in the same
+//! statement, so a later change fails the read before the cursor can pass an event.
 
 use crate::postgres::connection::error::{LAYOUT_CHANGED, STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::connection::values::literal;
@@ -16,7 +17,7 @@ const COLUMNS: &str = "('txid', 'xid8'), ('id', 'int8'), ('event_id', 'uuid'), (
 
 /// A verified definition.
 pub(crate) struct Layout {
-    /// Of the partitions that are written now.
+    /// The generation of the partitions that receive writes.
     pub(crate) generation: i16,
     /// An `OFFSET` clause that skips no row, and fails once the definition has changed. PostgreSQL evaluates an `OFFSET`
     /// exactly once, also when no partition is left to scan.
@@ -160,7 +161,7 @@ pub(crate) fn guard_missing_sql(schema: &str) -> String {
     )
 }
 
-/// The id sequence's last value; every id that any statement has drawn is at most that.
+/// SQL for the id sequence's last value, which is an upper bound on all ids allocated so far.
 pub(crate) fn sequence_value_sql(schema: &str) -> String {
     format!("(SELECT CASE WHEN is_called THEN last_value ELSE last_value - 1 END FROM {schema}.outbox_id_seq)")
 }

@@ -1,7 +1,8 @@
-//! Brings a schema to the version that this program knows: one transaction, one lock, each step recorded with its
-//! checksum. Run by `postbox migrate`, or by a DBA from the text of [`script`]; both leave the same record.
-//! It never drops anything, and never touches a schema that it does not know. It also writes the configured retention
-//! there, by which the ring of bins turns.
+//! Creates and migrates postbox's tables, and stores the retention that determines how the partitions rotate.
+//!
+//! A migration runs in one transaction under an advisory lock, and records each step with its checksum. It never drops
+//! an object or changes a schema that it does not recognize. A DBA can run the SQL from [`script`] instead of `postbox
+//! migrate`, with the same result.
 
 use super::{objects, partitions};
 use crate::admin::Migrated;
@@ -20,25 +21,26 @@ const OUTBOX: &Part = &POSTGRES[0];
 /// The newest version of the outbox that this program knows. It also runs on every older version.
 pub const NEWEST: i32 = OUTBOX.steps.len() as i32;
 
-/// Waiting behind a long transaction would hold up everyone who comes after; failing does not.
+/// A migration fails after this time, because waiting for a lock blocks every statement that queues behind it.
 const LOCK_TIMEOUT: &str = "10s";
 
 /// 'pbmi' in ASCII: the namespace of the advisory lock that lets one migration run at a time.
 const LOCK_CLASS: i32 = 0x7062_6d69;
 
-/// Applies what is missing of the outbox, and has events kept for `retention`. Safe to repeat, and safe when several start at once.
+/// Applies the outbox's pending migrations and sets its `retention`. Idempotent, and safe to run concurrently.
 ///
 /// # Errors
-/// `Refused`: the schema is newer and incompatible, or has lost tables, a recorded step has another text, the role lacks rights, the
-/// server is no PostgreSQL 14 or later. `Unavailable`: the connection broke or a lock was not to be had; try again.
+/// `Refused` if the schema is newer and incompatible, a table is missing, a checksum differs, the role lacks
+/// privileges, or the server is not PostgreSQL 14 or later. `Unavailable` if the connection was lost or a lock timed
+/// out, in which case the call can be retried.
 pub async fn migrate(client: &mut Client, schema: &str, retention: Duration) -> Result<Migrated, SourceError> {
     install(client, schema, OUTBOX, retention).await
 }
 
-/// The same for one part of the schema. `retention` is that of the outbox, and means nothing to another.
+/// Like [`migrate`], for any one part of the schema. `retention` applies only to the outbox.
 ///
 /// # Errors
-/// As [`migrate`].
+/// The same as for [`migrate`].
 pub async fn install(
     client: &mut Client,
     schema: &str,
@@ -69,14 +71,14 @@ pub async fn install(
     Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: differs && from > 0 })
 }
 
-/// All of a part as SQL, for those who run DDL themselves: `psql -v ON_ERROR_STOP=1`. Safe to run again.
+/// Returns an idempotent SQL script that installs a part. Run it with `psql -v ON_ERROR_STOP=1`.
 ///
 /// # Errors
-/// `Refused`: no such name can be a schema's.
+/// `Refused` if the schema name is invalid.
 pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, SourceError> {
     let (name, version) = (part.name, part.steps.len());
     let mut text = format!(
-        "-- postbox, schema {}: {name}, version {version}. One transaction, safe to run again. Run as the schema's owner-to-be:\n\
+        "-- postbox, schema {}: {name}, version {version}. One transaction, safe to run again. Run as the role that will own the schema:\n\
          --   psql -v ON_ERROR_STOP=1 -f FILE\nBEGIN;\n{}",
         quote(schema),
         prelude_sql(validate_name(schema)?),
@@ -98,10 +100,10 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
     Ok(text + "COMMIT;\n")
 }
 
-/// The version of the outbox in this schema; 0 when there is none.
+/// The version of the outbox in this schema, or 0 if none is installed.
 ///
 /// # Errors
-/// As [`migrate`].
+/// The same as for [`migrate`].
 pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> {
     let failed = |e| failed(e, schema);
     let table = format!("{}.migration", quote(validate_name(schema)?));
@@ -113,7 +115,7 @@ pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> 
     Ok(client.query_typed(&newest, &[]).await.map_err(failed)?[0].get(0))
 }
 
-/// Whether this program can work with the schema as it is; for a relay, which migrates nothing.
+/// Checks that this build can work with the installed schema, without migrating it.
 ///
 /// # Errors
 /// `Refused`, with a hint, when the schema is missing, has other checksums, is newer and incompatible, or is subject to
@@ -121,12 +123,16 @@ pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> 
 pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
     require_all_rows_visible(client, schema).await?;
     if version(client, schema).await? == 0 {
-        return Err(refused(format!("schema {} has no outbox: run `postbox migrate`", quote(schema))));
+        return Err(refused(format!(
+            "schema {}: the outbox does not exist; hint: run `postbox migrate`",
+            quote(schema)
+        )));
     }
     recorded_version(client, schema, OUTBOX).await.map(drop)
 }
 
-/// Our sessions fail on such tables anyway (`row_security = off`). This check names the tables and the fix.
+/// Rejects tables with active row-level security. Queries on them would fail anyway (`row_security = off`), but this
+/// error names the tables and the fix.
 async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), SourceError> {
     let sql = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.relname), quote_ident(current_user) \
                FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = $1 AND c.relrowsecurity \
@@ -140,7 +146,8 @@ async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), S
     )))
 }
 
-/// Everything before the steps. The session's settings must not change what the text means.
+/// SQL that precedes the steps. It overrides session settings that could change their meaning, takes the migration
+/// lock, and creates the schema and the `migration` table.
 pub(crate) fn prelude_sql(schema: &str) -> String {
     let (name, literal) = (quote(schema), literal(schema));
     format!(
@@ -179,7 +186,7 @@ pub(crate) fn record_step_sql(part: &Part, step: &Migration, schema: &str) -> St
     )
 }
 
-/// Of the template, so that it is the same for every schema name.
+/// Hashes the template, so that the checksum does not depend on the schema name.
 fn checksum(step: &Migration) -> String {
     format!("{:016x}", xxh3_64(step.template.as_bytes()))
 }
@@ -208,26 +215,28 @@ pub(crate) async fn verified_version(client: &Client, schema: &str, part: &Part)
     Ok(version)
 }
 
-/// Refuses what cannot be a schema's name, or would end the quoted bodies of our functions.
+/// Rejects a name that is not a valid identifier, or that would terminate a dollar-quoted function body.
 pub(crate) fn validate_name(schema: &str) -> Result<&str, SourceError> {
     let reason = match schema {
         "" => "it is empty",
-        s if s.len() > 63 => "it is longer than 63 bytes, and PostgreSQL would cut it",
-        s if s.contains('\0') => "it holds a zero byte",
-        s if ["$postbox$", "$step$", "$body$", "$name$"].iter().any(|tag| s.contains(tag)) => "it holds a dollar quote",
+        s if s.len() > 63 => "it is longer than 63 bytes, so PostgreSQL would truncate it",
+        s if s.contains('\0') => "it contains a NUL byte",
+        s if ["$postbox$", "$step$", "$body$", "$name$"].iter().any(|tag| s.contains(tag)) => {
+            "it contains a dollar quote"
+        }
         s => return Ok(s),
     };
-    Err(refused(format!("{} cannot be the name of a schema: {reason}. Choose another name", quote(schema))))
+    Err(refused(format!("invalid schema name {}: {reason}; hint: choose another name", quote(schema))))
 }
 
-/// Reading rests on `pg_snapshot` and `xid8`; a server that only speaks the protocol does not have them.
+/// Requires a primary with `pg_snapshot` and `xid8`. Servers that are only wire-compatible lack these types.
 async fn check_server(client: &Client) -> Result<(), SourceError> {
     let sql = "SELECT version(), pg_catalog.to_regtype('pg_catalog.xid8') IS NOT NULL
         AND pg_catalog.to_regtype('pg_catalog.pg_snapshot') IS NOT NULL
         AND pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 140000, pg_catalog.pg_is_in_recovery()";
     let rows = client.simple_query(sql).await.map_err(|e| {
         let refused =
-            refused("this server is not PostgreSQL 14 or later: postbox needs its types xid8 and pg_snapshot");
+            refused("this server is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot");
         if e.as_db_error().is_some() { refused.caused_by(e) } else { failed(e, "") }
     })?;
     let row = rows.iter().find_map(|m| match m {
@@ -238,11 +247,11 @@ async fn check_server(client: &Client) -> Result<(), SourceError> {
     if row.get(1) != Some("t") {
         let name = row.get(0).unwrap_or("this server");
         return Err(refused(format!(
-            "{name} is not PostgreSQL 14 or later: postbox needs its types xid8 and pg_snapshot"
+            "{name} is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot"
         )));
     }
     if row.get(2) == Some("t") {
-        return Err(refused("this server is a standby: connect to the primary"));
+        return Err(refused("this server is a standby; hint: connect to the primary"));
     }
     Ok(())
 }
@@ -254,16 +263,19 @@ fn refused(message: impl Into<String>) -> SourceError {
 fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
     let name = quote(schema);
     let (kind, message) = match e.as_db_error() {
-        None => (SourceErrorKind::Unavailable, "the connection to PostgreSQL broke: try again".to_owned()),
+        None => (SourceErrorKind::Unavailable, "the connection to PostgreSQL was lost; hint: try again".to_owned()),
         Some(db) if *db.code() == SqlState::LOCK_NOT_AVAILABLE => (
             SourceErrorKind::Unavailable,
-            format!("schema {name}: another transaction held a lock for too long, nothing was changed: try again"),
+            format!(
+                "schema {name}: another transaction held a lock for too long, and nothing was changed; hint: try \
+             again"
+            ),
         ),
         Some(db) if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE => (
             SourceErrorKind::Refused,
             format!(
-                "schema {name}: {}. Let its owner run the SQL of `postbox migrate --print`, and grant this role its \
-                 rights with that of `postbox migrate --print --roles WRITER,RELAY`",
+                "schema {name}: {}; hint: as the schema's owner, run the SQL from `postbox migrate --print`, then \
+                 the grants from `postbox migrate --print --roles WRITER,RELAY`",
                 db.message()
             ),
         ),

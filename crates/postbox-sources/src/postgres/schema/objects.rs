@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 /// One statement of a migration, and the object that it belongs to.
 #[derive(Clone)]
 pub(crate) struct Object {
-    /// As in the statement: `TABLE`, `FUNCTION`, ..
+    /// The keyword after `CREATE`, such as `TABLE` or `FUNCTION`.
     kind: &'static str,
     pub(crate) name: &'static str,
     template: &'static str,
@@ -32,7 +32,7 @@ impl Object {
         self.is_definition() && self.kind == "TABLE"
     }
 
-    /// An operator may have dropped an index or a trigger on purpose.
+    /// False for indexes and triggers, which an operator may have dropped on purpose.
     pub(crate) fn is_required(&self) -> bool {
         self.is_definition() && !matches!(self.kind, "INDEX" | "TRIGGER")
     }

@@ -5,26 +5,27 @@ use postbox::schema::quote;
 use std::cmp::Ordering;
 use std::time::Duration;
 
-/// A hundred years: the server's times have an end.
+/// Caps the retention at 100 years, so that timestamps stay within PostgreSQL's range.
 const SECONDS_MAX: u64 = 100 * 365 * 86_400;
 
-/// A retention as the schema has it: whole seconds, since a bin's period is counted in them.
+/// Rounds a retention up to whole seconds, the unit in which the schema computes the rotation period.
 pub(crate) fn retention_seconds(retention: Duration) -> i64 {
     let seconds = retention.as_secs() + u64::from(retention.subsec_nanos() > 0);
-    i64::try_from(seconds.clamp(1, SECONDS_MAX)).expect("a hundred years are few seconds")
+    i64::try_from(seconds.clamp(1, SECONDS_MAX)).expect("100 years in seconds fit in an i64")
 }
 
-/// Reads the retention that the schema was migrated with.
+/// Selects the retention that the schema was migrated with, in seconds.
 pub(crate) fn read_retention_sql(schema: &str) -> String {
     format!("SELECT {}.retention_seconds()", quote(schema))
 }
 
-/// Has the schema keep events for so long, in its present generation of bins. Takes no lock on any table. Rows stay in the
-/// bins where they are; those of the new length fill and empty as before, since `RetentionTask::ripe` asks nothing of a bin's
-/// number or of the clock.
+/// SQL that sets the retention and the rotation period of the current generation of partitions. It locks no table.
+///
+/// Existing rows stay in their partitions. That is safe, because the retention task does not infer from a partition's
+/// number or its place in the rotation whether the partition has expired.
 pub(crate) fn set_retention_sql(schema: &str, retention: Duration) -> String {
     let (name, seconds) = (quote(schema), retention_seconds(retention));
-    let period = (seconds + 3) / 4; // rounded up: of six periods, four must hold the retention
+    let period = (seconds + 3) / 4; // rounded up: four of the six periods must cover the retention
     format!(
         "CREATE OR REPLACE FUNCTION {name}.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE\nRETURN {seconds};\n\
          DO $postbox$ BEGIN\n\
@@ -35,28 +36,30 @@ pub(crate) fn set_retention_sql(schema: &str, retention: Duration) -> String {
     )
 }
 
-/// What is wrong where the schema was migrated with another retention than the configured one.
+/// Returns a warning if the schema was migrated with a retention other than the configured one.
 pub(crate) fn retention_mismatch(installed: i64, configured: Duration) -> Option<String> {
     let configured = retention_seconds(configured);
-    let kept = match installed.cmp(&configured) {
+    let consequence = match installed.cmp(&configured) {
         Ordering::Equal => return None,
         Ordering::Less => {
-            "events stay for the configured time or longer: while writing never pauses, no bin may ever be emptied"
+            "events are kept for at least the configured time, and continuous writes may prevent any partition \
+             from being truncated"
         }
-        Ordering::Greater => "events stay as long as the schema says",
+        Ordering::Greater => "events are kept for the schema's retention",
     };
     Some(format!(
-        "retention: source.retention asks for {configured} s, the schema was migrated with {installed} s; until they agree {kept}"
+        "retention: source.retention is {configured} s, but the schema was migrated with {installed} s; until \
+         they match, {consequence}"
     ))
 }
 
-/// Reads the generation of bins that is written now: six tables each, and one for what is kept.
+/// Selects the generation that receives writes. The outbox has six partitions per generation, plus `outbox_kept`.
 pub(crate) fn generation_sql(schema: &str) -> String {
     let outbox = format!("{}.outbox", quote(schema)).replace('\'', "''");
     format!("SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = '{outbox}'::regclass")
 }
 
-/// Names the bins that retention empties, of this generation and the ones before.
+/// Selects the names of the partitions that retention truncates, in all generations.
 pub(crate) fn names_sql(schema: &str) -> String {
     let table = |name: &str| format!("{}::regclass", literal(&format!("{}.{name}", quote(schema))));
     format!(

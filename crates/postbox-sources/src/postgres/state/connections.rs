@@ -1,6 +1,7 @@
-//! What the relays of one process share on one database: their name there, the connection for held events and membership, that of
-//! retention, whose looks may be slow, and the one that listens. So a stream costs two connections for each shard, and the process three more; and
-//! one more while a shard learns which keys are in trouble.
+//! The connections and the lease owner name that all streams of one process share on one database.
+//!
+//! There are three shared connections: one for held events and membership, one for retention, whose queries may be
+//! slow, and one for `LISTEN`. Each shard adds two of its own, and a temporary third while it loads its held keys.
 
 use super::lease;
 use crate::postgres::connection::listener::{Listener, Subscription};
@@ -14,7 +15,7 @@ pub(crate) struct RelayConnections {
     url: String,
     listen_url: Option<String>,
     schema: String,
-    /// Unlike any other process's, also where two relays have the same name.
+    /// The name under which this process holds leases. A random suffix distinguishes relays with the same name.
     pub(crate) owner: String,
     state_session: SharedSession,
     retention: SharedSession,
@@ -22,7 +23,7 @@ pub(crate) struct RelayConnections {
 }
 
 impl RelayConnections {
-    /// Connects to nothing yet.
+    /// Creates the set without connecting.
     pub(crate) fn new(options: &PostgresOptions) -> Arc<RelayConnections> {
         let random = uuid::Uuid::now_v7().simple().to_string();
         Arc::new(RelayConnections {
@@ -36,7 +37,7 @@ impl RelayConnections {
         })
     }
 
-    /// Whether a stream with these options can share it.
+    /// Whether a stream with these options can share these connections.
     pub(crate) fn matches(&self, options: &PostgresOptions) -> bool {
         self.url == options.url && self.listen_url == options.listen_url && self.schema == options.schema
     }
@@ -46,22 +47,22 @@ impl RelayConnections {
         self.state_session.get(&self.url).await
     }
 
-    /// That one gave no answer: the next who asks gets another.
+    /// Discards an unresponsive state connection, so that the next caller reconnects.
     pub(crate) async fn discard_state_session(&self, state_session: &Arc<Session>) {
         self.state_session.discard(state_session).await;
     }
 
-    /// The connection for held events, or for retention, if it leads to where the lease is.
+    /// Returns the state or retention connection, after verifying that it reaches the server that has the lease.
     pub(crate) async fn verified_session(
         &self,
         role: Role,
-        settler: i32,
+        settler_pid: i32,
         options: &PostgresOptions,
         epoch: i64,
     ) -> Result<Arc<Session>, SourceError> {
         let shared = if role == Role::Retention { &self.retention } else { &self.state_session };
         let session = shared.get(&self.url).await?;
-        match lease::require_same_server(&session, settler, options, &self.owner, epoch).await {
+        match lease::require_same_server(&session, settler_pid, options, &self.owner, epoch).await {
             Ok(()) => Ok(session),
             Err(error) => {
                 shared.discard(&session).await;
@@ -70,20 +71,21 @@ impl RelayConnections {
         }
     }
 
-    /// A connection for one question that may take minutes: on a shared one, others would wait for it. `None`: there is no more to
-    /// be had.
+    /// Opens a dedicated connection for a query that may take minutes and would block a shared connection. Returns
+    /// `None` if connecting fails, for example at the connection limit.
     pub(crate) async fn loader_session(
         &self,
-        settler: i32,
+        settler_pid: i32,
         options: &PostgresOptions,
         epoch: i64,
     ) -> Result<Option<Session>, SourceError> {
         let Ok(session) = connect(&self.url, Role::Loader, |_| ()).await else { return Ok(None) };
-        lease::require_same_server(&session, settler, options, &self.owner, epoch).await?;
+        lease::require_same_server(&session, settler_pid, options, &self.owner, epoch).await?;
         Ok(Some(session))
     }
 
-    /// What wakes one reader. All listen on one connection, as long as one of them does.
+    /// Subscribes a reader to notifications. All subscriptions share one connection, which closes with the last of
+    /// them.
     pub(crate) fn subscribe(&self) -> Arc<Subscription> {
         let mut listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = listener.upgrade().unwrap_or_else(|| {

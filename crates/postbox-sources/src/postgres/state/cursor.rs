@@ -8,20 +8,21 @@ use postbox_engine::SourceError;
 use std::sync::Arc;
 use tokio_postgres::Row;
 
-/// A position in the log: all that `since` sees is passed, and of the window up to `until` all with an id up to `last_id`.
+/// A checkpoint in the outbox. The cursor has passed every event visible in the snapshot `since`. Of the further events
+/// visible in the snapshot `until`, it has passed those with an id up to `last_id`.
 #[derive(Clone, Debug)]
 pub struct Mark {
     pub(crate) since: Arc<str>,
     pub(crate) until: Option<Arc<str>>,
     pub(crate) last_id: i64,
-    /// The id sequence as a statement before the settle read it: see `id_bounds`.
+    /// The id sequence's value, read before the settle statement. See `id_bounds`.
     pub(crate) sequence_value: i64,
 }
 
-/// A snapshot that sees no transaction at all: everything is to be published.
+/// A snapshot in which no transaction is visible, so that every event is pending.
 pub(crate) const EMPTY_SNAPSHOT: &str = "3:3:";
 
-/// The stream's newest cursor row.
+/// Returns the shard's latest checkpoint and the greatest id that it has passed, or `None` if it has no cursor yet.
 pub(crate) async fn load(settler: &Session, options: &PostgresOptions) -> Result<Option<(Mark, i64)>, SourceError> {
     let sql = format!(
         "SELECT since::text, until::text, last_id, id_floor, max_id FROM {}.cursor WHERE stream = $1 AND shard = $2 ORDER BY seq DESC LIMIT 1",

@@ -1,5 +1,6 @@
-//! Held events: those that the cursor has passed but that were not published then. The rows say why and since when; the
-//! event itself is read from the outbox by its id. Which of them may go is the backlog's decision, not made here.
+//! Reads held events: events that the cursor has passed without publishing them. A `held` row stores the state, and the
+//! event itself is read from the outbox by id. The engine's backlog decides which held events to deliver, and `settle`
+//! writes the rows.
 
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::Session;
@@ -13,69 +14,72 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use tokio_postgres::types::ToSql;
 
-/// With many millions of rows that no vacuum has seen yet, it takes minutes; the lease is renewed meanwhile.
+/// Loading millions of unvacuumed rows can take minutes. The lease is renewed in the meantime.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Events in one answer: a page of the log is no larger either, and more come with the next call.
+/// The maximum number of events per fetch, equal to the default page size of the log.
 const EVENTS_MAX: usize = 2000;
-/// Payloads asked for before any size is known: what is not taken was sent in vain, at most so many large ones.
-const PIECE_FIRST: usize = 8;
-/// How much larger than the last a piece may be: 2,000 small events come in four.
-const PIECE_GROWTH: usize = 8;
+/// The size of the first batch of payloads. It is small because their sizes are unknown, and events beyond the byte
+/// limit are transferred and then dropped.
+const FIRST_BATCH_EVENTS: usize = 8;
+/// The maximum growth factor between batches. With this factor, 2,000 small events take four batches.
+const BATCH_GROWTH: usize = 8;
 
-/// The shard whose rows are meant.
+/// Identifies the shard whose held rows are read.
 #[derive(Clone, Copy)]
 pub(crate) struct Shard<'a> {
     pub(crate) stream: &'a str,
     pub(crate) shard: i16,
 }
 
-/// The keys in trouble, as the rows tell it that are not `known`. `block`: dead events hold their keys up too.
+/// Loads the keys that have retrying or waiting events, ignoring the rows in `known`. If `block` is set, dead events
+/// block their keys too.
 pub(crate) async fn load(
     session: &Session,
     sql: &HeldSql,
-    at: Shard<'_>,
+    scope: Shard<'_>,
     block: bool,
     known: &[HeldId],
 ) -> Result<Loaded, SourceError> {
-    // Before the rows: an act that comes between is one to learn of again.
+    // Read the latest admin operation first, so that an operation between the two queries triggers another reload.
     let acts = with_timeout(
         STATEMENT_TIMEOUT,
-        "read what operators did",
-        session.query_opt(&sql.acts, &[&at.stream, &at.shard]),
+        "read the latest admin operation",
+        session.query_opt(&sql.acts, &[&scope.stream, &scope.shard]),
     )
     .await?;
     let (ids, replays) = columns(known);
     let rows = with_timeout(
         LOAD_TIMEOUT,
         "read the held events",
-        session.query(&sql.load, &[&at.stream, &at.shard, &block, &ids, &replays]),
+        session.query(&sql.load, &[&scope.stream, &scope.shard, &block, &ids, &replays]),
     )
     .await?;
     let key = |r: &Row| {
         let count = u32::try_from(r.get::<_, i64>(1)).unwrap_or(u32::MAX);
         (r.get::<_, i64>(0).cast_unsigned(), count, r.get(2))
     };
-    let (keys, (_, next_due)) = (rows.iter().map(key).collect(), next_due(session, sql, at, &[]).await?);
+    let (keys, (_, next_due)) = (rows.iter().map(key).collect(), next_due(session, sql, scope, &[]).await?);
     Ok(Loaded { keys, next_due, acts: acts.map_or(0, |row| row.get(0)) })
 }
 
-/// As `unnest` takes them.
+/// Splits the ids into the two arrays that `unnest` takes.
 fn columns(ids: &[HeldId]) -> (Vec<i64>, Vec<i64>) {
     ids.iter().copied().unzip()
 }
 
-/// By when all that was due is in `skip`, as [`HeldPage::due_until`], and for how long until the next one is due.
+/// Returns the time up to which every due event is in `skip` (see [`HeldPage::due_until`]), and the delay until the
+/// next event is due.
 async fn next_due(
     session: &Session,
     sql: &HeldSql,
-    at: Shard<'_>,
+    scope: Shard<'_>,
     skip: &[HeldId],
 ) -> Result<(i64, Option<Duration>), SourceError> {
     let (ids, replays) = columns(skip);
     let row = with_timeout(
         STATEMENT_TIMEOUT,
-        "read when held events are due",
-        session.query_one(&sql.next_due, &[&at.stream, &at.shard, &ids, &replays]),
+        "read the next due time of held events",
+        session.query_one(&sql.next_due, &[&scope.stream, &scope.shard, &ids, &replays]),
     )
     .await?;
     let (now, wait): (i64, Option<i64>) = (row.get(0), row.get(1));
@@ -83,12 +87,12 @@ async fn next_due(
     Ok((due_until, wait.map(|wait| Duration::from_micros(wait.max(0).unsigned_abs()))))
 }
 
-/// Held events that may go now. Their ids come first and their payloads after, piece by piece: the hand may
-/// have room for a few only, and the server does not stop halfway through an answer.
+/// Fetches the held events that are ready for delivery. It reads their ids first and then their payloads in batches,
+/// because the byte limit may admit only a few events and the server always sends a complete result.
 pub(crate) async fn fetch(
     session: &Session,
     sql: &HeldSql,
-    at: Shard<'_>,
+    scope: Shard<'_>,
     query: &HeldQuery,
 ) -> Result<HeldPage, SourceError> {
     let limit = i64::try_from(query.limit.events_max.clamp(1, EVENTS_MAX)).expect("the limit is small");
@@ -96,24 +100,24 @@ pub(crate) async fn fetch(
     let keys: Vec<i64> = query.open.iter().map(|k| k.cast_signed()).collect();
     let ready = with_timeout(
         STATEMENT_TIMEOUT,
-        "read which held events may go",
-        session.query(&sql.ready, &[&at.stream, &at.shard, &ids, &keys, &limit, &replays]),
+        "find held events that are ready",
+        session.query(&sql.ready, &[&scope.stream, &scope.shard, &ids, &keys, &limit, &replays]),
     )
     .await?;
     let mut events =
-        if ready.is_empty() { Vec::new() } else { take(session, sql, &ready, query.limit.bytes_max).await? };
-    read_letters(session, sql, at, &mut events).await?;
+        if ready.is_empty() { Vec::new() } else { read_events(session, sql, &ready, query.limit.bytes_max).await? };
+    read_dead_letters(session, sql, scope, &mut events).await?;
     let mut skip = query.skip.clone();
     skip.extend(events.iter().map(|e| e.event.held_id()));
-    let (due_until, next_due) = next_due(session, sql, at, &skip).await?;
+    let (due_until, next_due) = next_due(session, sql, scope, &skip).await?;
     Ok(HeldPage { events, next_due, due_until })
 }
 
-/// What the dead letters among them say of their events.
-async fn read_letters(
+/// Adds the dead event's error and attempt count to each dead letter in `events`.
+async fn read_dead_letters(
     session: &Session,
     sql: &HeldSql,
-    at: Shard<'_>,
+    scope: Shard<'_>,
     events: &mut [HeldEvent],
 ) -> Result<(), SourceError> {
     let dead: Vec<HeldId> = events.iter().filter_map(|held| held.event.dead_id()).collect();
@@ -123,8 +127,8 @@ async fn read_letters(
     let (ids, replays) = columns(&dead);
     let rows = with_timeout(
         STATEMENT_TIMEOUT,
-        "read why events are dead",
-        session.query(&sql.letters, &[&at.stream, &ids, &replays]),
+        "read the errors of dead events",
+        session.query(&sql.letters, &[&scope.stream, &ids, &replays]),
     )
     .await?;
     let letter = |row: &Row| {
@@ -138,37 +142,39 @@ async fn read_letters(
     Ok(())
 }
 
-/// The events of the rows `ready`, from the first on, until `bytes_max` is reached: one event more at most.
-async fn take(
+/// Reads the events of the `ready` rows in order, up to `bytes_max`. The last event may exceed the limit.
+async fn read_events(
     session: &Session,
     sql: &HeldSql,
     mut ready: &[Row],
     bytes_max: usize,
 ) -> Result<Vec<HeldEvent>, SourceError> {
-    let doing = "prepare to read held events";
-    let statement = with_timeout(STATEMENT_TIMEOUT, doing, session.prepare(&sql.events)).await?;
-    let (mut one, mut held, mut bytes, mut piece) = (PageBuilder::default(), Vec::new(), 0, PIECE_FIRST);
+    let action = "prepare to read held events";
+    let statement = with_timeout(STATEMENT_TIMEOUT, action, session.prepare(&sql.events)).await?;
+    let (mut page, mut held, mut bytes, mut batch_size) = (PageBuilder::default(), Vec::new(), 0, FIRST_BATCH_EVENTS);
     while !ready.is_empty() && (held.is_empty() || bytes < bytes_max) {
-        let (asked, rest) = ready.split_at(piece.min(ready.len()));
-        let ids: Vec<i64> = asked.iter().map(|r| r.get(0)).collect();
-        let event_ids: Vec<&str> = asked.iter().map(|r| r.get(7)).collect();
+        let (requested, rest) = ready.split_at(batch_size.min(ready.len()));
+        let ids: Vec<i64> = requested.iter().map(|r| r.get(0)).collect();
+        let event_ids: Vec<&str> = requested.iter().map(|r| r.get(7)).collect();
         let sent = session.query_raw(&statement, [&ids as &(dyn ToSql + Sync), &event_ids]);
         let mut rows = Box::pin(with_timeout(STATEMENT_TIMEOUT, "read held events", sent).await?);
-        let mut asked = asked.iter();
+        let mut requested = requested.iter();
         while let Some(row) = with_timeout(STATEMENT_TIMEOUT, "read held events", rows.try_next()).await?
             && (held.is_empty() || bytes < bytes_max)
         {
-            let why = asked.find(|r| r.get::<_, i64>(0) == row.get::<_, i64>(0)).expect("each was asked for");
-            push_event(raw_columns(&row), why.get(3), &mut one);
-            one.set_last_key(why.get::<_, i64>(8).cast_unsigned());
-            bytes += one.bytes();
-            // Each in a page of its own: one may stay long in memory, and must keep no others there.
-            held.extend(one.finish().into_iter().map(|event| (event, why)));
+            let held_row = requested
+                .find(|r| r.get::<_, i64>(0) == row.get::<_, i64>(0))
+                .expect("every returned id was requested");
+            push_event(raw_columns(&row), held_row.get(3), &mut page);
+            page.set_last_key(held_row.get::<_, i64>(8).cast_unsigned());
+            bytes += page.bytes();
+            // Each event gets its own page, so that a long-lived event does not keep other events in memory.
+            held.extend(page.finish().into_iter().map(|event| (event, held_row)));
         }
         ready = rest;
-        // As many as fit, if they are as large as those before.
+        // Estimate how many more events fit from the average size so far.
         let fit = bytes_max.saturating_sub(bytes).saturating_mul(held.len()) / bytes.max(1);
-        piece = fit.clamp(1, piece * PIECE_GROWTH);
+        batch_size = fit.clamp(1, batch_size * BATCH_GROWTH);
     }
     let held_event = |(event, row): (_, &Row)| {
         let attempts = u32::try_from(row.get::<_, i32>(1)).unwrap_or_default();
@@ -184,7 +190,7 @@ pub(crate) fn event_exists_sql(schema: &str) -> String {
     format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id AND o.event_id = h.event_id OFFSET 0)")
 }
 
-/// The statements on held events.
+/// The statements that read held events.
 pub(crate) struct HeldSql {
     pub(crate) load: String,
     pub(crate) acts: String,
@@ -198,26 +204,26 @@ impl HeldSql {
     pub(crate) fn new(schema: &str, event_bytes_max: i64) -> HeldSql {
         let schema = quote(schema);
         const DUE: &str = "state IN ('retry', 'delayed', 'replay')";
-        // A row whose event was taken from the outbox by hand would be due for ever: `orphans` closes it.
-        // OFFSET 0 has it looked up for each row that is taken, and never joined, by a planner that knows nothing of the outbox yet.
+        // Skip rows whose event was deleted manually, which stay due until `orphans` discards them. OFFSET 0 forces a
+        // lookup per row. Otherwise, a planner without statistics for the outbox could choose a join.
         let exists = event_exists_sql(&schema);
         let id_exists = format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id OFFSET 0)"); // keeps `load` index-only
         let held = format!(
             "SELECT id, attempts, state, replay, act, (extract(epoch FROM failing) * 1000000)::bigint, (extract(epoch FROM greatest(due_at, 'epoch')) * 1000000)::bigint, event_id::text, key \
              FROM {schema}.held h WHERE stream = $1 AND shard = $2"
         );
-        // Each row of two arrays: a set that is hashed once.
+        // Excludes the (id, replay) pairs in two arrays. PostgreSQL hashes the set once.
         let not_in = |ids: &str, replays: &str| {
             format!("(id, replay) NOT IN (SELECT * FROM unnest({ids}::bigint[], {replays}::bigint[]))")
         };
-        const BEHIND: &str = "state IN ('retry', 'waiting', 'dead')"; // in the words of the index
+        const KEY_ORDERED: &str = "state IN ('retry', 'waiting', 'dead')"; // matches the index predicate
         HeldSql {
             acts: format!("SELECT acts FROM {schema}.lease WHERE stream = $1 AND shard = $2"),
-            // A million may wait, and to look for each one's event would take longer than the lease lasts. One without its
-            // event holds up nobody: its key is open.
+            // Waiting rows skip the existence check, which would outlast the lease for a million rows. That is safe,
+            // because a waiting row does not block its key.
             load: format!(
                 "SELECT key, count(*), bool_or(state <> 'waiting') FROM {schema}.held h \
-                 WHERE stream = $1 AND shard = $2 AND {BEHIND} AND (state <> 'dead' OR $3) AND {} AND (state = 'waiting' OR {id_exists}) GROUP BY key",
+                 WHERE stream = $1 AND shard = $2 AND {KEY_ORDERED} AND (state <> 'dead' OR $3) AND {} AND (state = 'waiting' OR {id_exists}) GROUP BY key",
                 not_in("$4", "$5")
             ),
             next_due: format!(
@@ -226,12 +232,13 @@ impl HeldSql {
                  FROM {schema}.held h WHERE stream = $1 AND shard = $2 AND {DUE} AND {} AND {exists} ORDER BY due_at LIMIT 1)",
                 not_in("$3", "$4")
             ),
-            // Those that are due, and those waiting under an open key: no payload is touched. Any keys do, as many as fill the hand: there
-            // may be a hundred thousand, after a retry of all. Not clock_timestamp(), for which each row that is not due yet would be read.
+            // Selects due events and the waiting events of unblocked keys, without their payloads. A bulk retry can
+            // unblock 100,000 keys, so the query stops as soon as any of them fill the limit. It avoids
+            // clock_timestamp(), which is volatile and would force a scan of all rows that are not due yet.
             ready: format!(
                 "(SELECT * FROM ({held} AND {DUE} AND due_at <= statement_timestamp() AND {skip} AND {exists} ORDER BY due_at, id LIMIT $5) d) \
                  UNION ALL \
-                 (SELECT w.* FROM unnest($4::bigint[]) k CROSS JOIN LATERAL ({held} AND key = k AND {BEHIND} AND state = 'waiting' \
+                 (SELECT w.* FROM unnest($4::bigint[]) k CROSS JOIN LATERAL ({held} AND key = k AND {KEY_ORDERED} AND state = 'waiting' \
                  AND {skip} AND {exists} ORDER BY id LIMIT $5) w LIMIT $5) \
                  ORDER BY id LIMIT $5",
                 skip = not_in("$3", "$6")
@@ -240,7 +247,7 @@ impl HeldSql {
                 "SELECT h.id, h.replay, h.error, h.attempts FROM unnest($2::bigint[], $3::bigint[]) d (id, replay) \
                  JOIN {schema}.held h ON h.stream = $1 AND h.id = d.id AND h.replay = d.replay"
             ),
-            // The two ids find an event, whatever its bin.
+            // `id` and `event_id` together identify an event in any partition.
             events: format!(
                 "SELECT {} FROM unnest($1::bigint[], $2::text[]::uuid[]) h (held_id, held_event) CROSS JOIN LATERAL \
                  (SELECT {} FROM {schema}.outbox WHERE id = held_id AND event_id = held_event ORDER BY id LIMIT 1) o ORDER BY o.id",

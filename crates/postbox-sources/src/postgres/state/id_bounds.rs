@@ -1,6 +1,8 @@
-//! Proves the id range of a window before it is paged. Paging assumes that ids come from the sequence in order: a
-//! transaction that began after a cursor row has ids above that row's `id_floor`. A restarted sequence or an explicit id
-//! breaks that. The proof scans the `(txid, id)` index and fetches only offending rows.
+//! Verifies the id range of a window (the events between two snapshots) before the reader pages through it.
+//!
+//! Paging assumes that ids come from the sequence in order: a transaction that began after a cursor row has ids above
+//! that row's `id_floor`. A restarted sequence or an explicit id breaks this assumption. The check scans the `(txid,
+//! id)` index and fetches only offending rows.
 
 use super::cursor::newest_cursors_sql;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -9,7 +11,7 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use tokio_postgres::Client;
 
-/// Transaction ids covered by one statement, so that no backlog makes it time out.
+/// The number of transaction ids that one statement covers, limited so that a large backlog cannot cause a timeout.
 const TRANSACTIONS_MAX: u64 = 1_000_000;
 
 /// Parameters, all text: stream, `since`, `until` (empty: now), the sequence's value (empty: no upper bound is wanted)
@@ -51,12 +53,12 @@ pub(crate) fn bounds_sql(schema: &str, generation: i16, shard: i16, shards: i16)
     )
 }
 
-/// Where the ids of a window lie.
+/// The id range of a window.
 #[derive(Clone, Copy)]
 pub(crate) struct Bounds {
-    /// Transactions that began after `since` have only greater ids.
+    /// All ids of transactions that began after `since` are greater than this value.
     pub(crate) floor: i64,
-    /// No id is greater.
+    /// The inclusive upper bound of the window's ids.
     pub(crate) upper: i64,
 }
 
@@ -89,17 +91,17 @@ pub(crate) async fn bounds(
 
 /// The first transaction that wrote a reused id and is still pending in some stream.
 pub(crate) async fn first_reuse(client: &Client, schema: &str) -> Result<Option<u64>, SourceError> {
-    let doing = "check the ids of pending events";
+    let action = "check the ids of pending events";
     let cursors =
         format!("SELECT stream, since::text, generation, shard, shards FROM ({}) c", newest_cursors_sql(schema));
     let mut found = Vec::new();
-    for cursor in with_timeout(STATEMENT_TIMEOUT, doing, client.query(&cursors, &[])).await? {
+    for cursor in with_timeout(STATEMENT_TIMEOUT, action, client.query(&cursors, &[])).await? {
         let (stream, since): (&str, &str) = (cursor.get(0), cursor.get(1));
         let sql = bounds_sql(schema, cursor.get(2), cursor.get(3), cursor.get(4));
         let mut next = Some("0".to_owned());
         while let Some(from) = next {
             let row =
-                with_timeout(STATEMENT_TIMEOUT, doing, client.query_one(&sql, &[&stream, &since, &"", &"", &from]))
+                with_timeout(STATEMENT_TIMEOUT, action, client.query_one(&sql, &[&stream, &since, &"", &"", &from]))
                     .await?;
             found.extend(row.get::<_, Option<&str>>(2).and_then(|txid| txid.parse::<u64>().ok()));
             next = row.get(3);

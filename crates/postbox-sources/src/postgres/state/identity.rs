@@ -1,6 +1,8 @@
-//! Whether the cursor may be trusted. It counts transactions of one cluster, in one database; on a restored dump, a copy
-//! or a server that lost its tail it would skip events or send them again. Looked at on each connection that settles,
-//! before any lease is taken. It never mends anything: an operator does, by `postbox rebase`.
+//! Checks that the stored cursor belongs to this database. Every settling connection does so before it takes a lease.
+//!
+//! A cursor consists of transaction ids, which are valid only in the cluster and database that wrote it. After a
+//! restore, a copy or a failover that lost transactions, the cursor would skip or resend events. This module only
+//! detects the problem. An operator fixes it with `postbox rebase`.
 
 use super::cursor::newest_cursors_sql;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
@@ -10,18 +12,18 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use tokio_postgres::error::SqlState;
 
-/// Where we are: stored in each cursor row.
+/// Identifies the cluster, the database and the partition generation. Every cursor row stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The cluster's; zero where the server refuses to tell.
+    /// The cluster's system identifier, or 0 if the role may not read it.
     pub(crate) system_id: i64,
     pub(crate) database: u32,
-    /// Of the bins; raised when the outbox goes on in another cluster.
+    /// The generation of partitions, which increases when the outbox is rebased onto another cluster.
     pub(crate) generation: i16,
 }
 
-/// What the newest cursor row of any stream says.
-struct Stored {
+/// The identity in the newest cursor row of any stream, and whether that cursor is ahead of the server.
+struct StoredIdentity {
     system_id: i64,
     database: u32,
     ahead: bool,
@@ -35,11 +37,11 @@ pub(crate) enum Verdict {
 }
 
 /// # Errors
-/// `Refused`, with the reason and the remedy, when one of the checks fails.
+/// `Refused`, with the reason and a hint, if a check fails.
 pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<Identity, SourceError> {
     match inspect(session, schema).await? {
         Verdict::Trusted(identity) => Ok(identity),
-        Verdict::NeedsRebase(why) => Err(refused(why)),
+        Verdict::NeedsRebase(reason) => Err(refused(reason)),
     }
 }
 
@@ -50,8 +52,8 @@ pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<I
 pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, SourceError> {
     let generation = layout::verify(session, schema).await?;
     let (identity, datname) = current_identity(session).await?;
-    if let Some(why) = foreign_cursor(session, schema, identity, &datname).await? {
-        return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {why}")));
+    if let Some(reason) = foreign_cursor(session, schema, identity, &datname).await? {
+        return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {reason}")));
     }
     inspect_ids(session, schema, Identity { generation, ..identity }).await
 }
@@ -60,7 +62,7 @@ pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, 
 pub(crate) async fn foreign_cursor(
     session: &Session,
     schema: &str,
-    here: Identity,
+    current: Identity,
     datname: &str,
 ) -> Result<Option<String>, SourceError> {
     let name = quote(schema);
@@ -69,11 +71,11 @@ pub(crate) async fn foreign_cursor(
          FROM {name}.cursor ORDER BY seq DESC LIMIT 1"
     );
     let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&sql, &[])).await?;
-    let stored = row.map(|r| Stored { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
-    Ok(stored.and_then(|s| mistrust(&s, here.system_id, here.database, datname)))
+    let stored = row.map(|r| StoredIdentity { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
+    Ok(stored.and_then(|s| mismatch_reason(&s, current.system_id, current.database, datname)))
 }
 
-/// This cluster and this database, and its name; whatever any cursor says.
+/// Returns the identity of the connected database, with generation 0, and the database's name.
 pub(crate) async fn current_identity(session: &Session) -> Result<(Identity, String), SourceError> {
     let sql = "SELECT oid, datname::text FROM pg_database WHERE datname = current_database()";
     let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(sql, &[])).await?;
@@ -89,27 +91,28 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
     }
 }
 
-/// What mends it, in the words of every refusal here.
-const MEND: &str =
-    "Nothing is lost while relays stand still. If the outbox is to go on here: `postbox rebase`, as the tables' owner";
+/// The hint for every problem that a rebase fixes.
+const REBASE_HINT: &str = "hint: to resume the outbox in this database, run `postbox rebase` as the tables' owner; nothing is lost \
+     while the relays wait";
 
-fn mistrust(stored: &Stored, system_id: i64, database: u32, datname: &str) -> Option<String> {
+fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
     if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
         return Some(format!(
-            "it was written in cluster {}, and this is cluster {system_id} (a restored dump, a logical copy, or an upgrade by pg_upgrade): \
-             its transaction ids mean nothing here. {MEND}",
+            "its transaction ids belong to cluster {}, but this is cluster {system_id} (after a restored dump, a \
+             logical copy or pg_upgrade); {REBASE_HINT}",
             stored.system_id
         ));
     }
     if stored.database != database {
         return Some(format!(
-            "database {datname} is a copy of another one in this cluster, and waiting events would be sent a second time. \
-             {MEND}"
+            "database {datname} is a copy of another database in this cluster, so pending events would be sent \
+             twice; {REBASE_HINT}"
         ));
     }
     stored.ahead.then(|| {
         format!(
-            "it is ahead of the server's transaction ids: the server was restored to an earlier time or lost its tail in a promotion. {MEND}"
+            "it is ahead of the server's transaction ids, because the server was restored to an earlier time or \
+             lost transactions in a failover; {REBASE_HINT}"
         )
     })
 }
@@ -127,7 +130,8 @@ async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Res
     let row = with_timeout(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[])).await?;
     if let Some(txid) = row.get::<_, Option<String>>(0) {
         return Ok(Verdict::NeedsRebase(format!(
-            "the outbox of schema {schema} holds transaction {txid}, which this server has not begun yet: the rows come from another cluster. {MEND}"
+            "the outbox of schema {schema} has rows from another cluster: this server has not reached their \
+             transaction id {txid}; {REBASE_HINT}"
         )));
     }
     let (used, sequence_value): (i64, i64) = (row.get(1), row.get(2));
@@ -146,14 +150,18 @@ mod tests {
 
     #[test]
     fn each_reason_for_mistrust_names_the_remedy() {
-        let stored = |system_id, database, ahead| Stored { system_id, database, ahead };
-        assert_eq!(mistrust(&stored(7, 5, false), 7, 5, "shop"), None);
-        assert_eq!(mistrust(&stored(0, 5, false), 7, 5, "shop"), None, "a server that did not tell");
+        let stored = |system_id, database, ahead| StoredIdentity { system_id, database, ahead };
+        assert_eq!(mismatch_reason(&stored(7, 5, false), 7, 5, "shop"), None);
+        assert_eq!(
+            mismatch_reason(&stored(0, 5, false), 7, 5, "shop"),
+            None,
+            "an unknown system identifier is accepted"
+        );
         for (row, word) in
             [(stored(8, 5, false), "cluster 8"), (stored(7, 6, false), "copy"), (stored(7, 5, true), "ahead")]
         {
-            let why = mistrust(&row, 7, 5, "shop").unwrap();
-            assert!(why.contains(word) && why.contains("postbox rebase"), "{why}");
+            let reason = mismatch_reason(&row, 7, 5, "shop").unwrap();
+            assert!(reason.contains(word) && reason.contains("postbox rebase"), "{reason}");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! The lease on a stream's shard: one row, taken under a new epoch, which fences all that its holder writes. The
-//! database's clock alone decides when it ends; the relay counts its own time from before it asked.
+//! Registers streams and acquires the lease on a shard, which is one row of the `lease` table.
+//!
+//! Each acquisition increments the epoch, which fences all of the holder's writes. Only the database's clock decides
+//! when a lease expires. To be safe, the relay measures the lease from before it sent the request.
 
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
@@ -14,52 +16,53 @@ use postbox_engine::{Crashes, SourceError};
 use std::time::Duration;
 use tokio_postgres::types::ToSql;
 
-/// Makes the stream's lease rows where there are none, for so many shards, and says how many there are.
+/// Creates lease rows for `shards` shards if the stream is new. Returns the stream's shard count in the database.
 pub(crate) async fn register_stream(
     session: &Session,
     sql: &LeaseSql,
     options: &PostgresOptions,
     shards: i16,
-    here: Identity,
+    identity: Identity,
 ) -> Result<i16, SourceError> {
     let (stream, relay, begin) = (&*options.stream, &*options.relay, options.begin.map(|ago| ago.as_secs_f64()));
-    let Identity { system_id, database, generation } = here;
+    let Identity { system_id, database, generation } = identity;
     let values: [&(dyn ToSql + Sync); 7] = [&stream, &shards, &begin, &relay, &system_id, &database, &generation];
-    with_timeout(options.ttl, "enrol the stream", session.execute(&sql.register_stream, &values)).await?;
+    with_timeout(options.ttl, "register the stream", session.execute(&sql.register_stream, &values)).await?;
     let row = with_timeout(options.ttl, "read the stream's shards", session.query_one(&sql.shards, &[&stream])).await?;
     match (options.told, row.get(1)) {
         (Told::Nothing, true) => return Err(crate::error::sink_not_configured(stream)),
         (Told::Place, false) => {
             let name = async { session.execute(&sql.named, &[&stream]).await };
-            with_timeout(options.ttl, "write down that its events have a place", name).await?;
+            with_timeout(options.ttl, "record that the stream has a sink", name).await?;
         }
         _ => {}
     }
-    row.get::<_, Option<i16>>(0).ok_or_else(|| unavailable("the stream's lease rows are gone"))
+    row.get::<_, Option<i16>>(0).ok_or_else(|| unavailable("the stream's lease rows were deleted"))
 }
 
-/// What is wrong where the configuration has another number of shards than the stream.
+/// The message for a configured shard count that differs from the count in the database.
 pub(crate) fn shard_count_mismatch(stream: &str, found: i16, configured: u16) -> String {
     format!(
-        "stream {stream} is divided into {found} shards, and the configuration says {configured}: two counts would send events twice. \
-         Set stream.{stream}.shards = {found} (or leave the key out), or divide the stream anew: postbox reshard {stream} {configured}"
+        "stream {stream} has {found} shards, but the configuration specifies {configured}, which would send \
+         events twice; hint: set stream.{stream}.shards = {found}, remove that key, or run `postbox reshard \
+         {stream} {configured}`"
     )
 }
 
-/// The new epoch, and what the row tells of earlier relays; or for how long the holder still has it. `mine`: the epoch
-/// of the last tenure, which may be prolonged before its lease ends.
+/// Tries to acquire the lease. Returns the new epoch and the crash history, or the time that the current holder has
+/// left. `previous_epoch` identifies the caller's last lease term, whose lease it may reacquire before expiry.
 pub(crate) async fn acquire(
     session: &Session,
     sql: &LeaseSql,
     options: &PostgresOptions,
     owner: &str,
-    mine: Option<i64>,
+    previous_epoch: Option<i64>,
 ) -> Result<Result<(i64, Crashes), Duration>, SourceError> {
-    let (stream, ttl, prints) = (&*options.stream, options.ttl.as_secs_f64(), options.told == Told::Nothing);
+    let (stream, ttl, lacks_sink) = (&*options.stream, options.ttl.as_secs_f64(), options.told == Told::Nothing);
     let archives = options.archive.is_some();
     let values: [&(dyn ToSql + Sync); 8] =
-        [&stream, &options.shard, &owner, &ttl, &options.shards, &mine, &prints, &archives];
-    if let Some(row) = with_timeout(options.ttl, "take the lease", session.query_opt(&sql.acquire, &values)).await? {
+        [&stream, &options.shard, &owner, &ttl, &options.shards, &previous_epoch, &lacks_sink, &archives];
+    if let Some(row) = with_timeout(options.ttl, "acquire the lease", session.query_opt(&sql.acquire, &values)).await? {
         return Ok(Ok((row.get(0), crashes::read(row.get(1), row.get(2), row.get(3)))));
     }
     let row =
@@ -69,11 +72,11 @@ pub(crate) async fn acquire(
     Ok(Err(Duration::from_secs_f64(remaining)))
 }
 
-/// A proxy in front may have sent this connection to another server, such as the old primary, or may give it none of its
-/// own. `settler`: the process id of the session that took the lease.
+/// Verifies that `session` sees this lease and has its own backend. A proxy may have routed the connection to another
+/// server, such as the old primary, or to a shared backend. `settler_pid` is the backend that acquired the lease.
 pub(crate) async fn require_same_server(
     session: &Session,
-    settler: i32,
+    settler_pid: i32,
     options: &PostgresOptions,
     owner: &str,
     epoch: i64,
@@ -84,17 +87,20 @@ pub(crate) async fn require_same_server(
     );
     let found = with_timeout(
         options.ttl,
-        "find the lease on the reading connection",
+        "verify the lease on another connection",
         session.query_opt(&sql, &[&&*options.stream, &options.shard, &epoch, &owner]),
     )
     .await?;
     let row = found.ok_or_else(|| {
-        unavailable("PostgreSQL: connections to the same URL do not see the same lease: two servers answer there, or another relay was quicker")
+        unavailable(
+            "PostgreSQL: connections to the same URL do not see the same lease: either the URL reaches two servers, \
+         or another relay has acquired the lease",
+        )
     })?;
-    require_own_backend(session, row.get(0), settler).await
+    require_own_backend(session, row.get(0), settler_pid).await
 }
 
-/// The statements of the lease.
+/// The statements on the `lease` table.
 pub(crate) struct LeaseSql {
     pub(crate) register_stream: String,
     pub(crate) shards: String,
@@ -110,9 +116,10 @@ impl LeaseSql {
     pub(crate) fn new(schema: &str) -> LeaseSql {
         let schema = quote(schema);
         LeaseSql {
-            // A new stream that is not to begin with the oldest event: all its shards have passed what is older, under the epoch -1.
-            // A cursor row of that age saw only what had committed by then, so that nothing younger is left out; the furthest one leaves most out.
-            // After a rebase even one that begins with the oldest event has passed those of the generations before.
+            // A new stream that skips older events gets an initial cursor row per shard, with epoch -1. The position is
+            // copied from the furthest cursor row that is at least $3 seconds old. That row saw only events committed
+            // by then, so no newer event is skipped. After a rebase, every new stream skips the events of earlier
+            // generations, even if it starts with the oldest event.
             register_stream: format!(
                 "WITH first AS (INSERT INTO {schema}.lease (stream, shard, shards) VALUES ($1, 0, $2) ON CONFLICT DO NOTHING RETURNING shards), \
                  others AS (INSERT INTO {schema}.lease (stream, shard, shards) SELECT $1, n, shards FROM first, generate_series(1, $2::smallint - 1) n), \
@@ -127,13 +134,17 @@ impl LeaseSql {
             shards: format!(
                 "SELECT max(shards), coalesce(bool_or(named), false) FROM {schema}.lease WHERE stream = $1"
             ),
-            // A relay without a sink may be at work, which prints what is meant for the place: it ends with that.
+            // Records that the stream has a sink. Also revokes the lease, because its holder may be a relay without a
+            // sink that is printing the events.
             named: format!(
                 "UPDATE {schema}.lease SET named = true, epoch = epoch + (owner IS NOT NULL)::int, owner = NULL, until = NULL WHERE stream = $1 AND NOT named"
             ),
-            // A lease that ends later than one can is from before the server's clock went back. Its own is the one of the epoch that this
-            // log took last: the owner's name is that of all relays of a process, and one that was stopped may still have a call on its way.
-            // Both, since a server that lost its last writes gives an epoch twice.
+            // A lease that expires impossibly late was taken before the server's clock moved back, and counts as
+            // expired.
+            //
+            // Reacquiring an unexpired lease requires both the epoch and the owner to match. The owner is not enough,
+            // because all relays of a process share it, and a stopped relay may still have a request in flight. The
+            // epoch is not enough, because a server that lost its last writes can issue an epoch twice.
             acquire: format!(
                 "UPDATE {schema}.lease SET owner = $3, epoch = epoch + 1, until = clock_timestamp() + make_interval(secs => $4), \
                  lasts = make_interval(secs => $4), archives = $8, {} WHERE stream = $1 AND shard = $2 AND shards = $5 AND NOT ($7 AND named) \

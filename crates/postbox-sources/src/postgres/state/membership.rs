@@ -1,5 +1,7 @@
-//! The relays of one stream on PostgreSQL: a row for each that lives, beside the leases of its shards. Whoever serves less than
-//! its share looks often; the database's clock alone says who lives.
+//! Tracks the live relays of a stream, so that the engine can balance shards among them.
+//!
+//! A heartbeat refreshes this relay's row in the `relay` table, and reads the other relays and the shards' leases. A
+//! relay with less than its share of the shards polls more often. Only the database's clock decides when a row expires.
 
 use super::connections::RelayConnections;
 use super::identity::verify_identity;
@@ -17,29 +19,29 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio_postgres::Statement;
 
-/// How much of its time a relay's row may have lost before it is written anew: idle relays write little.
-const LIVES_LEAST: f64 = 0.7;
+/// A relay's row is refreshed only when less than this fraction of its TTL remains, so that idle relays rarely write.
+const REFRESH_THRESHOLD: f64 = 0.7;
 
-/// What takes longer has no answer.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+/// After this time without a response, the connection is considered lost.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A stream that halts looks so often whether it must.
-const HALTS_WITHIN: Duration = Duration::from_millis(500);
+/// How often a stream that halts on dead events checks for them.
+const HALT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One process's part in one stream.
+/// This process's membership in one stream.
 pub(crate) struct Membership {
     pub(crate) options: PostgresOptions,
     connections: Arc<RelayConnections>,
-    /// What the configuration says; without it, whatever the database has.
+    /// The configured shard count. `None` accepts the count in the database.
     shards: Option<u16>,
-    /// While an event is dead, nobody serves the stream.
+    /// Whether the stream halts while it has a dead event.
     pub(crate) halts: bool,
-    /// As the last look had it; zero before the first.
-    found: AtomicI16,
+    /// The shard count last read from the database, or 0 before the first read.
+    stored_shards: AtomicI16,
     sql: MembershipSql,
     lease_sql: LeaseSql,
-    /// The connection whose server was examined, and the look prepared there.
-    examined: Mutex<Option<(Weak<Session>, Statement)>>,
+    /// The connection whose server was verified, and the heartbeat statement prepared on it.
+    verified: Mutex<Option<(Weak<Session>, Statement)>>,
 }
 
 impl Membership {
@@ -51,8 +53,8 @@ impl Membership {
             connections,
             shards,
             halts: false,
-            found: AtomicI16::new(0),
-            examined: Mutex::default(),
+            stored_shards: AtomicI16::new(0),
+            verified: Mutex::default(),
         }
     }
 
@@ -61,20 +63,27 @@ impl Membership {
         let state_session = self.connections.state_session().await?;
         let view = self.heartbeat_on(&state_session).await;
         if view.as_ref().is_err_and(|error| error.kind != SourceErrorKind::Refused) {
-            self.connections.discard_state_session(&state_session).await; // nothing else may ever end it, as behind a proxy
+            self.connections.discard_state_session(&state_session).await; // behind a proxy, it may never close
         }
         view
     }
 
     async fn heartbeat_on(&self, state_session: &Arc<Session>) -> Result<View, SourceError> {
-        let (statement, o) = (self.prepared(state_session).await?, &self.options);
-        let (stream, ttl) = (&*o.stream, o.ttl.as_secs_f64());
+        let (statement, options) = (self.prepared(state_session).await?, &self.options);
+        let (stream, ttl) = (&*options.stream, options.ttl.as_secs_f64());
         let rows = with_timeout(
-            LOOK_MAX,
-            "look who works for the stream",
+            HEARTBEAT_TIMEOUT,
+            "send the relay's heartbeat",
             state_session.query(
                 &statement,
-                &[&stream, &self.connections.owner, &ttl, &LIVES_LEAST, &self.halts, &(o.told == Told::Nothing)],
+                &[
+                    &stream,
+                    &self.connections.owner,
+                    &ttl,
+                    &REFRESH_THRESHOLD,
+                    &self.halts,
+                    &(options.told == Told::Nothing),
+                ],
             ),
         )
         .await?;
@@ -88,54 +97,58 @@ impl Membership {
             }
         }
         relays.sort();
-        let place = |owner: &String| relays.binary_search(owner).ok();
+        let index_of = |owner: &String| relays.binary_search(owner).ok();
         let view = View {
-            owners: owners.iter().map(|owner| owner.as_ref().and_then(place)).collect(),
+            owners: owners.iter().map(|owner| owner.as_ref().and_then(index_of)).collect(),
             relays: relays.len(),
-            me: place(&self.connections.owner).expect("it is among them"),
-            lives: if self.halts { HALTS_WITHIN } else { o.ttl.mul_f64(LIVES_LEAST) },
+            me: index_of(&self.connections.owner).expect("the list includes this relay"),
+            lives: if self.halts { HALT_POLL_INTERVAL } else { options.ttl.mul_f64(REFRESH_THRESHOLD) },
             closed: owners.is_empty().then_some(Closed::Dividing),
         };
         if owners.is_empty() {
-            *self.examined() = None; // being divided, or retired under us: then it is enrolled anew
+            *self.verified() = None; // resharding or retired: the next heartbeat registers the stream again
         }
-        self.agree(i16::try_from(view.owners.len()).unwrap_or(i16::MAX))?;
+        self.check_shard_count(i16::try_from(view.owners.len()).unwrap_or(i16::MAX))?;
         Ok(if halted { View { owners: vec![], closed: Some(Closed::Halted), ..view } } else { view })
     }
 
-    /// The look, on a connection whose server may be trusted.
+    /// Returns the heartbeat statement. On a new connection, first verifies the database and registers the stream.
     async fn prepared(&self, state_session: &Arc<Session>) -> Result<Statement, SourceError> {
-        let examined = self.examined().clone();
+        let verified = self.verified().clone();
         if let Some((_, statement)) =
-            examined.filter(|(known, _)| std::ptr::eq(known.as_ptr(), Arc::as_ptr(state_session)))
+            verified.filter(|(known, _)| std::ptr::eq(known.as_ptr(), Arc::as_ptr(state_session)))
         {
             return Ok(statement);
         }
-        let o = &self.options;
-        migrate::require(state_session, &o.schema).await?;
-        let here = verify_identity(state_session, &o.schema).await?;
+        let options = &self.options;
+        migrate::require(state_session, &options.schema).await?;
+        let identity = verify_identity(state_session, &options.schema).await?;
         let shards = i16::try_from(self.shards.unwrap_or(1)).unwrap_or(i16::MAX);
-        self.agree(lease::register_stream(state_session, &self.lease_sql, o, shards, here).await?)?; // before it counts as living
-        let statement = with_timeout(o.ttl, "prepare to look", state_session.prepare(&self.sql.heartbeat)).await?;
-        *self.examined() = Some((Arc::downgrade(state_session), statement.clone()));
+        self.check_shard_count(
+            lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?,
+        )?; // before the first heartbeat
+        let statement =
+            with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&self.sql.heartbeat)).await?;
+        *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));
         Ok(statement)
     }
 
-    /// The configured number of shards must be the stream's when a relay begins. Divided anew while relays run, they follow.
-    fn agree(&self, found: i16) -> Result<(), SourceError> {
-        if found == 0 {
-            return Ok(()); // it is being divided anew
+    /// At startup, the configured shard count must match the database. After a later reshard, the relay logs a warning
+    /// and adopts the new count.
+    fn check_shard_count(&self, stored_shards: i16) -> Result<(), SourceError> {
+        if stored_shards == 0 {
+            return Ok(()); // resharding is in progress
         }
-        let before = self.found.load(Relaxed);
-        let configured = self.shards.filter(|shards| i32::from(*shards) != i32::from(found));
-        if let (Some(configured), true) = (configured, before != found) {
-            let told = lease::shard_count_mismatch(&self.options.stream, found, configured);
+        let before = self.stored_shards.load(Relaxed);
+        let configured = self.shards.filter(|shards| i32::from(*shards) != i32::from(stored_shards));
+        if let (Some(configured), true) = (configured, before != stored_shards) {
+            let message = lease::shard_count_mismatch(&self.options.stream, stored_shards, configured);
             if before == 0 {
-                return Err(refused(told));
+                return Err(refused(message));
             }
-            tracing::warn!("{told}");
+            tracing::warn!("{message}");
         }
-        self.found.store(found, Relaxed);
+        self.stored_shards.store(stored_shards, Relaxed);
         Ok(())
     }
 
@@ -145,16 +158,16 @@ impl Membership {
         let stream = &*self.options.stream;
         let left = async { state_session.execute(&self.sql.leave, &[&stream, &self.connections.owner]).await };
         if let Err(error) = with_timeout(self.options.ttl, "leave the stream", left).await {
-            tracing::debug!(%error, "it counts as dead in a while");
+            tracing::debug!(%error, "could not deregister the relay; its heartbeat will expire");
         }
     }
 
-    fn examined(&self) -> MutexGuard<'_, Option<(Weak<Session>, Statement)>> {
-        self.examined.lock().unwrap_or_else(PoisonError::into_inner)
+    fn verified(&self) -> MutexGuard<'_, Option<(Weak<Session>, Statement)>> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The statements on the relays that share a stream.
+/// The statements on the `relay` table.
 struct MembershipSql {
     heartbeat: String,
     leave: String,
@@ -165,8 +178,9 @@ impl MembershipSql {
         let schema = quote(schema);
         let named = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
         MembershipSql {
-            // First the other relays, then the shards in their order. Most looks write nothing. $6: it would print events that have
-            // a place by now, and is none of those that share them.
+            // Returns the other live relays, then the shards in order. Most heartbeats write nothing. $6 means that
+            // this relay has no configured sink. If the stream has a sink, such a relay does not join and gets a row
+            // with shard -1. A row of nulls means that the stream is halted.
             heartbeat: format!(
                 "WITH lives AS (INSERT INTO {schema}.relay (stream, owner, until) SELECT $1, $2, clock_timestamp() + make_interval(secs => $3) \
                  WHERE NOT ($6 AND EXISTS ({named})) AND NOT EXISTS (SELECT FROM {schema}.relay WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)) \

@@ -1,4 +1,4 @@
-//! Finds and discards one shard's orphans on PostgreSQL; see [`crate::orphans`].
+//! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See [`crate::orphans`].
 
 use super::held::event_exists_sql;
 use crate::orphans::{self, INTERVAL, REASON, ROWS_MAX};
@@ -10,10 +10,10 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-/// Before every (key, id).
+/// A scan position that sorts before every (key, id).
 const START: (i64, i64) = (i64::MIN, i64::MIN);
 
-/// Runs for as long as the lease term.
+/// Searches for orphans periodically until the lease term ends.
 pub(crate) async fn run(session: Arc<Session>, options: Arc<PostgresOptions>, layout: Layout) {
     let mut after = START;
     loop {
@@ -29,7 +29,7 @@ pub(crate) async fn run(session: Arc<Session>, options: Arc<PostgresOptions>, la
     }
 }
 
-/// Returns the ids of some orphans, and advances `after`, the position of the rotation.
+/// Returns the ids of the orphans in one batch of rows. Advances the scan position `after`, which wraps at the end.
 async fn find(session: &Session, options: &PostgresOptions, after: &mut (i64, i64)) -> Result<Vec<i64>, SourceError> {
     let schema = quote(&options.schema);
     let held = format!("SELECT key, id, event_id FROM {schema}.held WHERE stream = $1 AND shard = $2");

@@ -1,5 +1,5 @@
-//! Settling: held rows and the cursor's new row in one fenced statement, all or none. No row back: the lease is lost,
-//! and nothing was written.
+//! Records delivery progress. One atomic statement writes the held rows and a new cursor row, fenced by the lease's
+//! epoch. If the statement returns no row, the lease is lost and nothing was written.
 
 use super::cursor::{EMPTY_SNAPSHOT, Mark};
 use super::id_bounds;
@@ -28,13 +28,13 @@ use uuid::Uuid;
 pub(crate) struct LeaseTerm {
     pub(crate) epoch: i64,
     pub(crate) identity: Identity,
-    /// Greatest id ever passed.
+    /// The greatest event id that the cursor has passed.
     pub(crate) max_id: AtomicI64,
     pub(crate) settler: Arc<Session>,
     pub(crate) statements: Statements,
 }
 
-/// Prepared on the settling connection.
+/// The statements prepared on the settling connection.
 pub(crate) struct Statements {
     pub(crate) record: Statement,
     pub(crate) record_held: Statement,
@@ -42,7 +42,7 @@ pub(crate) struct Statements {
 }
 
 /// # Errors
-/// `LeaseLost`: nothing was recorded. `Unavailable`: it may have been.
+/// `LeaseLost` means that nothing was recorded. After `Unavailable`, the changes may or may not have been recorded.
 pub(crate) async fn record(
     term: &LeaseTerm,
     options: &PostgresOptions,
@@ -78,15 +78,22 @@ pub(crate) async fn record(
     ];
     failpoint::pass(Failpoint::Settling)?;
     let row = if changes.held.is_empty() {
-        with_timeout(options.ttl, "settle", term.settler.query_opt(&term.statements.record, &cursor)).await?
+        with_timeout(options.ttl, "record delivery progress", term.settler.query_opt(&term.statements.record, &cursor))
+            .await?
     } else {
-        let held = Held::of(&changes.held, &term.settler);
-        let moves = mark.is_some();
+        let held = HeldColumns::of(&changes.held, &term.settler);
+        let cursor_advances = mark.is_some();
         let mut all = cursor.to_vec();
         all.extend(held.parameters());
-        all.push(&moves);
+        all.push(&cursor_advances);
         all.extend([&held.replays as &(dyn ToSql + Sync), &held.acts, &held.failing]);
-        match with_timeout(options.ttl, "settle", term.settler.query_opt(&term.statements.record_held, &all)).await {
+        match with_timeout(
+            options.ttl,
+            "record delivery progress",
+            term.settler.query_opt(&term.statements.record_held, &all),
+        )
+        .await
+        {
             Err(error) if sqlstate(&error) == Some(&SqlState::NOT_NULL_VIOLATION) => {
                 return Err(id_bounds::reused_id_error());
             }
@@ -96,21 +103,22 @@ pub(crate) async fn record(
     row.map(|_| ()).ok_or_else(SourceError::lease_lost)
 }
 
-/// Microseconds since the event was handed over; the database subtracts them from its own now.
+/// Microseconds since the event was sent to the sink. The database subtracts them from its own clock.
 fn age(sent: Option<Instant>) -> Option<i64> {
     sent.map(|sent| micros(sent.elapsed()))
 }
 
-/// A hundred years in microseconds: the database's times have an end.
+/// Caps durations at 100 years, in microseconds, so that timestamps stay within PostgreSQL's range.
 const DUE_MAX: i64 = 3_155_760_000_000_000;
 
-/// The years 1 and 9999 in microseconds since 1970: a writer may set any time, and the sum with it must have a meaning.
+/// The years 1 and 9999 in Unix microseconds. A writer may set any `created_at`, so the value is clamped to keep the
+/// timestamp arithmetic from overflowing.
 const CREATED_MIN: i64 = -62_135_596_800_000_000;
 const CREATED_MAX: i64 = 253_402_300_799_000_000;
 
-/// The held rows column by column, as `unnest` takes them.
+/// The changed held rows as one array per column, for `unnest`.
 #[derive(Default)]
-struct Held<'a> {
+struct HeldColumns<'a> {
     ids: Vec<i64>,
     keys: Vec<i64>,
     aggregate_types: Vec<&'a str>,
@@ -128,9 +136,9 @@ struct Held<'a> {
     failing: Vec<i64>,
 }
 
-impl<'a> Held<'a> {
-    fn of(changes: &'a [HeldChange], session: &Session) -> Held<'a> {
-        let mut rows = Held::default();
+impl<'a> HeldColumns<'a> {
+    fn of(changes: &'a [HeldChange], session: &Session) -> HeldColumns<'a> {
+        let mut rows = HeldColumns::default();
         for change in changes {
             let event = &change.event;
             rows.ids.push(event.id());
@@ -170,7 +178,7 @@ impl<'a> Held<'a> {
     }
 }
 
-/// Microseconds from the database's now; none where no time matters.
+/// Microseconds until the event is due, or `None` if its state has no due time.
 fn due(change: &HeldChange) -> Option<i64> {
     use postbox_engine::HeldState::{Delayed, Replay, Retry};
     matches!(change.state, Retry | Delayed | Replay).then(|| micros(change.due))
@@ -197,26 +205,27 @@ pub(crate) async fn prepare(
     Ok(Statements { record, record_held, renew })
 }
 
-/// The first cursor row of a stream: nothing is passed. The sequence is read before, as its floor.
+/// Writes a shard's first cursor row, which has passed no event. Its id floor is the sequence's value, read beforehand.
 pub(crate) async fn write_first_cursor(
     settler: &Session,
     sql: &SettleSql,
-    o: &PostgresOptions,
+    options: &PostgresOptions,
     identity: Identity,
     epoch: i64,
 ) -> Result<Mark, SourceError> {
     let sequence_value: i64 =
-        with_timeout(o.ttl, "read the id sequence", settler.query_one(&sql.sequence_value, &[])).await?.get(0);
-    let (stream, relay, none, zero, no_events) = (&*o.stream, &*o.relay, None::<SnapshotText<'_>>, 0i64, 0i32);
+        with_timeout(options.ttl, "read the id sequence", settler.query_one(&sql.sequence_value, &[])).await?.get(0);
+    let (stream, relay, none, zero, no_events) =
+        (&*options.stream, &*options.relay, None::<SnapshotText<'_>>, 0i64, 0i32);
     let since = SnapshotText(EMPTY_SNAPSHOT);
     with_timeout(
-        o.ttl,
-        "begin the stream",
+        options.ttl,
+        "create the stream's cursor",
         settler.query_opt(
             &sql.record,
             &[
                 &stream,
-                &o.shard,
+                &options.shard,
                 &epoch,
                 &since,
                 &none,
@@ -247,7 +256,8 @@ pub(crate) struct SettleSql {
 impl SettleSql {
     pub(crate) fn new(schema: &str) -> SettleSql {
         let schema = quote(schema);
-        // Waits for a rival's UPDATE, then looks at the epoch again: no row means that the lease is lost.
+        // FOR SHARE waits for a competing relay's UPDATE and then rechecks the epoch. No row means that the lease is
+        // lost.
         let fence = format!(
             "WITH fence AS MATERIALIZED (SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE)"
         );
@@ -264,9 +274,14 @@ impl SettleSql {
     }
 }
 
-/// Held rows and, where the mark moves ($27), the cursor's row; both or neither. What an operator has done with a row since
-/// its event was taken stands, unless that was published. `replay` is said of new letters only, and their event has died again.
-/// A row that belongs to another event with the same id must not be overwritten: `event_id` becomes null, which fails the statement.
+/// SQL that atomically upserts held rows and, if the cursor advances ($27), inserts a cursor row.
+///
+/// If an admin operation changed a row while its event was in flight, that change wins, with two exceptions. State
+/// `done` is written because the event was published. State `replay` is written because the relay sets it only for a
+/// new dead letter, which means that the event is dead again.
+///
+/// A row of another event with the same id must not be overwritten. In that case `event_id` becomes null, which fails
+/// the statement.
 fn record_held(schema: &str, fence: &str, cursor: &str) -> String {
     format!(
         "{fence}, held AS (INSERT INTO {schema}.held AS h (stream, shard, relay, id, key, aggregate_type, aggregate_id, event_id, event_type, \
