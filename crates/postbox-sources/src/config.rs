@@ -47,6 +47,6 @@ pub enum Told {
     Place,
     /// The stdout sink was chosen explicitly.
     Print,
-    /// No sink is configured, so the relay defaults to stdout.
+    /// The relay would print events by accident: no sink is configured, or another sink's table is left unused.
     Nothing,
 }

@@ -19,8 +19,8 @@ const COLUMNS: &str = "('txid', 'xid8'), ('id', 'int8'), ('event_id', 'uuid'), (
 pub(crate) struct Layout {
     /// The generation of the partitions that receive writes.
     pub(crate) generation: i16,
-    /// An `OFFSET` clause that skips no row, and fails once the definition has changed. PostgreSQL evaluates an `OFFSET`
-    /// exactly once, also when no partition is left to scan.
+    /// An `OFFSET` clause that skips no row, and fails once the definition has changed. PostgreSQL evaluates an
+    /// `OFFSET` exactly once, even if no partition is left to scan.
     pub(crate) guard: String,
 }
 

@@ -23,7 +23,7 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
          -- GRANT SELECT (event_id). The columns txid, id and bin are reserved for postbox.\n\
          GRANT USAGE ON SCHEMA {s} TO {w};\n\
          GRANT INSERT ({WRITER_COLUMNS}) ON {s}.outbox TO {w};\n\
-         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w}, {r}; -- in case PUBLIC lacks it; all are SECURITY INVOKER\n\
+         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w}, {r}; -- in case EXECUTE was revoked from PUBLIC\n\
          \n-- Relay: reads events, records progress, truncates partitions. It need not be a superuser.\n\
          -- It also calls pg_control_system(), which PUBLIC may execute by default.\n\
          GRANT USAGE ON SCHEMA {s} TO {r};\n\
