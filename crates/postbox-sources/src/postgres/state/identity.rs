@@ -91,9 +91,9 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
     }
 }
 
-/// The hint for every problem that a rebase fixes.
-const REBASE_HINT: &str = "hint: to resume the outbox in this database, run `postbox rebase` as the tables' owner; nothing is lost \
-     while the relays wait";
+/// The hint for every problem that a rebase fixes. `/readyz` extracts the command at its end.
+const REBASE_HINT: &str = "nothing is lost while the relays wait, and the tables' owner can resume the outbox in \
+     this database; hint: run `postbox rebase`";
 
 fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
     if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
