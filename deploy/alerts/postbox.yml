@@ -1,11 +1,13 @@
-# Alarms for Prometheus: each is a thing that a person must act upon, and its runbook says how. By age, not by count.
-# One outbox is one `job`: streams of different outboxes may have the same name. Relays of an outbox tell the same of its
-# tables, so the greatest value counts. What /readyz explains already has one alarm, not several.
+# Prometheus alerting rules for postbox. Each alert needs an operator, and links to its section of the runbook.
+# Backlogs are measured by age instead of size.
+#
+# Scrape each outbox as its own `job`, because different outboxes can use the same stream names. All relays of an outbox
+# report the same table metrics, so the rules take the maximum.
 groups:
   - name: postbox
     rules:
-      # Streams of which the relay at work says for a minute that they are not ready, or all relays do: then one alarm rings. Of a
-      # destination that comes and goes the others must tell.
+      # Streams that have been unready for a full minute, on the active relay or on all relays. PostboxNotFlowing covers
+      # them, so this rule suppresses other alerts for the same incident. A flapping sink suppresses nothing.
       - record: postbox:explained
         expr: |
           (max by (job, stream) (max_over_time(postbox_ready_streams[1m])) == 0)
@@ -16,11 +18,11 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Relay {{ $labels.instance }}: events of stream {{ $labels.stream }} do not flow; http://{{ $labels.instance }}/readyz says why"
-          runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+          summary: "Relay {{ $labels.instance }} cannot deliver events of stream {{ $labels.stream }}; see http://{{ $labels.instance }}/readyz for the cause"
+          runbook: docs/guide/runbook.md#relay-down-or-stalled
 
-      # A relay tells of all streams of its outbox, its own or not. When all relays are gone, nobody tells of any: that rings for
-      # two weeks, or until one is back.
+      # Every relay reports all streams of its outbox, including those that it does not serve. The second clause detects
+      # that all relays are down. It fires until one returns, for at most two weeks.
       - alert: PostboxNoRelay
         expr: |
           (max by (job, source, stream, shard) (postbox_owned_shards) == 0 unless on (job, stream) postbox:explained)
@@ -28,8 +30,8 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No relay works for {{ $labels.job }}{{ with $labels.stream }}, stream {{ . }}{{ end }}: events wait"
-          runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+          summary: "No active relay for {{ $labels.job }}{{ with $labels.stream }}, stream {{ . }}{{ end }}: events are not being delivered"
+          runbook: docs/guide/runbook.md#relay-down-or-stalled
 
       - alert: PostboxEventsLate
         expr: |
@@ -39,7 +41,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind"
-          runbook: docs/guide/recovery.md#the-backlog-grows
+          runbook: docs/guide/runbook.md#growing-backlog
 
       - alert: PostboxEventHeld
         expr: |
@@ -48,49 +50,49 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "An event of stream {{ $labels.stream }} fails, written {{ $value | humanizeDuration }} ago, and its aggregate waits"
-          runbook: docs/guide/recovery.md#events-wait-for-their-next-try
+          summary: "Stream {{ $labels.stream }} has a failing or blocked event that was written {{ $value | humanizeDuration }} ago"
+          runbook: docs/guide/runbook.md#events-keep-failing
 
       - alert: PostboxEventDead
         expr: max by (job, source, stream, shard) (postbox_dead_events) > 0
         labels: { severity: warning }
         annotations:
-          summary: "An event of stream {{ $labels.stream }} was given up: it is kept until you act"
-          runbook: docs/guide/recovery.md#dead-events
+          summary: "Stream {{ $labels.stream }} has dead events; retry or discard them"
+          runbook: docs/guide/runbook.md#dead-events
 
-      # PostgreSQL: SQLite has no bins, and deletes row by row. A stream that is new or divided anew has events kept for nearly three times
-      # the retention, once.
+      # PostgreSQL only: SQLite has no partitions (bins) and deletes individual rows. The factor is 3 because adding or
+      # resharding a stream can keep events for almost three retention periods, once.
       - alert: PostboxOutboxGrows
         expr: max by (job) (postbox_bin_age_seconds > 3 * postbox_retention_seconds)
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The outbox of {{ $labels.job }} has events of {{ $value | humanizeDuration }} ago: retention cannot remove them"
-          runbook: docs/guide/recovery.md#published-events-do-not-go
+          summary: "The outbox of {{ $labels.job }} has events that are {{ $value | humanizeDuration }} old; retention is not removing them"
+          runbook: docs/guide/runbook.md#retention-stalled
 
-      # As with an archive that is full: long before the outbox is old.
+      # Detects errors such as a full archive long before PostboxOutboxGrows fires.
       - alert: PostboxRetentionFails
         expr: max by (job, stream) (postbox_retention_failing_shards) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Retention of stream {{ $labels.stream }} cannot do its work; postbox status says why"
-          runbook: docs/guide/recovery.md#published-events-do-not-go
+          summary: "Retention is failing for stream {{ $labels.stream }}; run `postbox status` for the cause"
+          runbook: docs/guide/runbook.md#retention-stalled
 
       - alert: PostboxStatusUnknown
         expr: postbox_answer_age_seconds > 300 unless on (job, instance) postbox_ready_streams == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} carries events, but cannot read how old they are"
-          runbook: docs/guide/recovery.md#the-database-has-no-connection-left
+          summary: "Relay {{ $labels.instance }} cannot query the outbox status, so its backlog metrics are stale"
+          runbook: docs/guide/runbook.md#connection-limit-reached
 
-      # No relay knows what becomes of an event in Kafka: these metrics are kafka_exporter's, and without it this never rings. Nor does it
-      # for a partition of which the group has acknowledged nothing yet.
+      # Requires kafka_exporter, because relays cannot see consumer progress. Does not fire for a partition in which the
+      # group has never committed an offset.
       - alert: PostboxConsumerStandsStill
         expr: max by (consumergroup, topic, partition) (kafka_consumergroup_lag > 0 and changes(kafka_consumergroup_current_offset[5m]) == 0)
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Events of {{ $labels.topic }} wait for {{ $labels.consumergroup }}, which does not move"
-          runbook: docs/guide/recovery.md#a-consumer-stands-still
+          summary: "Consumer group {{ $labels.consumergroup }} is stalled on topic {{ $labels.topic }}"
+          runbook: docs/guide/runbook.md#stalled-consumer

@@ -2,7 +2,7 @@
 rule_files: [postbox.yml]
 evaluation_interval: 30s
 tests:
-  - name: a healthy outbox with a relay that stands by raises none
+  - name: a healthy outbox with a standby relay fires no alert
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "1x500" }
@@ -24,7 +24,7 @@ tests:
       - { eval_time: 4h, alertname: PostboxStatusUnknown, exp_alerts: [] }
       - { eval_time: 4h, alertname: PostboxRetentionFails, exp_alerts: [] }
 
-  - name: what readiness explains has its own alarm alone
+  - name: an unready stream fires only PostboxNotFlowing
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "1x9 0x500" }
@@ -39,14 +39,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: shop, instance: a, stream: main, sink: kafka }
             exp_annotations:
-              summary: "Relay a: events of stream main do not flow; http://a/readyz says why"
-              runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+              summary: "Relay a cannot deliver events of stream main; see http://a/readyz for the cause"
+              runbook: docs/guide/runbook.md#relay-down-or-stalled
       - { eval_time: 10m, alertname: PostboxNoRelay, exp_alerts: [] }
       - { eval_time: 10m, alertname: PostboxEventsLate, exp_alerts: [] }
       - { eval_time: 10m, alertname: PostboxEventHeld, exp_alerts: [] }
       - { eval_time: 10m, alertname: PostboxStatusUnknown, exp_alerts: [] }
 
-  - name: a stand-by that cannot reach the database hides no alarm of the relay at work
+  - name: an unready standby does not suppress alerts for the active relay
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "1x500" }
@@ -60,16 +60,16 @@ tests:
           - exp_labels: { severity: warning, job: shop, stream: main, shard: "0" }
             exp_annotations:
               summary: Stream main is 10m 0s behind
-              runbook: docs/guide/recovery.md#the-backlog-grows
+              runbook: docs/guide/runbook.md#growing-backlog
       - eval_time: 10m
         alertname: PostboxNoRelay
         exp_alerts:
           - exp_labels: { severity: critical, job: shop, stream: main, shard: "0" }
             exp_annotations:
-              summary: "No relay works for shop, stream main: events wait"
-              runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+              summary: "No active relay for shop, stream main: events are not being delivered"
+              runbook: docs/guide/runbook.md#relay-down-or-stalled
 
-  - name: a stand-by that is ready adds no alarm to that of the relay at work
+  - name: a ready standby adds no alert when the active relay is unready
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "0x500" }
@@ -79,7 +79,7 @@ tests:
     alert_rule_test:
       - { eval_time: 10m, alertname: PostboxEventsLate, exp_alerts: [] }
 
-  - name: a destination that comes and goes, and is never away for long enough
+  - name: a flapping sink fires PostboxEventsLate
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0" }
@@ -93,9 +93,9 @@ tests:
           - exp_labels: { severity: warning, job: shop, stream: main, shard: "0" }
             exp_annotations:
               summary: Stream main is 10m 0s behind
-              runbook: docs/guide/recovery.md#the-backlog-grows
+              runbook: docs/guide/runbook.md#growing-backlog
 
-  - name: a stream that no relay is configured for, beside another outbox where one works for its namesake
+  - name: an unserved stream fires although another outbox serves the same stream name
     interval: 30s
     input_series:
       - { series: 'postbox_owned_shards{job="shop",instance="a",stream="old",shard="0"}', values: "0x500" }
@@ -107,10 +107,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: shop, stream: old, shard: "0" }
             exp_annotations:
-              summary: "No relay works for shop, stream old: events wait"
-              runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+              summary: "No active relay for shop, stream old: events are not being delivered"
+              runbook: docs/guide/runbook.md#relay-down-or-stalled
 
-  - name: a stream that reads another database now, and left its progress in the first
+  - name: a stream that moved to another database fires for the original database
     interval: 30s
     input_series:
       - { series: 'postbox_owned_shards{job="shop",instance="a",stream="main",shard="0"}', values: "0x500" }
@@ -122,10 +122,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: shop, stream: main, shard: "0" }
             exp_annotations:
-              summary: "No relay works for shop, stream main: events wait"
-              runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+              summary: "No active relay for shop, stream main: events are not being delivered"
+              runbook: docs/guide/runbook.md#relay-down-or-stalled
 
-  - name: all relays are gone
+  - name: all relays are down
     interval: 30s
     input_series:
       - { series: 'postbox_retention_seconds{job="shop",instance="a"}', values: "604800x10 stale" }
@@ -135,10 +135,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: shop }
             exp_annotations:
-              summary: "No relay works for shop: events wait"
-              runbook: docs/guide/recovery.md#a-stuck-or-dead-relay
+              summary: "No active relay for shop: events are not being delivered"
+              runbook: docs/guide/runbook.md#relay-down-or-stalled
 
-  - name: a poisoned key hides no backlog, and is none alone
+  - name: held events and backlogs fire independently
     interval: 30s
     input_series:
       - { series: 'postbox_pending_age_seconds{job="shop",instance="a",stream="main",shard="0"}', values: "600x500" }
@@ -152,20 +152,20 @@ tests:
           - exp_labels: { severity: warning, job: shop, stream: main, shard: "0" }
             exp_annotations:
               summary: Stream main is 10m 0s behind
-              runbook: docs/guide/recovery.md#the-backlog-grows
+              runbook: docs/guide/runbook.md#growing-backlog
       - eval_time: 5m
         alertname: PostboxEventHeld
         exp_alerts:
           - exp_labels: { severity: warning, job: shop, stream: main, shard: "0" }
             exp_annotations:
-              summary: "An event of stream main fails, written 15m 0s ago, and its aggregate waits"
-              runbook: docs/guide/recovery.md#events-wait-for-their-next-try
+              summary: "Stream main has a failing or blocked event that was written 15m 0s ago"
+              runbook: docs/guide/runbook.md#events-keep-failing
           - exp_labels: { severity: warning, job: shop, stream: two, shard: "0" }
             exp_annotations:
-              summary: "An event of stream two fails, written 15m 0s ago, and its aggregate waits"
-              runbook: docs/guide/recovery.md#events-wait-for-their-next-try
+              summary: "Stream two has a failing or blocked event that was written 15m 0s ago"
+              runbook: docs/guide/runbook.md#events-keep-failing
 
-  - name: a dead event, an outbox that retention cannot empty, a status that cannot be read
+  - name: dead events, stalled retention and stale metrics fire their alerts
     interval: 30s
     input_series:
       - { series: 'postbox_ready_streams{job="shop",instance="a",stream="main",sink="kafka"}', values: "1x500" }
@@ -181,31 +181,31 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: shop, stream: main }
             exp_annotations:
-              summary: Retention of stream main cannot do its work; postbox status says why
-              runbook: docs/guide/recovery.md#published-events-do-not-go
+              summary: Retention is failing for stream main; run `postbox status` for the cause
+              runbook: docs/guide/runbook.md#retention-stalled
       - eval_time: 2h
         alertname: PostboxEventDead
         exp_alerts:
           - exp_labels: { severity: warning, job: shop, stream: main, shard: "0" }
             exp_annotations:
-              summary: "An event of stream main was given up: it is kept until you act"
-              runbook: docs/guide/recovery.md#dead-events
+              summary: "Stream main has dead events; retry or discard them"
+              runbook: docs/guide/runbook.md#dead-events
       - eval_time: 2h
         alertname: PostboxOutboxGrows
         exp_alerts:
           - exp_labels: { severity: warning, job: shop }
             exp_annotations:
-              summary: "The outbox of shop has events of 4d 0h 0m 0s ago: retention cannot remove them"
-              runbook: docs/guide/recovery.md#published-events-do-not-go
+              summary: "The outbox of shop has events that are 4d 0h 0m 0s old; retention is not removing them"
+              runbook: docs/guide/runbook.md#retention-stalled
       - eval_time: 2h
         alertname: PostboxStatusUnknown
         exp_alerts:
           - exp_labels: { severity: warning, job: shop, instance: a }
             exp_annotations:
-              summary: a carries events, but cannot read how old they are
-              runbook: docs/guide/recovery.md#the-database-has-no-connection-left
+              summary: Relay a cannot query the outbox status, so its backlog metrics are stale
+              runbook: docs/guide/runbook.md#connection-limit-reached
 
-  - name: a consumer that is stuck raises one, and none that is busy or idle
+  - name: a stalled consumer fires, but a busy or idle one does not
     interval: 30s
     input_series:
       - { series: 'kafka_consumergroup_lag{consumergroup="stuck",topic="order",partition="0"}', values: "1x40" }
@@ -220,5 +220,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, consumergroup: stuck, topic: order, partition: "0" }
             exp_annotations:
-              summary: Events of order wait for stuck, which does not move
-              runbook: docs/guide/recovery.md#a-consumer-stands-still
+              summary: Consumer group stuck is stalled on topic order
+              runbook: docs/guide/runbook.md#stalled-consumer

@@ -1,27 +1,33 @@
-//! What a message tells the operator to do works, with this version, on what has happened.
+//! Reproduces incidents, applies the runbook's fixes, and checks which events are delivered afterwards.
 
 use crate::guide::listings;
 use crate::harness::{Ended, Folder, until};
-use crate::postgres::{migrated, refused};
+use crate::postgres::{execute, migrated, refused};
 use postbox_testkit::services::{PgVersion, Postgres};
 
-/// A stream to stdout that knows a place for orders, and for `more`.
+/// Configures a stream to stdout with a route for orders, followed by the routes in `more`.
 fn configure(folder: &Folder, policy: &str, more: &str) {
     let routes = format!("[{{ event_type = \"order.*\", topic = \"t\" }}{more}]");
     let text = format!("[stream.main]\ndead = \"{policy}\"\nroutes = {routes}\n");
     std::fs::write(folder.file("postbox.toml"), text).unwrap();
 }
 
-/// Runs a command of the page, as those type it who have no terminal.
-fn mended(folder: &Folder, command: usize, name: &str) -> Ended {
-    let page = include_str!("../../../../docs/guide/mending.md");
-    let line = listings(page, "sh")[command].trim().replace("EVENT_ID", name).replace("OLD", name);
-    let ended = folder.shell(&format!("{line} --yes"));
+/// Returns the line of the runbook's code blocks that starts with `prefix`, with `name` as its event id or stream.
+fn runbook_line(language: &str, prefix: &str, name: &str) -> String {
+    let page = include_str!("../../../../docs/guide/runbook.md");
+    let line = listings(page, language).into_iter().flat_map(str::lines).find(|line| line.starts_with(prefix));
+    line.expect(prefix).replace("EVENT_ID", name).replace("OLD", name)
+}
+
+/// Runs a shell command from the runbook, and asserts that it succeeds.
+fn follow_runbook(folder: &Folder, prefix: &str, name: &str) -> Ended {
+    let line = runbook_line("sh", prefix, name);
+    let ended = folder.shell(&line);
     assert_eq!(ended.code, Some(0), "{line}: {}", ended.stderr);
     ended
 }
 
-/// An event dies for want of a route, the next one of its key waits or goes on; then there is a route.
+/// An event without a route becomes dead, and is delivered after a route is added and the event is retried.
 fn dies_and_is_sent_again(folder: &Folder, policy: &str) {
     configure(folder, policy, "");
     let relay = folder.leading_relay();
@@ -30,12 +36,12 @@ fn dies_and_is_sent_again(folder: &Folder, policy: &str) {
     let state = |id: &str| folder.json(&["trace", id.trim(), "--json"])[0]["state"].as_str().unwrap().to_owned();
     until("it is dead", || state(&dead) == "dead");
     let ends = if policy == "block" { "waiting" } else { "published" };
-    until("the one behind it does as the policy says", || state(&behind) == ends);
+    until("the next event follows the dead policy", || state(&behind) == ends);
     let status = folder.ok(&["status"]).stdout;
     assert!(status.contains("main: last error: ") && status.contains("route"), "{status}");
     relay.stop();
     configure(folder, policy, ", { topic = \"t\" }");
-    let done = mended(folder, 0, dead.trim());
+    let done = follow_runbook(folder, "postbox events retry EVENT_ID", dead.trim());
     assert!(done.stderr.contains("retry: 1 event (1 dead)") && done.stdout.contains("done: 1 event"), "{done:?}");
     let relay = folder.leading_relay();
     until("both are settled", || state(&dead) == "published" && state(&behind) == "published");
@@ -58,6 +64,36 @@ fn case_o3_a_dead_event_is_sent_again_on_sqlite() {
     for policy in ["skip", "block"] {
         dies_and_is_sent_again(&Folder::new(), policy);
     }
+}
+
+/// An oversized event becomes dead, and is delivered with the payload that the runbook's `UPDATE` sets.
+fn correct_payload(folder: &Folder, run_sql: impl Fn(&str)) {
+    std::fs::write(folder.file("postbox.toml"), "[stream.main]\nevent_bytes_max = \"10KB\"\n").unwrap();
+    let relay = folder.leading_relay();
+    let published = folder.ok(&["publish", "order", "1", "order.placed", &format!("\"{}\"", "x".repeat(20_000))]);
+    let id = published.stdout.trim();
+    let is_in = |state: &str| folder.json(&["trace", id, "--json"])[0]["state"] == state;
+    until("the event is dead", || is_in("dead"));
+    run_sql(&runbook_line("sql", "UPDATE postbox.outbox", id));
+    follow_runbook(folder, "postbox events retry EVENT_ID", id);
+    relay.stdout.wait_for("\"total\"");
+    until("the event is published", || is_in("published"));
+    relay.stop();
+}
+
+#[test]
+fn a_corrected_payload_is_delivered_on_postgresql() {
+    let (folder, database) = migrated();
+    correct_payload(&folder, |sql| drop(execute(&database, sql)));
+}
+
+#[test]
+fn a_corrected_payload_is_delivered_on_sqlite() {
+    let folder = Folder::new();
+    correct_payload(&folder, |sql| {
+        let connection = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+        connection.execute_batch(&sql.replace("postbox.outbox", "postbox_outbox")).unwrap();
+    });
 }
 
 #[test]
@@ -103,13 +139,13 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
         assert_eq!(streams(), ["main", "old"]);
         let check = folder.run(&["check"]);
         assert!(check.code == Some(3) && check.stdout.contains("postbox retire old"), "{}", check.stdout);
-        let give_up = "postbox events discard --stream old --state dead,retry,waiting,delayed";
-        folder.run(&["retire", "old", "--yes"]).failed_with(1, &["never sent (1)", give_up]);
-        assert_eq!(folder.shell(&format!("{give_up} --yes")).code, Some(0));
+        let discard = "postbox events discard --stream old --state dead,retry,waiting,delayed";
+        folder.run(&["retire", "old", "--yes"]).failed_with(1, &["never sent (1)", discard]);
+        assert_eq!(folder.shell(&format!("{discard} --yes")).code, Some(0));
         assert_eq!(folder.json(&["trace", dead.trim(), "--json"]).as_array().unwrap().len(), 2);
         folder.run(&["retire", "old"]).failed_with(2, &["0 events pending", "--yes"]);
         folder.run(&["retire", "odl", "--yes"]).failed_with(1, &["no stream odl"]);
-        mended(&folder, 2, "old");
+        follow_runbook(&folder, "postbox retire", "old");
         assert_eq!(streams(), ["main"]);
         folder.ok(&["check"]);
         let relay = folder.leading_relay();
@@ -136,14 +172,14 @@ fn case_r5_a_copied_database_goes_on_after_a_rebase() {
     let folder = Folder::new().env("DATABASE_URL", &server.url(&copy));
     refused(&folder, &["is a copy", "postbox rebase"]);
     folder.run(&["rebase"]).failed_with(2, &["--yes", "publish the same events"]);
-    assert!(mended(&folder, 1, "").stderr.contains("1 events were pending"));
+    assert!(follow_runbook(&folder, "postbox rebase", "").stderr.contains("1 events were pending"));
     let relay = folder.leading_relay();
     relay.stdout.wait_for(waits.trim());
     let next = folder.ok(&["publish", "order", "1", "order.sent", "3"]).stdout;
     relay.stdout.wait_for(next.trim());
     let stdout = relay.stdout.clone();
     relay.stop();
-    assert_eq!(stdout.all().len(), 2, "none twice: {}", stdout.text());
+    assert_eq!(stdout.all().len(), 2, "expected no duplicates: {}", stdout.text());
     for id in [&before, &waits, &next] {
         assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "published");
     }

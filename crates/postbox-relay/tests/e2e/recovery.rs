@@ -1,4 +1,4 @@
-//! Each command of the page for people on call works, on events in each kind of trouble and beside a relay at work.
+//! Runs every code block of the runbook beside a running relay, with dead, failing, published and replayed events.
 
 use crate::guide::listings;
 use crate::harness::{Folder, until};
@@ -7,14 +7,14 @@ use postbox_testkit::services::{PgVersion, Postgres};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
-const PAGE: &str = include_str!("../../../../docs/guide/recovery.md");
+const PAGE: &str = include_str!("../../../../docs/guide/runbook.md");
 
-/// The lines of the page that are to be typed into a shell (`sh`) or `psql` (`sql`).
+/// Returns the lines of the runbook's `sh` or `sql` blocks. Each line is one command.
 fn lines(language: &str) -> Vec<&'static str> {
     listings(PAGE, language).into_iter().flat_map(str::lines).collect()
 }
 
-/// A receiver that refuses, fails or takes an event as its payload says. Returns its port.
+/// Starts a webhook receiver whose response depends on the payload. Returns its port.
 fn receiver() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -40,8 +40,8 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
     stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").as_bytes())
 }
 
-/// `retired` makes a stream that nobody serves.
-fn each_command_works(folder: Folder, commands: &[&str], retired: impl Fn()) {
+/// `add_old_stream` creates a stream that no relay serves, for `postbox retire`.
+fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn()) {
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\nretry = {{ base = \"9h\", pause_max = \"9h\" }}\n[stream.main.webhook]\n\
          url = \"http://127.0.0.1:{}/hook\"\nallow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n",
@@ -60,12 +60,12 @@ fn each_command_works(folder: Folder, commands: &[&str], retired: impl Fn()) {
         let (dead, retry) = (publish("dead", "\"refuse\""), publish("retry", "\"fail\""));
         let published = [publish("good", "1"), publish("good", "2")];
         let state = |id: &str| folder.json(&["trace", id, "--json"])[0]["state"].clone();
-        until("each is in its trouble", || state(&dead) == "dead" && state(&retry) == "retry");
+        until("one event is dead and one is in retry", || state(&dead) == "dead" && state(&retry) == "retry");
         until("others are published", || published.iter().all(|id| state(id) == "published"));
-        // The first goes at once, the second in a quarter of an hour.
+        // At this rate, the second event stays in state `replay` for about 15 minutes.
         folder.ok(&["events", "replay", "--aggregate", &format!("order/good{n}"), "--rate", "0.001/s", "--yes"]);
         if line.contains("OLD") {
-            retired();
+            add_old_stream();
         }
         if *line == "postbox relay --config FILE" {
             let second = folder.relay(&["--config", "postbox.toml"]);
@@ -100,7 +100,7 @@ fn each_command_for_people_on_call_works_on_postgresql() {
         std::thread::spawn(move || server.execute(&database, "SELECT 'open', pg_sleep(3600)").unwrap_err().to_string())
     };
     let mut pid = None;
-    until("somebody's transaction is open", || {
+    until("the long transaction is open", || {
         let sql = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT ''open''%'";
         pid = execute(&database, sql).first().and_then(|row| row[0].clone());
         pid.is_some()
@@ -114,7 +114,7 @@ fn each_command_for_people_on_call_works_on_postgresql() {
     }
     assert!(execute(&database, &format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
     let ended = open.join().unwrap();
-    assert!(ended.contains("57P01"), "by an operator: {ended}");
+    assert!(ended.contains("57P01"), "expected admin_shutdown: {ended}");
     each_command_works(folder, &lines("sh"), || {
         drop(execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)"))
     });
@@ -124,8 +124,8 @@ fn each_command_for_people_on_call_works_on_postgresql() {
 fn each_command_for_people_on_call_works_on_sqlite() {
     let folder = Folder::new();
     let file = folder.file("postbox.db");
-    let divides = |line: &&str| line.starts_with("postbox reshard"); // the page says that PostgreSQL can
-    let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !divides(line)).collect();
+    let is_reshard = |line: &&str| line.starts_with("postbox reshard"); // PostgreSQL only
+    let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !is_reshard(line)).collect();
     each_command_works(folder, &commands, || {
         let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
         rusqlite::Connection::open(&file).unwrap().execute(insert, []).unwrap();
