@@ -88,7 +88,7 @@ async fn main() -> Result<(), Error> {
 
     let topic = setting("TOPIC", "order");
     let consumer = Consumer::new(&setting("KAFKA", "localhost:9092"), &setting("GROUP", "billing"), &[&topic])
-        .attempts_max(10) // then an event is dead, and later ones of its key go on
+        .attempts_max(10) // then the event becomes a dead letter, and its aggregate continues
         .option("session.timeout.ms", "6000"); // Kafka reassigns a crashed consumer's events after this timeout
     let stop = async { tokio::signal::ctrl_c().await.expect("a handler for Ctrl-C") };
     consumer.run(pool, Billing, stop).await?;

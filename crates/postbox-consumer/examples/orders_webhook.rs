@@ -63,7 +63,7 @@ async fn receive(State(billing): State<Billing>, headers: HeaderMap, payload: By
     match billing.bill(&headers, &payload).await {
         Ok(()) => StatusCode::NO_CONTENT,
         Err(error) => {
-            eprintln!("cannot apply the event, the relay will resend it: {error}");
+            eprintln!("error, the relay will send the event again: {error}");
             StatusCode::SERVICE_UNAVAILABLE
         }
     }

@@ -1,4 +1,5 @@
-//! What `postbox init` writes runs as its README says, for other domains and with each broker, and is whole when it is killed.
+//! Runs the projects that `postbox init` generates by following their READMEs, with various domains, languages and
+//! sinks. Killing the service must neither lose nor duplicate an effect.
 
 use crate::examples::{Door, Example, Service};
 use crate::guide::listings;
@@ -7,12 +8,12 @@ use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
 use std::path::Path;
 use std::process::Command;
 
-/// For as long as the test runs.
-fn kept(text: String) -> &'static str {
+/// Gives the text a static lifetime.
+fn leak(text: String) -> &'static str {
     Box::leak(text.into_boxed_str())
 }
 
-/// What the README has programs publish, with values for their parameters, and rolled back.
+/// Turns the README's publish calls into a SQL script that uses sample values and rolls back.
 fn calls(readme: &str) -> String {
     let calls = readme.split("writes your data:\n\n```\n").nth(1).unwrap().split("```").next().unwrap();
     let mut sql = "BEGIN;\n".to_owned();
@@ -27,13 +28,13 @@ fn calls(readme: &str) -> String {
     sql + "ROLLBACK;\n"
 }
 
-/// How cargo builds it: nobody debugs it, and the next run has what this one has built.
-fn shared() -> [(&'static str, String); 2] {
+/// Speeds up builds by omitting debug information and reusing one target directory.
+fn cargo_environment() -> [(&'static str, String); 2] {
     let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("starter");
     [("CARGO_TARGET_DIR", target.display().to_string()), ("CARGO_PROFILE_DEV_DEBUG", "0".into())]
 }
 
-/// Takes a minute or two; what its README publishes is built with it.
+/// Builds the Rust service together with the README's publish calls. Takes a minute or two.
 fn build(folder: &Path, readme: &str) {
     let main = folder.join("src/main.rs");
     let calls = readme.split("writes your data:\n\n```\n").nth(1).unwrap().split("```").next().unwrap();
@@ -43,31 +44,25 @@ fn build(folder: &Path, readme: &str) {
     );
     std::fs::write(main, program.replacen("\npub async fn calls", "\n#[allow(dead_code)]\npub async fn calls", 1))
         .unwrap();
-    std::fs::write(folder.join("Cargo.lock"), include_str!("../../../../Cargo.lock")).unwrap(); // the same versions
+    std::fs::write(folder.join("Cargo.lock"), include_str!("../../../../Cargo.lock")).unwrap(); // pins the versions
     let mut cargo = Command::new("cargo");
-    let built = cargo.args(["build", "--quiet"]).current_dir(folder).envs(shared()).status();
+    let built = cargo.args(["build", "--quiet"]).current_dir(folder).envs(cargo_environment()).status();
     assert!(built.unwrap().success());
 }
 
-/// The starter of these answers, killed and found whole; its design.
-fn starter_is_whole(
-    aggregate: &str,
-    many: &str,
-    body: [&'static str; 2],
-    sum: &'static str,
-    answers: &[&str],
-) -> String {
+/// Generates a project, runs the crash test of the examples on it, and returns its DESIGN.md.
+fn run_starter(aggregate: &str, many: &str, body: [&'static str; 2], sum: &'static str, answers: &[&str]) -> String {
     let home = Folder::new();
     home.ok(&[&["init", "starter"], answers].concat());
     let folder = home.file("starter");
     let read = |name: &str| std::fs::read_to_string(folder.join(name)).unwrap();
     let readme = read("README.md");
     if !answers.contains(&"webhook") {
-        Kafka::shared().create_topic(aggregate, 1, &[]).unwrap(); // as the README wants it
+        Kafka::shared().create_topic(aggregate, 1, &[]).unwrap(); // a prerequisite in the README
     }
     let commands = listings(&readme, "sh").swap_remove(0);
     let (first, rest) = commands.split_once("postbox relay &\n").unwrap();
-    let start = kept(rest.trim().to_owned());
+    let start = leak(rest.trim().to_owned());
     let is_rust = start == "cargo run";
     if is_rust {
         build(&folder, &readme);
@@ -103,7 +98,7 @@ fn starter_is_whole(
         ("PORT", port.to_string()),
         ("EVENTS_PORT", events_port.to_string()),
     ];
-    environment.extend(shared());
+    environment.extend(cargo_environment());
     let relay = if folder.join("webhook.secret").exists() {
         environment.push(("WEBHOOK_SECRET", read("webhook.secret").trim().into()));
         relay.env("POSTBOX__STREAM__MAIN__WEBHOOK__URL", &format!("http://127.0.0.1:{events_port}"))
@@ -113,10 +108,10 @@ fn starter_is_whole(
     };
     let example = Example {
         start,
-        folder: kept(folder.display().to_string()),
-        path: kept(format!("/{many}")),
+        folder: leak(folder.display().to_string()),
+        path: leak(format!("/{many}")),
         body,
-        made: kept(format!("SELECT count(*), sum({}), (SELECT count(*) FROM postbox.audit) FROM {many}", body[1])),
+        made: leak(format!("SELECT count(*), sum({}), (SELECT count(*) FROM postbox.audit) FROM {many}", body[1])),
         sum,
     };
     let service = Service::new((example.folder, start), environment, Door { port, url });
@@ -124,20 +119,19 @@ fn starter_is_whole(
     read("DESIGN.md")
 }
 
-/// The examples themselves are tested with the other broker.
+/// The tests of the examples cover the other sink.
 #[test]
 fn a_starter_in_python_for_webhooks() {
     let answers =
         ["--domain", "billing", "--events", "invoice.issued,invoice.paid", "--order", "relaxed", "--broker", "webhook"];
-    let design =
-        starter_is_whole("invoice", "invoices", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
-    assert!(design.contains("# The events of billing") && design.contains("dead = \"skip\""), "{design}");
+    let design = run_starter("invoice", "invoices", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
+    assert!(design.contains("# Event design for billing") && design.contains("dead = \"skip\""), "{design}");
 }
 
 #[test]
 fn a_starter_in_go_for_webhooks() {
     let answers = ["--domain", "club", "--events", "order.given", "--language", "go", "--broker", "webhook"];
-    let design = starter_is_whole("order", "orders", ["purpose", "amount"], "SELECT sum(amount) FROM paid", &answers);
+    let design = run_starter("order", "orders", ["purpose", "amount"], "SELECT sum(amount) FROM paid", &answers);
     assert!(design.contains("one request at a time"), "{design}");
 }
 
@@ -148,8 +142,7 @@ fn a_starter_in_typescript_for_kafka() {
         ["--broker", "kafka", "--volume", "5000", "--retention", "60d"],
     ];
     let answers = answers.concat();
-    let design =
-        starter_is_whole("delivery", "deliveries", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
+    let design = run_starter("delivery", "deliveries", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
     assert!(design.contains("82 days") && design.contains("hundreds of rows"), "{design}");
     assert!(design.contains("its partition waits"), "{design}");
 }
@@ -157,16 +150,16 @@ fn a_starter_in_typescript_for_kafka() {
 #[test]
 fn a_starter_in_java_for_webhooks() {
     let answers = ["--domain", "museum", "--events", "ticket.sold", "--language", "java", "--broker", "webhook"];
-    starter_is_whole("ticket", "tickets", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
+    run_starter("ticket", "tickets", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
 }
 
 #[test]
 fn a_starter_in_rust_for_webhooks() {
     let answers = ["--domain", "farm", "--events", "harvest.sold", "--language", "rust", "--broker", "webhook"];
-    starter_is_whole("harvest", "harvests", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
+    run_starter("harvest", "harvests", ["customer", "total"], "SELECT sum(total) FROM spent", &answers);
 }
 
-/// The examples are built with this repository's versions: a starter needs the same.
+/// The examples compile with the workspace's dependency versions, so a generated project must use the same ones.
 #[test]
 fn a_starter_in_rust_is_an_example_and_names_what_that_needs() {
     let workspace: toml::Table = include_str!("../../../../Cargo.toml").parse().unwrap();
@@ -221,8 +214,8 @@ fn what_no_flag_says_is_asked_on_a_terminal() {
     let typed = r"club\nkafka\ngo\n\nmany\n5000\nrelaxed\n\n";
     let ended = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    for told in ["What is it about? [shop]", "write a number from 1 to 1000000", "club has"] {
-        assert!(ended.stdout.contains(told), "{}", ended.stdout);
+    for expected in ["(business domain) [shop]", "use a number from 1 to 1000000", "files in club"] {
+        assert!(ended.stdout.contains(expected), "{}", ended.stdout);
     }
     let read = |name: &str| std::fs::read_to_string(folder.file("club").join(name)).unwrap();
     assert!(read("postbox.toml").contains("dead = \"skip\"") && read("service.go").contains("payment.taken"));
@@ -233,12 +226,12 @@ fn a_starter_overwrites_nothing_and_says_what_it_cannot_be() {
     let folder = Folder::new();
     folder.ok(&["init", "--language", "java"]);
     assert!(std::fs::read_to_string(folder.file("shop/README.md")).unwrap().contains("mvn compile exec:java"));
-    folder.run(&["init"]).failed_with(2, &["shop has files in it", "postbox init FOLDER"]);
+    folder.run(&["init"]).failed_with(2, &["shop is not empty", "postbox init FOLDER"]);
     for name in ["return", "customer", "pass", "reference", "box", "kafka"] {
         folder.run(&["init", "a", "--events", &format!("{name}.begun")]).failed_with(2, &[&format!("shop_{name}")]);
     }
     folder.ok(&["init", "b", "--language", "typescript"]);
-    // A name with the other broker's in it, one that Python's own modules have, and one that Go builds for another system alone.
+    // These names contain another sink's name, match a standard Python module, and end in a Go build constraint.
     folder.ok(&["init", "c", "--events", "shop_webhook.sent"]);
     let read = |name: &str| std::fs::read_to_string(folder.file(name)).unwrap();
     assert!(read("c/service.py").contains("from kafka_events") && read("c/service.py").contains("'shop_webhook.sent'"));
@@ -247,6 +240,6 @@ fn a_starter_overwrites_nothing_and_says_what_it_cannot_be() {
     folder.ok(&["init", "e", "--events", "shop_window.opened", "--language", "go"]);
     assert!(!folder.file("d/collections.py").exists() && !folder.file("e/shop_windows.go").exists());
     assert!(read("d/service.py").contains("/collections") && read("e/service.go").contains("/shop_windows"));
-    folder.run(&["init", "--domain", ""]).failed_with(2, &["write a name"]);
+    folder.run(&["init", "--domain", ""]).failed_with(2, &["invalid domain"]);
     assert!(!folder.file("a").exists());
 }
