@@ -132,7 +132,7 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
             relay.stdout.wait_for(id.trim()); // each has its own progress
             folder.run(&["retire", stream, "--yes"]).failed_with(1, &["in this configuration"]);
             configure("other");
-            folder.run(&["retire", stream, "--yes"]).failed_with(1, &["serves stream", "out of the configuration"]);
+            folder.run(&["retire", stream, "--yes"]).failed_with(1, &["serves stream", "its relays' configuration"]);
             configure(stream);
             relay.stop();
         }
