@@ -35,6 +35,10 @@ pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
 /// A built sink with its checks. Only [`Connector::diagnose`] uses the network.
 #[async_trait]
 pub trait Connector: DynSink {
+    /// Passes the stream's `concurrency` before the first send, for a sink that divides its requests among destinations.
+    /// The relay enforces the limit itself.
+    fn set_concurrency(&mut self, _requests: usize) {}
+
     /// Describes a setting that is valid but probably unintended.
     fn warning(&self) -> Option<&str> {
         None

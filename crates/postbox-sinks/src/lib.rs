@@ -13,7 +13,10 @@ mod any;
 pub mod connector;
 mod error;
 pub mod notify;
+#[allow(dead_code, reason = "a build may contain no sink that needs it")]
+mod portable;
 pub mod registry;
+pub mod secret;
 #[allow(dead_code, reason = "a build may contain no sink that has a secret")]
 mod settings;
 pub mod units;

@@ -11,6 +11,8 @@
 #![allow(missing_docs, reason = "internal test crate: self-explanatory items are undocumented")]
 
 pub mod adversary;
+#[cfg(feature = "brokers")]
+pub mod brokers;
 pub mod faulty;
 pub mod services;
 pub mod sink_suite;

@@ -5,10 +5,11 @@ use super::Tree;
 /// Each crate, the workspace crates that its code may use, and those that its tests may also use.
 const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("postbox", &[], &["postbox-testkit"]),
-    ("postbox-consumer", &["postbox"], &["postbox-testkit"]),
+    ("postbox-auth", &[], &["postbox-testkit"]),
+    ("postbox-consumer", &["postbox", "postbox-auth"], &["postbox-testkit"]),
     ("postbox-engine", &[], &[]),
     ("postbox-sources", &["postbox", "postbox-engine"], &["postbox-testkit"]),
-    ("postbox-sinks", &["postbox-engine"], &["postbox-testkit"]),
+    ("postbox-sinks", &["postbox-auth", "postbox-engine", "postbox-sources"], &["postbox-testkit"]),
     ("postbox-relay", &["postbox", "postbox-engine", "postbox-sinks", "postbox-sources"], &["postbox-testkit"]),
     ("postbox-testkit", &["postbox-engine"], &[]),
     ("postbox-sim", &["postbox-engine"], &[]),
@@ -71,7 +72,7 @@ mod tests {
         let fine =
             "[dependencies]\npostbox-engine.workspace = true\n[dev-dependencies]\npostbox-testkit.workspace = true\n";
         assert_eq!(manifest("postbox-sinks", fine), [""; 0]);
-        let planted = "[dependencies]\npostbox-sources = { workspace = true }\n";
+        let planted = "[dependencies]\npostbox-relay = { workspace = true }\n";
         assert_eq!(manifest("postbox-sinks", planted).len(), 1);
         assert!(manifest("postbox-sinks", planted)[0].starts_with("crates/x/Cargo.toml:4: "));
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 /// Returns the cache directory `name`. If it does not exist, `fill` populates an empty directory, which becomes the
 /// cache entry only on success.
-pub(super) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub(crate) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let root = root()?;
     let folder = root.join(name);
     if folder.exists() {
@@ -50,7 +50,7 @@ fn target() -> Result<PathBuf> {
 }
 
 /// Creates a directory with a short path for one server. The server's supervisor removes it.
-pub(super) fn server_folder() -> Result<PathBuf> {
+pub(crate) fn server_folder() -> Result<PathBuf> {
     let folder = tempfile::Builder::new().prefix("postbox-").tempdir().context("cannot create a server directory")?;
     Ok(folder.keep())
 }
@@ -59,7 +59,7 @@ pub(super) fn server_folder() -> Result<PathBuf> {
 ///
 /// # Errors
 /// Fails if the command cannot start or exits with an error. The error includes its output and `remedy` as a hint.
-pub(super) fn run(command: &mut Command, remedy: &str) -> Result<()> {
+pub(crate) fn run(command: &mut Command, remedy: &str) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("cannot run {program}; hint: {remedy}"))?;
     let printed = [output.stdout, output.stderr].concat();
@@ -73,7 +73,7 @@ pub(super) fn run(command: &mut Command, remedy: &str) -> Result<()> {
 }
 
 /// Runs a goal of Maven's dependency plugin on `pom`, which copies or unpacks the jars into `folder`.
-pub(super) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
+pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     let file = folder.join("pom.xml");
     fs::write(&file, pom)?;
     let mut command = Command::new("mvn");

@@ -3,16 +3,18 @@
 //!
 //! All calls block. PostgreSQL starts in under a second, and Kafka in a few seconds.
 
-mod cache;
+pub(crate) mod cache;
+mod certificates;
 mod kafka;
 mod mariadb;
 mod pgbouncer;
 mod postgres;
 mod proxy;
 mod requests;
-mod supervisor;
+pub(crate) mod supervisor;
 mod wire;
 
+pub use certificates::Certificates;
 pub use kafka::{Kafka, KafkaOptions};
 pub use mariadb::MariaDb;
 pub use pgbouncer::PgBouncer;
@@ -64,7 +66,7 @@ pub fn free_port() -> Result<u16> {
     keep().context("no free port on 127.0.0.1")
 }
 
-fn free_ports<const N: usize>() -> Result<[u16; N]> {
+pub(crate) fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let mut ports = [0; N];
     for port in &mut ports {
         *port = free_port()?;

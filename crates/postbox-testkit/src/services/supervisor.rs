@@ -17,17 +17,17 @@ const SCRIPT: &str = include_str!("../../resources/supervise.sh");
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Describes the server process to run.
-pub(super) struct ServerSpec {
+pub(crate) struct ServerSpec {
     /// The name used in error messages, such as "PostgreSQL 15".
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The server's own folder; removed with the supervisor.
-    pub(super) folder: PathBuf,
-    pub(super) command: Vec<String>,
-    pub(super) env: Vec<(&'static str, String)>,
+    pub(crate) folder: PathBuf,
+    pub(crate) command: Vec<String>,
+    pub(crate) env: Vec<(&'static str, String)>,
 }
 
 /// A supervised server. Dropping it kills the server and waits until its folder is gone.
-pub(super) struct Supervisor {
+pub(crate) struct Supervisor {
     spec: ServerSpec,
     shell: Child,
     commands: Option<ChildStdin>,
@@ -37,7 +37,7 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Starts the supervising shell. Call `start` to launch the server.
-    pub(super) fn new(spec: ServerSpec) -> Result<Supervisor> {
+    pub(crate) fn new(spec: ServerSpec) -> Result<Supervisor> {
         let mut shell = Command::new("sh")
             .args(["-c", SCRIPT, "supervise"])
             .arg(&spec.folder)
@@ -58,7 +58,7 @@ impl Supervisor {
     ///
     /// # Errors
     /// Fails if the server exits or times out. The error includes the end of its log.
-    pub(super) fn start(&mut self, ready: impl Fn() -> bool) -> Result<()> {
+    pub(crate) fn start(&mut self, ready: impl Fn() -> bool) -> Result<()> {
         self.pid = self.request("start")?.try_into().context("the supervisor returned an invalid pid")?;
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
@@ -76,12 +76,12 @@ impl Supervisor {
 
     /// Signals the server and waits for it to exit. Returns the shell's exit status (128 + signal if the signal killed
     /// it).
-    pub(super) fn end(&mut self, signal: &str) -> Result<i64> {
+    pub(crate) fn end(&mut self, signal: &str) -> Result<i64> {
         self.request(&format!("end {signal}"))
     }
 
     /// Sends SIGKILL to the server and its children.
-    pub(super) fn kill(&mut self) -> Result<()> {
+    pub(crate) fn kill(&mut self) -> Result<()> {
         self.request("kill").map(|_| ())
     }
 
@@ -89,26 +89,26 @@ impl Supervisor {
     ///
     /// # Errors
     /// Fails if the directory still exists.
-    pub(super) fn finish(mut self) -> Result<()> {
+    pub(crate) fn finish(mut self) -> Result<()> {
         self.close();
         ensure!(!self.spec.folder.exists(), "{} left {} behind", self.spec.name, self.spec.folder.display());
         Ok(())
     }
 
-    pub(super) fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.pid
     }
-    pub(super) fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         &self.spec.folder
     }
 
     /// Whether the server is running. A zombie process counts as stopped.
-    pub(super) fn running(&self) -> bool {
+    pub(crate) fn running(&self) -> bool {
         is_running(self.pid)
     }
 
     /// The last lines of the server's log.
-    pub(super) fn log_tail(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let log = std::fs::read(self.spec.folder.join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = log.lines().collect();

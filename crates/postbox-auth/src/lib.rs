@@ -1,0 +1,4 @@
+//! Cloud credentials and Kafka tokens, shared by the relay's sinks and the consumer.
+
+#[cfg(feature = "aws")]
+pub mod aws;

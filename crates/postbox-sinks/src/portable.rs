@@ -1,0 +1,132 @@
+//! The message format for brokers that lack Kafka's keys, null bodies or arbitrary headers.
+//!
+//! The event's identity always travels in headers. Headers that a broker cannot carry are packed into one JSON header,
+//! and a body that it cannot carry is encoded. So a consumer can recover the whole event from any broker in one way.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use postbox_engine::{Message, SendError, SendErrorKind};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fmt::Write;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A JSON object of the headers that could not be sent as such.
+pub(crate) const PACKED: &str = "postbox_headers";
+/// `base64` or `empty`, if the body is not the payload itself.
+pub(crate) const ENCODING: &str = "postbox_encoding";
+
+pub(crate) type Header<'a> = (&'a str, Cow<'a, str>);
+
+/// The id for a broker's deduplication: at most 74 ASCII letters, digits, `-` and `:`. A resend has the same id. A
+/// replay, a dead letter and a copy for another destination have their own, or the broker would acknowledge and drop them.
+pub(crate) fn deduplication_id(message: &Message) -> String {
+    format!("{}:{}:{:016x}", message.id_text(), message.event.replay(), xxh3_64(message.destination.as_bytes()))
+}
+
+/// The event's identity, followed by the message's other headers. Each name occurs once.
+///
+/// # Errors
+/// `Rejected` if a value is not UTF-8, a name is reserved, or a name has two different values.
+pub(crate) fn headers(message: &Message) -> Result<Vec<Header<'_>>, SendError> {
+    let event = &message.event;
+    let mut all: Vec<Header<'_>> = vec![
+        ("event_id", message.id_text().into()),
+        ("event_type", event.event_type().into()),
+        ("aggregate_type", event.aggregate_type().into()),
+        ("aggregate_id", event.aggregate_id().into()),
+    ];
+    if message.body().is_none() {
+        all.push(("tombstone", "true".into()));
+    }
+    let mut positions: BTreeMap<&str, usize> = all.iter().enumerate().map(|(n, (name, _))| (*name, n)).collect();
+    for (name, value) in message.headers.iter() {
+        let rejected = |problem| {
+            let text =
+                format!("the header {name:?} {problem}; hint: rename or remove it in the row, then retry the event");
+            SendError::new(SendErrorKind::Rejected, text)
+        };
+        let value = std::str::from_utf8(value).map_err(|_| rejected("is not UTF-8"))?;
+        match positions.entry(name) {
+            _ if name == PACKED || name == ENCODING => return Err(rejected("is reserved")),
+            Entry::Occupied(first) if all[*first.get()].1 == value => {}
+            Entry::Occupied(_) => return Err(rejected("has two different values")),
+            Entry::Vacant(position) => {
+                position.insert(all.len());
+                all.push((name, value.into()));
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Returns at most `count_max` headers. Those that are not `allowed`, and the last ones beyond the limit, move into
+/// [`PACKED`], whose value is printable ASCII.
+pub(crate) fn pack<'a>(
+    headers: Vec<Header<'a>>,
+    count_max: usize,
+    allowed: impl Fn(&str, &str) -> bool,
+) -> Vec<Header<'a>> {
+    let (mut native, mut packed): (Vec<_>, Vec<_>) =
+        headers.into_iter().partition(|(name, value)| allowed(name, value));
+    if packed.is_empty() && native.len() <= count_max {
+        return native;
+    }
+    packed.extend(native.drain(native.len().min(count_max - 1)..));
+    let mut ascii = String::new();
+    for unit in serde_json::json!(BTreeMap::from_iter(packed)).to_string().encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') => ascii.push(byte.into()),
+            _ => _ = write!(ascii, "\\u{unit:04x}"),
+        }
+    }
+    native.push((PACKED, ascii.into()));
+    native
+}
+
+/// The body for a broker that takes only non-empty text, with the [`ENCODING`] header if it needs one.
+pub(crate) fn text_body(message: &Message, allowed: impl Fn(char) -> bool) -> (Cow<'_, str>, Option<Header<'static>>) {
+    let bytes = message.body().unwrap_or_default();
+    match std::str::from_utf8(bytes) {
+        Ok("") => ("null".into(), Some((ENCODING, "empty".into()))),
+        Ok(text) if text.chars().all(allowed) => (text.into(), None),
+        _ => (BASE64_STANDARD.encode(bytes).into(), Some((ENCODING, "base64".into()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::{Event, EventParts, Headers};
+
+    fn message(replay: i64, destination: &str, row_headers: &[(&str, &str)]) -> Message {
+        let event = Event::new(&EventParts { aggregate_id: "42", replay, ..EventParts::default() });
+        let mut headers = Headers::default();
+        row_headers.iter().for_each(|(name, value)| headers.push(name, value.as_bytes()));
+        Message { event, destination: destination.into(), headers, body: None }
+    }
+
+    #[test]
+    fn only_a_resend_shares_its_deduplication_id() {
+        let ids =
+            [(0, "a"), (0, "a"), (7, "a"), (-1, "a"), (0, "b")].map(|(n, to)| deduplication_id(&message(n, to, &[])));
+        assert_eq!(ids[0], ids[1]);
+        assert_eq!(std::collections::BTreeSet::from(ids).len(), 4);
+    }
+
+    #[test]
+    fn a_row_cannot_contradict_the_identity() {
+        assert_eq!(headers(&message(0, "a", &[("aggregate_id", "42")])).unwrap().len(), 5);
+        for header in [("aggregate_id", "43"), (PACKED, "{}"), (ENCODING, "empty")] {
+            assert_eq!(headers(&message(0, "a", &[header])).unwrap_err().kind, SendErrorKind::Rejected);
+        }
+    }
+
+    #[test]
+    fn illegal_and_surplus_headers_are_packed() {
+        let all: Vec<Header<'_>> = vec![("a", "1".into()), ("b", "🐘\n".into()), ("c", "3".into())];
+        assert_eq!(pack(all.clone(), 3, |_, _| true), all);
+        let packed = pack(all, 2, |_, value| value.is_ascii());
+        assert_eq!(packed, [("a", "1".into()), (PACKED, r#"{"b":"\ud83d\udc18\n","c":"3"}"#.into())]);
+    }
+}
