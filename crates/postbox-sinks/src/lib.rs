@@ -5,6 +5,8 @@
 
 #[cfg(feature = "kafka")]
 pub mod kafka;
+#[cfg(feature = "rabbitmq")]
+pub mod rabbitmq;
 pub mod stdout;
 #[cfg(feature = "webhook")]
 pub mod webhook;

@@ -28,6 +28,7 @@ macro_rules! sinks {
 
 sinks! {
     "kafka" => crate::kafka::KafkaConfig,
+    "rabbitmq" => crate::rabbitmq::RabbitMqConfig,
     "webhook" => crate::webhook::WebhookConfig,
 }
 

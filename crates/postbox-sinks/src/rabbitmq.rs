@@ -1,0 +1,139 @@
+//! The RabbitMQ sink: persistent, mandatory publishes to one exchange, with publisher confirms.
+//!
+//! A message's destination is its routing key. RabbitMQ can refuse one message and accept the next, so the relay sends
+//! one message per aggregate at a time.
+
+mod config;
+mod confirms;
+mod connection;
+mod connector;
+mod message;
+
+pub use config::RabbitMqConfig;
+
+use crate::error::BuildError;
+use confirms::Reply;
+use connection::{Connection, Endpoint};
+use futures_util::future::join_all;
+use lapin::types::ShortString;
+use message::Publish;
+use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The minimum backoff of an event whose queue is full or whose routing key is forbidden.
+const DESTINATION_BACKOFF: Duration = Duration::from_secs(5);
+
+/// Publishes events to one RabbitMQ exchange.
+pub struct RabbitMqSink {
+    endpoint: Arc<Endpoint>,
+    exchange: ShortString,
+    message_bytes_max: usize,
+}
+
+impl RabbitMqSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    pub fn new(config: &RabbitMqConfig) -> Result<RabbitMqSink, BuildError> {
+        let invalid = |message| BuildError::new("rabbitmq", message);
+        config.check().map_err(|error| invalid(format!("{error}; hint: {}", error.hint)))?;
+        Ok(RabbitMqSink {
+            endpoint: Arc::new(config.endpoint().map_err(invalid)?),
+            exchange: config.exchange.as_str().into(),
+            message_bytes_max: config.message_bytes_max,
+        })
+    }
+
+    /// RabbitMQ refuses an oversized or forbidden message by closing the channel, without saying which message it was.
+    /// Each unconfirmed message is then published alone, so that only the offending ones fail.
+    async fn publish(&self, connection: &Connection, batch: &[&Publish<'_>]) -> Vec<Reply> {
+        let replies = confirms::publish(connection, &self.exchange, batch).await;
+        if batch.len() == 1 || !replies.iter().any(Reply::needs_isolation) {
+            return replies;
+        }
+        join_all(batch.iter().zip(replies).map(|(publish, reply)| async move {
+            match reply.needs_isolation() {
+                true => confirms::publish(connection, &self.exchange, &[publish]).await.remove(0),
+                false => reply,
+            }
+        }))
+        .await
+    }
+
+    fn outcome(&self, connection: &Connection, message: &Message, reply: Reply) -> Result<(), SendError> {
+        let (exchange, key) = (self.exchange.as_str(), &*message.destination);
+        let held = |kind, text| SendError { retry_after: Some(DESTINATION_BACKOFF), ..SendError::new(kind, text) };
+        Err(match reply {
+            Reply::Accepted => return Ok(()),
+            Reply::Returned if exchange.is_empty() => missing_queue(key),
+            Reply::Returned => SendError::new(
+                SendErrorKind::Failed,
+                format!("the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key"),
+            ),
+            Reply::Nacked => held(
+                SendErrorKind::PlaceUnavailable,
+                format!("a queue for the routing key {key:?} is full or down; hint: see `rabbitmqctl list_queues`"),
+            ),
+            Reply::Invalid(reason) => SendError::new(
+                SendErrorKind::Rejected,
+                format!("{reason}; hint: compare the event with the server's max_message_size, then retry the event"),
+            ),
+            Reply::Forbidden(reason) => {
+                let text = format!("{reason}; hint: allow the user to write to this exchange and routing key");
+                // A forbidden exchange and a forbidden routing key have the same code.
+                match connection.has_delivered() {
+                    true => held(SendErrorKind::PlaceUnavailable, text),
+                    false => SendError::new(SendErrorKind::Doubtful, text),
+                }
+            }
+            Reply::NoExchange => missing_exchange(exchange),
+            Reply::Outage(error) => error,
+        })
+    }
+}
+
+impl Sink for RabbitMqSink {
+    fn limits(&self) -> Limits {
+        // Several batches keep the server busy while each waits for the disk. The client copies the bytes in flight.
+        Limits { batch_max: 256, bytes_max: 1 << 20, in_flight_max: 8, keeps_key_order: false }
+    }
+
+    fn prepare(&self) {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let endpoint = self.endpoint.clone();
+            runtime.spawn(async move { drop(endpoint.connection().await) });
+        }
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
+        let connection = match self.endpoint.connection().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let frame_max = connection.frame_max();
+        let encoded: Vec<_> = batch.iter().map(|m| Publish::new(m, self.message_bytes_max, frame_max)).collect();
+        let valid: Vec<_> = encoded.iter().flatten().collect();
+        let mut replies = self.publish(&connection, &valid).await.into_iter();
+        let outcomes = batch.iter().zip(encoded).map(|(message, encoded)| {
+            encoded?;
+            self.outcome(&connection, message, replies.next().expect("one reply per valid message"))
+        });
+        outcomes.collect()
+    }
+
+    async fn check(&self) -> Result<(), SendError> {
+        self.check_exchange().await
+    }
+}
+
+fn missing_exchange(name: &str) -> SendError {
+    let text = format!("the exchange {name:?} does not exist; hint: declare it as durable, or correct `exchange`");
+    SendError::new(SendErrorKind::Unavailable, text)
+}
+
+fn missing_queue(name: &str) -> SendError {
+    let text = format!("the queue {name:?} was not found; hint: declare it, or set `exchange` to route by bindings");
+    SendError::new(SendErrorKind::Failed, text)
+}

@@ -1,0 +1,102 @@
+//! Builds, validates and diagnoses the RabbitMQ sink for the relay. Passive declarations create nothing.
+
+use super::connection::reply_code;
+use super::message::validate_routing_key;
+use super::{RabbitMqConfig, RabbitMqSink, missing_exchange, missing_queue};
+use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
+use crate::error::BuildError;
+use async_trait::async_trait;
+use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::protocol::AMQPSoftError;
+use lapin::types::FieldTable;
+use lapin::{Channel, ExchangeKind};
+use postbox_engine::{SendError, SendErrorKind};
+use std::time::Duration;
+
+/// `postbox check` must finish even if the server stops responding.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl SinkOptions for RabbitMqConfig {
+    fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        self.check()
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(RabbitMqSink::new(self)?))
+    }
+
+    fn message_bytes_max(&self) -> Option<usize> {
+        Some(self.message_bytes_max)
+    }
+}
+
+#[async_trait]
+impl Connector for RabbitMqSink {
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        validate_routing_key(destination)
+    }
+
+    fn validate_template_text(&self, text: &str) -> Result<(), String> {
+        validate_routing_key(text)
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let mut results = vec![Diagnosis::connection(self.check_exchange().await)];
+        if !results[0].ok {
+            return results;
+        }
+        if self.exchange.as_str().is_empty() {
+            for queue in &destinations.fixed {
+                results.extend(self.check_queue(queue).await.err().map(Diagnosis::failed));
+            }
+        }
+        results.push(Diagnosis::passed(
+            "bindings, write permissions and queue settings are not visible over AMQP; hint: use quorum queues, with \
+             overflow = reject-publish if they have a length limit",
+        ));
+        results
+    }
+}
+
+impl RabbitMqSink {
+    pub(super) async fn check_exchange(&self) -> Result<(), SendError> {
+        let declare = |channel: Channel| async move {
+            if self.exchange.as_str().is_empty() {
+                // The default exchange cannot be declared. Any other request shows that the server responds.
+                return channel.basic_qos(0, BasicQosOptions::default()).await;
+            }
+            let passive = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
+            channel.exchange_declare(self.exchange.clone(), ExchangeKind::Direct, passive, FieldTable::default()).await
+        };
+        self.look_up(declare).await?.map_err(|error| match reply_code(&error) {
+            Some((AMQPSoftError::NOTFOUND, _)) => missing_exchange(self.exchange.as_str()),
+            _ => lookup_failed(error),
+        })
+    }
+
+    async fn check_queue(&self, name: &str) -> Result<(), SendError> {
+        validate_routing_key(name).map_err(|problem| SendError::new(SendErrorKind::Rejected, problem))?;
+        let declare = |channel: Channel| async move {
+            let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+            channel.queue_declare(name.into(), passive, FieldTable::default()).await.map(drop)
+        };
+        self.look_up(declare).await?.map_err(|error| match reply_code(&error) {
+            Some((AMQPSoftError::NOTFOUND, _)) => missing_queue(name),
+            Some((AMQPSoftError::RESOURCELOCKED, _)) => SendError::new(
+                SendErrorKind::Failed,
+                format!("the queue {name:?} is exclusive and disappears with its consumer; hint: use a quorum queue"),
+            ),
+            _ => lookup_failed(error),
+        })
+    }
+
+    async fn look_up<F: Future>(&self, request: impl FnOnce(Channel) -> F) -> Result<F::Output, SendError> {
+        let connection = self.endpoint.connection().await?;
+        tokio::time::timeout(LOOKUP_TIMEOUT, connection.with_channel(request)).await.map_err(lookup_failed)?
+    }
+}
+
+fn lookup_failed(cause: impl std::fmt::Display) -> SendError {
+    let text = format!("cannot query RabbitMQ: {cause}; hint: check the network and the server's log");
+    SendError::new(SendErrorKind::Unavailable, text)
+}

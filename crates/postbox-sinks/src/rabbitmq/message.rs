@@ -1,0 +1,90 @@
+//! Turns a message into an AMQP publish, and rejects a message that would break the connection for all others.
+
+use crate::portable::{self, Header};
+use lapin::BasicProperties;
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use postbox_engine::{Message, SendError, SendErrorKind};
+
+/// The delivery mode that makes a durable queue write the message to disk before it confirms.
+const PERSISTENT: u8 = 2;
+/// The part of the header frame that is left for the other properties, and for headers that the server adds.
+const FRAME_RESERVE: usize = 1024;
+/// The two lengths and the type tag of an encoded header.
+const HEADER_OVERHEAD: usize = 6;
+/// Direct reply-to addresses have no queue behind them.
+const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
+/// A message that AMQP can carry.
+pub(super) struct Publish<'a> {
+    pub(super) message: &'a Message,
+    headers: Vec<Header<'a>>,
+}
+
+impl<'a> Publish<'a> {
+    pub(super) fn new(message: &'a Message, body_max: usize, frame_max: usize) -> Result<Publish<'a>, SendError> {
+        let rejected = |text: String| SendError::new(SendErrorKind::Rejected, text);
+        validate_routing_key(&message.destination)
+            .map_err(|problem| rejected(format!("{problem}; hint: change the topic, then retry the event")))?;
+        let bytes = message.body().unwrap_or_default().len();
+        if bytes > body_max {
+            return Err(rejected(format!(
+                "the body has {bytes} bytes, above the limit of {body_max}; hint: raise `message_bytes_max` and the \
+                 server's max_message_size, then retry the event"
+            )));
+        }
+        let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| is_plain_header(name));
+        let bytes: usize = headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + value.len()).sum();
+        let headers_max = frame_max.saturating_sub(FRAME_RESERVE);
+        if bytes > headers_max {
+            return Err(rejected(format!(
+                "the headers have {bytes} bytes, but one frame holds {headers_max}; hint: shorten them or raise the \
+                 server's frame_max, then retry the event"
+            )));
+        }
+        Ok(Publish { message, headers })
+    }
+
+    pub(super) fn properties(&self) -> BasicProperties {
+        let event = &self.message.event;
+        let mut table = FieldTable::default();
+        for (name, value) in &self.headers {
+            table.insert((*name).into(), AMQPValue::LongString(value.as_bytes().into()));
+        }
+        let mut properties = BasicProperties::default()
+            .with_delivery_mode(PERSISTENT)
+            .with_message_id(self.message.id_text().into())
+            .with_headers(table);
+        // The headers carry these values too, so a value that does not fit its property is not lost.
+        let short = |text: &str| (!text.is_empty() && is_short_string(text)).then(|| ShortString::from(text));
+        if let Some(event_type) = short(event.event_type()) {
+            properties = properties.with_type(event_type);
+        }
+        let of_envelope = self.headers.iter().find(|(name, _)| *name == "content-type");
+        let content_type = short(of_envelope.map_or(event.content_type(), |(_, value)| value));
+        // Frameworks would try to parse a tombstone's empty body as JSON.
+        if let Some(content_type) = content_type.filter(|_| self.message.body().is_some()) {
+            properties = properties.with_content_type(content_type);
+        }
+        properties
+    }
+}
+
+/// `CC` and `BCC` add routing keys. The server and its plugins interpret or overwrite `x-` headers.
+fn is_plain_header(name: &str) -> bool {
+    is_short_string(name) && !matches!(name, "" | "CC" | "BCC") && !name.starts_with("x-")
+}
+
+/// Whether the text fits AMQP's type for names. Converting a longer text to a `ShortString` panics.
+pub(super) fn is_short_string(text: &str) -> bool {
+    text.len() <= 255 && !text.contains('\0')
+}
+
+pub(super) fn validate_routing_key(key: &str) -> Result<(), String> {
+    if !is_short_string(key) {
+        return Err(format!("a routing key has at most 255 bytes and no NUL, and this one has {} bytes", key.len()));
+    }
+    if key.starts_with(REPLY_TO) {
+        return Err(format!("RabbitMQ does not store messages whose routing key starts with {REPLY_TO}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,418 @@
+//! The RabbitMQ sink against a real node: the sink suite on quorum queues, and the broker's own failures.
+
+use futures_util::future::join_all;
+use lapin::ExchangeKind;
+use lapin::options::QueueDeclareOptions;
+use lapin::types::{AMQPValue, FieldTable};
+use postbox_engine::SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
+use postbox_engine::{Event, EventParts, Headers, Message, SendError, SendErrorKind, Sink};
+use postbox_sinks::connector::{Connector, Destinations};
+use postbox_sinks::rabbitmq::{RabbitMqConfig, RabbitMqSink};
+use postbox_testkit::brokers::Target;
+use postbox_testkit::brokers::rabbitmq::{MESSAGE_BYTES_MAX, PASSWORD, Queue, RabbitMq, decode_delivery, url};
+use postbox_testkit::run_rule;
+use postbox_testkit::services::{Certificates, Mode, Side, TcpProxy};
+use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use uuid::Uuid;
+
+const BODY_MAX: usize = 100 << 10;
+
+struct Rabbit;
+
+struct Proxied {
+    queue: Queue,
+    proxy: TcpProxy,
+}
+
+postbox_testkit::sink_suite!(Rabbit);
+
+impl Harness for Rabbit {
+    type Destination = Proxied;
+
+    async fn destination(&self) -> Proxied {
+        Proxied { queue: Queue::shared().await.unwrap(), proxy: TcpProxy::start(server().port).unwrap() }
+    }
+}
+
+impl Destination for Proxied {
+    type Sink = RabbitMqSink;
+
+    fn nature(&self) -> Nature {
+        let missing = Some("missing".into());
+        Nature {
+            body_bytes_max: Some(BODY_MAX),
+            tombstone: None,
+            any_header: false,
+            keyed: true,
+            outage: true,
+            missing,
+        }
+    }
+
+    fn name(&self) -> String {
+        self.queue.topic()
+    }
+
+    async fn sink(&self) -> RabbitMqSink {
+        sink(&url(self.proxy.port()), "message_bytes_max = '100KB'")
+    }
+
+    async fn received(&self, at_least: usize) -> Vec<Received> {
+        let all = self.queue.received().await.unwrap();
+        assert!(all.len() >= at_least, "a confirmed message is not in the queue");
+        all
+    }
+
+    async fn down(&self) {
+        self.proxy.set(Mode::Refuse);
+    }
+
+    async fn up(&self) {
+        self.proxy.set(Mode::Pass);
+    }
+
+    async fn complaints(&self, sink: &RabbitMqSink, name: &str) -> Option<Vec<String>> {
+        Some(complaints(sink, name).await)
+    }
+}
+
+fn server() -> &'static RabbitMq {
+    RabbitMq::shared().unwrap()
+}
+
+fn config(url: &str, options: &str) -> RabbitMqConfig {
+    toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()
+}
+
+fn sink(url: &str, options: &str) -> RabbitMqSink {
+    RabbitMqSink::new(&config(url, options)).unwrap()
+}
+
+fn message(to: &str, bytes: usize) -> Message {
+    let id = Uuid::now_v7();
+    let event = Event::new(&EventParts {
+        event_id: id.into_bytes(),
+        aggregate_type: "order",
+        aggregate_id: &id.to_string(),
+        event_type: "order.placed",
+        content_type: "text/plain",
+        payload: Some(&vec![b'x'; bytes]),
+        ..EventParts::default()
+    });
+    Message { event, destination: to.into(), headers: Headers::default(), body: None }
+}
+
+fn kinds(outcomes: &[Result<(), SendError>]) -> Vec<Option<SendErrorKind>> {
+    outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind)).collect()
+}
+
+async fn send_one(sink: &RabbitMqSink, to: &str) -> Result<(), SendError> {
+    sink.send(&[message(to, 1)]).await.remove(0)
+}
+
+#[track_caller]
+fn assert_error(outcome: &Result<(), SendError>, kind: SendErrorKind, text: &str) {
+    let error = outcome.as_ref().unwrap_err();
+    assert!(error.kind == kind && error.message.contains(text) && error.message.contains("; hint: "), "{error:?}");
+    assert!(!error.message.contains(PASSWORD), "{error}");
+}
+
+async fn complaints(sink: &RabbitMqSink, name: &str) -> Vec<String> {
+    let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
+    lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
+}
+
+async fn arrived(queue: &Queue) -> BTreeSet<[u8; 16]> {
+    queue.received().await.unwrap().iter().map(|received| received.event_id).collect()
+}
+
+fn accepted(batch: &[Message], outcomes: &[Result<(), SendError>]) -> BTreeSet<[u8; 16]> {
+    batch.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok()).map(|(m, _)| m.event.event_id()).collect()
+}
+
+async fn bind(queue: &Queue, exchange: &str, key: &str) {
+    let name = queue.topic().into();
+    queue.channel.queue_bind(name, exchange.into(), key.into(), Default::default(), Default::default()).await.unwrap();
+}
+
+/// K6. The two queue types and the missing queue confirm at different speeds, so confirms are unordered and multiple.
+#[test]
+fn returns_are_matched_in_large_mixed_batches() {
+    run_rule(async {
+        let quorum = Queue::shared().await.unwrap();
+        let classic = server().queue("mixed", "classic", FieldTable::default()).await.unwrap();
+        let sink = sink(&url(server().port), "");
+        let keys = [quorum.name.as_str(), "missing", "mixed", "missing", "missing", "mixed", "other"];
+        let batch: Vec<_> = keys.iter().cycle().take(3500).map(|key| message(key, 10)).collect();
+        // There are more calls than channels.
+        let calls = batch[..3000].chunks(1000).chain(batch[3000..].chunks(10)).map(|chunk| sink.send(chunk));
+        let outcomes = join_all(calls).await.concat();
+        assert_eq!(
+            kinds(&outcomes),
+            [None, Some(Failed), None, Some(Failed), Some(Failed), None, Some(Failed)].repeat(500)
+        );
+        assert_eq!(&arrived(&quorum).await | &arrived(&classic).await, accepted(&batch, &outcomes));
+    });
+}
+
+/// K6.
+#[test]
+fn a_cut_among_returns_acknowledges_no_unroutable_message() {
+    run_rule(async {
+        let Proxied { queue, proxy } = Rabbit.destination().await;
+        for bytes in [0, 500, 3000, 10_000] {
+            let sink = sink(&url(proxy.port()), "");
+            sink.check().await.unwrap();
+            proxy.set(Mode::CutAfter { bytes, of: Side::Server });
+            let batch: Vec<_> = [&queue.name, "missing"].repeat(100).iter().map(|key| message(key, 1)).collect();
+            let outcomes = sink.send(&batch).await;
+            assert!(kinds(&outcomes).contains(&Some(Unknown)));
+            assert!(kinds(&outcomes).iter().step_by(2).all(|kind| matches!(kind, None | Some(Unknown))));
+            assert!(accepted(&batch, &outcomes).is_subset(&arrived(&queue).await));
+        }
+    });
+}
+
+/// K6.
+#[test]
+fn a_deleted_exchange_is_an_outage() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        let sink = sink(&url(server().port), "exchange = 'shop'");
+        for round in 1..=2 {
+            assert!(complaints(&sink, "order.placed").await[0].contains("\"shop\" does not exist"));
+            let channel = &queue.channel;
+            channel
+                .exchange_declare("shop".into(), ExchangeKind::Topic, Default::default(), Default::default())
+                .await
+                .unwrap();
+            sink.check().await.unwrap();
+            assert_error(&send_one(&sink, "order.placed").await, Failed, "\"order.placed\" to no queue");
+            bind(&queue, "shop", "order.*").await;
+            send_one(&sink, "order.placed").await.unwrap();
+            channel.exchange_delete("shop".into(), Default::default()).await.unwrap();
+            assert_error(&send_one(&sink, "order.placed").await, Unavailable, "\"shop\" does not exist");
+            assert_eq!(arrived(&queue).await.len(), round);
+        }
+    });
+}
+
+/// K6, K10. The server closes the channel in the middle of the batch.
+#[test]
+fn a_lower_limit_on_the_server_rejects_only_oversized_messages() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        let mut batch: Vec<_> = [&queue.name, "missing"].repeat(30).iter().map(|key| message(key, 1)).collect();
+        let mut expected = [None, Some(Failed)].repeat(30);
+        batch[10] = message(&queue.name, MESSAGE_BYTES_MAX);
+        for n in [20, 59] {
+            (batch[n], expected[n]) = (message(&queue.name, MESSAGE_BYTES_MAX + 1), Some(Rejected));
+        }
+        let outcomes = sink(&url(server().port), "").send(&batch).await;
+        assert_eq!(kinds(&outcomes), expected, "{outcomes:?}");
+        assert_error(&outcomes[20], Rejected, &MESSAGE_BYTES_MAX.to_string());
+        assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
+    });
+}
+
+/// lapin reports a channel's old error when it reuses the channel's number.
+#[test]
+fn an_old_channel_error_is_not_blamed_on_a_new_message() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        let sink = sink(&format!("{}?channel_max=3", url(server().port)), "");
+        for _ in 0..5 {
+            assert_eq!(kinds(&sink.send(&[message(&queue.name, MESSAGE_BYTES_MAX + 1)]).await), [Some(Rejected)]);
+            assert!(matches!(kinds(&[send_one(&sink, &queue.name).await])[0], None | Some(Unavailable)));
+            send_one(&sink, &queue.name).await.unwrap();
+        }
+    });
+}
+
+/// K10.
+#[test]
+fn limits_of_body_frame_and_routing_key_spare_the_connection() {
+    run_rule(async {
+        let destination = Rabbit.destination().await;
+        let to = destination.name();
+        let mut batch = [BODY_MAX - 1, BODY_MAX, BODY_MAX + 1, 1, 1].map(|bytes| message(&to, bytes)).to_vec();
+        batch[3].headers.push("large", &vec![b'v'; 129_800]);
+        batch[4].headers.push("large", &vec![b'v'; 128 << 10]);
+        batch.extend([&"k".repeat(255), &"k".repeat(256), "a\0", "amq.rabbitmq.reply-to.a"].map(|key| message(key, 1)));
+        let outcomes = destination.sink().await.send(&batch).await;
+        let dead = Some(Rejected);
+        assert_eq!(kinds(&outcomes), [None, None, dead, None, dead, Some(Failed), dead, dead, dead]);
+        assert_error(&outcomes[4], Rejected, "frame_max");
+        assert_eq!(arrived(&destination.queue).await, accepted(&batch, &outcomes));
+        let small_frames = sink(&format!("{}?frame_max=8192", url(server().port)), "");
+        assert_eq!(kinds(&small_frames.send(&batch[2..4]).await), [None, dead]);
+    });
+}
+
+/// K10.
+#[test]
+fn messages_are_persistent_and_headers_cannot_steer_the_broker() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        let mut batch = [message(&queue.name, 1)];
+        let names = ["tenant", "CC", "BCC", "x-death", &"n".repeat(256)];
+        names.iter().for_each(|name| batch[0].headers.push(name, b"other"));
+        assert_eq!(sink(&url(server().port), "").send(&batch).await, [Ok(())]);
+        let delivery = queue.channel.basic_get(queue.topic().into(), Default::default()).await.unwrap().unwrap();
+        let properties = &delivery.properties;
+        assert_eq!(*properties.delivery_mode(), Some(2));
+        assert_eq!(*properties.message_id(), Some(batch[0].id_text().into()));
+        assert_eq!(*properties.kind(), Some("order.placed".into()));
+        assert_eq!(*properties.content_type(), Some("text/plain".into()));
+        for name in names {
+            assert_eq!(properties.headers().as_ref().unwrap().contains_key(name), name == "tenant");
+            assert!(decode_delivery(&delivery).unwrap().headers.contains(&(name.into(), b"other".into())));
+        }
+    });
+}
+
+/// K6.
+#[test]
+fn a_full_queue_holds_only_its_own_events() {
+    run_rule(async {
+        let mut limit = FieldTable::default();
+        limit.insert("x-max-length".into(), AMQPValue::LongInt(1));
+        limit.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+        let full = server().queue("full", "classic", limit).await.unwrap();
+        let other = Queue::shared().await.unwrap();
+        let sink = sink(&url(server().port), "");
+        send_one(&sink, "full").await.unwrap();
+        let outcomes = sink.send(&["full", "missing", &other.name].map(|key| message(key, 1))).await;
+        assert_eq!(kinds(&outcomes), [Some(PlaceUnavailable), Some(Failed), None]);
+        assert_eq!(full.channel.queue_purge("full".into(), Default::default()).await.unwrap(), 1);
+        send_one(&sink, "full").await.unwrap();
+    });
+}
+
+#[test]
+fn wrong_credentials_and_permissions_cost_no_attempt() {
+    run_rule(async {
+        let (queue, url) = (Queue::shared().await.unwrap(), url(server().port));
+        assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "ACCESS_REFUSED");
+        assert_error(&send_one(&sink(&format!("{url}/nowhere"), ""), "a").await, Unavailable, "virtual host");
+        let limited = url.replace("relay", "limited");
+        assert_error(&send_one(&sink(&limited, ""), &queue.name).await, Doubtful, "ACCESS_REFUSED");
+        bind(&queue, "amq.topic", "#").await;
+        let sink = sink(&limited, "exchange = 'amq.topic'");
+        sink.check().await.unwrap();
+        let batch = ["allowed.a", "forbidden", "allowed.b"].map(|key| message(key, 1));
+        let outcomes = sink.send(&batch).await;
+        assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), None]);
+        assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
+    });
+}
+
+#[test]
+fn tls_verifies_both_sides() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        let Certificates { ca, certificate, key } = Certificates::shared().unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
+        let url = format!("amqps://relay@127.0.0.1:{}/", server().tls_port);
+        let with = |options: &str| sink(&url, &format!("password_file = {:?}\n{options}", file.path()));
+        let (ca, client) =
+            (format!("ca_file = {ca:?}"), format!("certificate_file = {certificate:?}\nkey_file = {key:?}"));
+        assert_eq!(with(&format!("{ca}\n{client}")).send(&[message(&queue.name, 1 << 20)]).await, [Ok(())]);
+        assert_error(&send_one(&with(&client), &queue.name).await, Unavailable, "certificate");
+        assert_error(&send_one(&with(&ca), &queue.name).await, Unavailable, "TLS");
+        assert_eq!(arrived(&queue).await.len(), 1);
+    });
+}
+
+#[test]
+fn an_abandoned_send_replaces_a_half_open_connection() {
+    run_rule(async {
+        let Proxied { queue, proxy } = Rabbit.destination().await;
+        let sink = sink(&url(proxy.port()), "");
+        send_one(&sink, &queue.name).await.unwrap();
+        proxy.hang();
+        tokio::time::timeout(Duration::from_millis(50), send_one(&sink, &queue.name)).await.unwrap_err();
+        send_one(&sink, &queue.name).await.unwrap();
+        assert_eq!((proxy.accepted(), arrived(&queue).await.len()), (2, 2));
+    });
+}
+
+#[test]
+fn an_abandoned_handshake_closes_its_socket() {
+    run_rule(async {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let sink = sink(&url(silent.local_addr().unwrap().port()), "");
+        let (mut socket, _) = tokio::select! {
+            biased;
+            accepted = silent.accept() => accepted.unwrap(),
+            result = sink.check() => panic!("{result:?}"),
+        };
+        socket.read_to_end(&mut Vec::new()).await.unwrap();
+    });
+}
+
+#[test]
+fn an_exclusive_queue_fails_the_check() {
+    run_rule(async {
+        let owner = server().channel().await.unwrap();
+        let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
+        owner.queue_declare("private".into(), exclusive, Default::default()).await.unwrap();
+        assert!(complaints(&sink(&url(server().port), ""), "private").await[0].contains("is exclusive"));
+    });
+}
+
+#[test]
+fn the_bare_client_sends_decodable_events() {
+    run_rule(async {
+        let queue = Queue::shared().await.unwrap();
+        queue.send_bare(2500, b"{}").await.unwrap();
+        assert_eq!(arrived(&queue).await.len(), 2500);
+    });
+}
+
+#[test]
+fn invalid_options_are_explained_without_the_password() {
+    for (url, options, expected) in [
+        (url(1).replace("amqp", "http"), "", "`url` is invalid"),
+        (format!("{}/{}", url(1), "v".repeat(256)), "", "`url` is invalid"),
+        (url(1), "url_file = 'url'", "not both"),
+        (url(1), "ca_file = 'ca.pem'", "amqps://"),
+        (url(1).replace("amqp", "amqps"), "ca_file = 'absent.pem'", "absent.pem"),
+        (url(1), &format!("exchange = '{}'", "e".repeat(256)), "255 bytes"),
+    ] {
+        let config = config(&url, options);
+        let error = RabbitMqSink::new(&config).err().unwrap().to_string();
+        assert!(error.contains(expected) && !format!("{error} {config:?}").contains(PASSWORD), "{error}");
+    }
+}
+
+/// K6. Both faults affect every client, so they share a separate node.
+#[test]
+fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
+    run_rule(async {
+        let mut server = RabbitMq::start().unwrap();
+        server.queue("orders", "quorum", FieldTable::default()).await.unwrap();
+        let proxy = TcpProxy::start(server.port).unwrap();
+        let sink = sink(&url(proxy.port()), "");
+        let batch: Vec<_> = (0..100).map(|_| message("orders", 5000)).collect();
+        server.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).unwrap();
+        assert_error(&sink.send(&batch).await[99], Unknown, "blocked");
+        assert_error(&send_one(&sink, "orders").await, Unavailable, "blocked");
+        assert_error(&sink.check().await, Unavailable, "blocked");
+        server.control(&["set_vm_memory_high_watermark", "absolute", "2GB"]).unwrap();
+        while sink.check().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+        }
+        assert_eq!(kinds(&sink.send(&batch).await), [None; 100]);
+        assert_eq!(proxy.accepted(), 1);
+
+        server.crash_and_restart().unwrap();
+        let queue = server.queue("orders", "quorum", FieldTable::default()).await.unwrap();
+        send_one(&sink, "orders").await.unwrap();
+        assert_eq!(arrived(&queue).await.len(), 101);
+    });
+}

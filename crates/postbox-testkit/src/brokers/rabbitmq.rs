@@ -1,0 +1,251 @@
+//! A RabbitMQ node from Debian's package, and queues on it.
+//!
+//! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
+
+use super::{Target, decode};
+use crate::services::supervisor::{ServerSpec, Supervisor};
+use crate::services::{Certificates, cache, free_ports};
+use crate::sink_suite::Received;
+use anyhow::{Context, Result, anyhow, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use lapin::message::Delivery;
+use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, Consumer};
+use serde_json::json;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+use uuid::Uuid;
+
+/// The server's `max_message_size`.
+pub const MESSAGE_BYTES_MAX: usize = 2 << 20;
+/// The password of both users. `relay` may do everything. `limited` may only publish `allowed.*` to `amq.topic`.
+pub const PASSWORD: &str = "carrot-7";
+
+const INSTALL: &str = "run `apt-get install rabbitmq-server`";
+/// Keeps Erlang's own listener on loopback, and its idle schedulers from spinning on a busy machine.
+const ERLANG_ARGUMENTS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none";
+
+/// A running node. Dropping it kills it and removes its folder.
+pub struct RabbitMq {
+    server: Supervisor,
+    _port_mapper: Supervisor,
+    env: Vec<(&'static str, String)>,
+    pub port: u16,
+    /// Requires a client certificate.
+    pub tls_port: u16,
+}
+
+fn program(name: &str) -> PathBuf {
+    // The wrappers in /usr/sbin switch to the system's rabbitmq user.
+    Path::new(&std::env::var_os("TEST_RABBITMQ_BIN").unwrap_or("/usr/lib/rabbitmq/bin".into())).join(name)
+}
+
+fn listens(port: u16) -> bool {
+    TcpStream::connect(("127.0.0.1", port)).is_ok()
+}
+
+/// The URL of the user `relay`, for a server or proxy on this port.
+pub fn url(port: u16) -> String {
+    format!("amqp://relay:{PASSWORD}@127.0.0.1:{port}")
+}
+
+impl RabbitMq {
+    /// The node that the process shares.
+    pub fn shared() -> Result<&'static RabbitMq> {
+        static SHARED: LazyLock<Result<RabbitMq>> = LazyLock::new(RabbitMq::start);
+        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    /// Starts a separate node, for a test that affects all clients.
+    pub fn start() -> Result<RabbitMq> {
+        let script = program("rabbitmq-server");
+        ensure!(script.exists(), "RabbitMQ is not installed; hint: {INSTALL}");
+        let [port, tls_port, mapper_port, distribution_port] = free_ports()?;
+        let folder = cache::server_folder()?;
+        let path = |name: &str| folder.join(name).display().to_string();
+        let env = vec![
+            ("HOME", path("")),
+            ("ERL_CRASH_DUMP_SECONDS", "0".into()),
+            ("ERL_EPMD_ADDRESS", "127.0.0.1".into()),
+            ("ERL_EPMD_PORT", mapper_port.to_string()),
+            ("RABBITMQ_ALLOW_INPUT", "1".into()), // the script then replaces itself with the Erlang VM
+            ("RABBITMQ_CONF_ENV_FILE", "/dev/null".into()),
+            ("RABBITMQ_CONFIG_FILE", path("rabbitmq.conf")),
+            ("RABBITMQ_CTL_ERL_ARGS", ERLANG_ARGUMENTS.into()),
+            ("RABBITMQ_DIST_PORT", distribution_port.to_string()),
+            ("RABBITMQ_ENABLED_PLUGINS_FILE", path("plugins")),
+            ("RABBITMQ_LOG_BASE", path("logs")),
+            ("RABBITMQ_MNESIA_BASE", path("data")),
+            ("RABBITMQ_NODENAME", format!("test{port}@localhost")),
+            ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", ERLANG_ARGUMENTS.into()),
+        ];
+        let supervise = |name: &str, folder, command| {
+            Supervisor::new(ServerSpec { name: name.into(), folder, command, env: env.clone() })
+        };
+        let mut server = supervise("RabbitMQ", folder, vec![script.display().to_string(), "-noinput".into()])?;
+        // Without a running port mapper, Erlang starts a daemon that outlives the test.
+        let mut port_mapper = supervise("epmd", cache::server_folder()?, vec!["epmd".into()])?;
+        port_mapper.start(|| listens(mapper_port))?;
+        configure(server.folder(), port, tls_port)?;
+        server.start(|| listens(port) && listens(tls_port))?;
+        Ok(RabbitMq { server, _port_mapper: port_mapper, env, port, tls_port })
+    }
+
+    /// Kills the node and starts it again on the same data.
+    pub fn crash_and_restart(&mut self) -> Result<()> {
+        self.server.kill()?;
+        self.server.start(|| listens(self.port))
+    }
+
+    /// Runs `rabbitmqctl` against this node.
+    pub fn control(&self, arguments: &[&str]) -> Result<()> {
+        cache::run(Command::new(program("rabbitmqctl")).envs(self.env.clone()).args(arguments), INSTALL)
+    }
+
+    /// Opens a channel in confirm mode, on a connection that closes with it.
+    pub async fn channel(&self) -> Result<Channel> {
+        let channel = Connection::connect(&url(self.port), Default::default()).await?.create_channel().await?;
+        channel.confirm_select(Default::default()).await?;
+        Ok(channel)
+    }
+
+    /// Declares a durable queue whose type is `classic`, `quorum` or `stream`, unless it exists.
+    pub async fn queue(&self, name: &str, kind: &str, mut arguments: FieldTable) -> Result<Queue> {
+        let channel = self.channel().await?;
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        channel
+            .queue_declare(name.into(), QueueDeclareOptions { durable: true, ..Default::default() }, arguments)
+            .await?;
+        Ok(Queue { name: name.into(), channel, port: self.port, reader: Default::default() })
+    }
+}
+
+fn configure(folder: &Path, port: u16, tls_port: u16) -> Result<()> {
+    let definitions = json!({
+        "vhosts": [{ "name": "/" }],
+        "users": [
+            { "name": "relay", "password": PASSWORD, "tags": "" },
+            { "name": "limited", "password": PASSWORD, "tags": "" },
+        ],
+        "permissions": [
+            { "user": "relay", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" },
+            { "user": "limited", "vhost": "/", "configure": "^$", "write": "^amq.topic$", "read": "^$" },
+        ],
+        "topic_permissions": [
+            { "user": "limited", "vhost": "/", "exchange": "amq.topic", "write": "^allowed", "read": "^$" },
+        ],
+    });
+    std::fs::write(folder.join("definitions.json"), definitions.to_string())?;
+    std::fs::write(folder.join("plugins"), "[].")?;
+    let Certificates { ca, certificate, key } = Certificates::shared()?;
+    let [home, ca, certificate, key] = [folder, &ca, &certificate, &key].map(Path::display);
+    let settings = format!(
+        "listeners.tcp.1 = 127.0.0.1:{port}\n\
+         listeners.ssl.1 = 127.0.0.1:{tls_port}\n\
+         ssl_options.cacertfile = {ca}\n\
+         ssl_options.certfile = {certificate}\n\
+         ssl_options.keyfile = {key}\n\
+         ssl_options.verify = verify_peer\n\
+         ssl_options.fail_if_no_peer_cert = true\n\
+         load_definitions = {home}/definitions.json\n\
+         max_message_size = {MESSAGE_BYTES_MAX}\n\
+         vm_memory_high_watermark.absolute = 2GB\n\
+         log.console = true\n\
+         log.file = false\n"
+    );
+    Ok(std::fs::write(folder.join("rabbitmq.conf"), settings)?)
+}
+
+/// A queue, which the default exchange reaches by its name. It has no consumer until it is first read.
+pub struct Queue {
+    pub name: String,
+    pub channel: Channel,
+    port: u16,
+    reader: tokio::sync::Mutex<(Option<Consumer>, Vec<Received>)>,
+}
+
+impl Queue {
+    /// Declares a new quorum queue on the shared node.
+    pub async fn shared() -> Result<Queue> {
+        let server = tokio::task::spawn_blocking(RabbitMq::shared).await??;
+        server.queue(&format!("events-{}", Uuid::now_v7()), "quorum", FieldTable::default()).await
+    }
+
+    async fn publish(&self, body: &[u8], properties: BasicProperties) -> Result<()> {
+        let mandatory = BasicPublishOptions { mandatory: true, immediate: false };
+        let confirm = self.channel.basic_publish("".into(), self.name.as_str().into(), mandatory, body, properties);
+        ensure!(confirm.await?.await? == Confirmation::Ack(None), "the queue {} refused a message", self.name);
+        Ok(())
+    }
+}
+
+/// Recovers the event from a delivery.
+pub fn decode_delivery(delivery: &Delivery) -> Result<Received> {
+    let headers = delivery.properties.headers().as_ref().context("no headers")?.inner().iter();
+    let texts = headers.filter_map(|(name, value)| Some((name.to_string(), value.as_long_string()?.to_string())));
+    decode(texts.collect(), &delivery.data)
+}
+
+#[async_trait::async_trait]
+impl Target for Queue {
+    fn topic(&self) -> String {
+        self.name.clone()
+    }
+
+    fn options(&self) -> String {
+        format!("url = {:?}\n", url(self.port))
+    }
+
+    fn keeps_order(&self) -> bool {
+        true
+    }
+
+    async fn received(&self) -> Result<Vec<Received>> {
+        let (consumer, all) = &mut *self.reader.lock().await;
+        let consumer = match consumer {
+            Some(consumer) => consumer,
+            None => {
+                let options = BasicConsumeOptions { no_ack: true, ..Default::default() };
+                let name = self.name.as_str().into();
+                consumer.insert(self.channel.basic_consume(name, "".into(), options, FieldTable::default()).await?)
+            }
+        };
+        // Every message that was confirmed before this call is ahead of the marker.
+        let marker = Uuid::now_v7().to_string();
+        self.publish(b"", BasicProperties::default().with_correlation_id(marker.as_str().into())).await?;
+        loop {
+            let delivery = consumer.next().await.context("the server cancelled the consumer")??;
+            match delivery.properties.correlation_id() {
+                Some(id) if id.as_str() == marker => return Ok(all.clone()),
+                Some(_) => {} // the marker of a cancelled call
+                None => all.push(decode_delivery(&delivery)?),
+            }
+        }
+    }
+
+    async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
+        let publishes = stream::iter(0..count).map(|n| {
+            let (id, aggregate) = (Uuid::now_v7().to_string(), (n % 1000).to_string());
+            let mut headers = FieldTable::default();
+            for (name, value) in [
+                ("event_id", id.as_str()),
+                ("event_type", "order.placed"),
+                ("aggregate_type", "order"),
+                ("aggregate_id", &aggregate),
+            ] {
+                headers.insert(name.into(), AMQPValue::LongString(value.into()));
+            }
+            let properties = BasicProperties::default()
+                .with_delivery_mode(2)
+                .with_message_id(id.into())
+                .with_type("order.placed".into())
+                .with_content_type("application/json".into())
+                .with_headers(headers);
+            self.publish(body, properties)
+        });
+        publishes.buffer_unordered(1000).try_collect().await
+    }
+}
