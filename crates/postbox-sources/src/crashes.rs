@@ -10,12 +10,12 @@ pub(crate) use lease_error::LeaseError;
 use postbox_engine::{Crashes, HeldId};
 
 /// Formats an event's id for the `hand` and `suspect` columns.
-pub(crate) fn name((id, replay): HeldId) -> String {
+pub(crate) fn format_id((id, replay): HeldId) -> String {
     format!("{id}/{replay}")
 }
 
 /// Decodes the columns `crashes`, `suspect` and `alone`.
-pub(crate) fn read(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
+pub(crate) fn from_columns(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
     let suspect = suspect.and_then(|text| {
         let (id, replay) = text.split_once('/')?;
         Some((id.parse().ok()?, replay.parse().ok()?))
@@ -27,7 +27,7 @@ pub(crate) fn read(relays: i32, suspect: Option<&str>, alone: i32) -> Crashes {
 ///
 /// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays
 /// are killed for unrelated reasons. A [`LeaseError::Retention`] is not a delivery error.
-pub(crate) fn counted(crashed: &str) -> String {
+pub(crate) fn count_crash_sql(crashed: &str) -> String {
     let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {})", LeaseError::Retention.predicate());
     format!(
         "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END, suspect = CASE WHEN {blamed} THEN hand ELSE suspect END, \
@@ -37,7 +37,7 @@ pub(crate) fn counted(crashed: &str) -> String {
 
 /// The `SET` assignments that record the only event in flight and the relay's current error. Both arguments are SQL
 /// expressions that may be NULL. A NULL `event` clears the crash history.
-pub(crate) fn suspected(event: &str, error: &str) -> String {
+pub(crate) fn set_in_flight_sql(event: &str, error: &str) -> String {
     format!(
         "hand = {event}, error = {error}, crashes = CASE WHEN {event} IS NULL THEN 0 ELSE crashes END, \
          suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END, alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"

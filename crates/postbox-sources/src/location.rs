@@ -48,7 +48,7 @@ impl Location {
             Database::Memory { .. } => None, // each memory source generates its own events
             Database::Sqlite(path) => Some(path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?),
             #[cfg(feature = "postgres")]
-            Database::Postgres(url) => Some(crate::postgres::place(&url)?.into()),
+            Database::Postgres(url) => Some(crate::postgres::database_address(&url)?.into()),
             #[cfg(not(feature = "postgres"))]
             Database::Postgres(_) => None,
         };

@@ -28,7 +28,7 @@ fn misconfigured(folder: &Folder, words: &[&str]) {
 #[test]
 fn a_wrong_url_names_the_place_and_what_to_look_at() {
     let nobody = format!("127.0.0.1:{}", free_port().unwrap());
-    let unreachable = [&nobody[..], "is the server running there", "URL"];
+    let unreachable = [&nobody[..], "check that the server is running", "URL"];
     let folder = Folder::new().env("DATABASE_URL", &format!("postgres://me:s3cret@{nobody}/shop"));
     checked(&folder, 1, &unreachable);
     let relay = folder.relay(&[]);
@@ -64,7 +64,7 @@ fn a_database_url_that_is_wrong_in_form_is_wrong_configuration() {
         ("postgres://me:secret@h:99999/shop", &["`port`"]),
         ("postgres://me@h/shop?sslmod=disable", &["`sslmod`"]),
         ("host=h port=x", &unreadable),
-        ("postgres://me@h/shop?sslmode=disabled", &["sslmode is one of", "disable"]),
+        ("postgres://me@h/shop?sslmode=disabled", &["invalid sslmode", "disable"]),
         ("postgres://me@h/shop?sslmode=prefer", &["plain text"]),
         ("postgres://me@h/shop?sslrootcert=/no/such/ca.pem", &["sslrootcert /no/such/ca.pem"]),
         ("mssql://h/d", &["mssql://", "source.url"]),
@@ -183,7 +183,7 @@ fn case_t5_names_from_the_configuration_are_quoted_or_refused() {
     let (refused, _) = migrated();
     for schema in ["", "a$body$; DROP SCHEMA postbox CASCADE; --", &"x".repeat(64)] {
         configure(&refused, schema, "1h");
-        refused.run(&["migrate"]).failed_with(2, &["cannot be the name of a schema"]);
+        refused.run(&["migrate"]).failed_with(2, &["invalid schema name"]);
     }
 }
 

@@ -64,7 +64,7 @@ fn a_terminal_shows_live_counters_below_what_is_printed() {
         let text = lines.join("\n");
         let drawn = text.split("\x1b[2Kmain: ").skip(1).filter(|drawn| {
             let line = drawn.split('\r').next().unwrap_or_default();
-            ["/s, lag ", ", held 0, dead 0, ", " published, in hand "].iter().all(|word| line.contains(word))
+            ["/s, lag ", ", held 0, dead 0, ", " published, in flight "].iter().all(|word| line.contains(word))
         });
         let published = |drawn: &str| drawn.split(" published, ").next().unwrap().rsplit(", ").next().unwrap().parse();
         drawn.map(|drawn| published(drawn).unwrap()).collect()
@@ -213,13 +213,13 @@ fn case_l4_signals_together_are_one_request_and_a_later_one_ends_at_once() {
     relay.read_a_byte();
     relay.signals(&["INT", "TERM"]); // as from `timeout`; two different ones, since two of a kind may arrive as one
     relay.stderr.wait_for("stopping");
-    relay.stderr.wait_for("taken for the same request");
+    relay.stderr.wait_for("ignoring a repeated signal");
     until("a later one ends it", || {
         relay.signal("TERM");
         relay.has_ended()
     });
     assert_eq!(relay.wait(), 128 + 15);
-    relay.stderr.wait_for("ended at once");
+    relay.stderr.wait_for("exiting immediately");
 }
 
 /// A real disk of two megabytes, in a mount namespace of its own, filled to the last byte.

@@ -132,7 +132,7 @@ fn case_l5_a_relay_at_work_needs_no_further_connection() {
     );
     execute(&database, &watch);
     relay.run(&["status"]).failed_with(1, &["too many connections", "CONNECTION LIMIT"]);
-    running.stderr.wait_for("cannot be asked how its streams are");
+    running.stderr.wait_for("could not query the stream status");
     let writer = Writer::begin(Postgres::shared(PgVersion::V15).port(), &database);
     writer.writes();
     writer.all_comes(&[&running.stdout]);

@@ -14,7 +14,7 @@ fn pooler(mode: &str) -> PgBouncer {
 fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
     let (direct, database) = migrated();
     let pooler = pooler("transaction");
-    let words = ["pool_mode = transaction", "session mode", "the server's own address", "source.listen_url"];
+    let words = ["pool_mode = transaction", "session mode", "directly to the server", "source.listen_url"];
     let listen_url = Postgres::shared(PgVersion::V15).url(&database);
     let through = Folder::new().env("DATABASE_URL", &pooler.url(&database));
     let through = through.env("POSTBOX__SOURCE__LISTEN_URL", &listen_url);

@@ -128,11 +128,11 @@ fn another_retention_than_the_schemas_is_named_and_migrate_mends_it() {
     let (folder, _) = migrated();
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "30d");
     let check = folder.run(&["check"]);
-    let words = ["source.retention asks for 2592000 s", "migrated with 604800 s", "mend: postbox migrate"];
+    let words = ["source.retention is 2592000 s", "migrated with 604800 s", "mend: postbox migrate"];
     assert!(check.code == Some(3) && words.iter().all(|word| check.stdout.contains(word)), "{check:?}");
     let relay = folder.leading_relay();
     let warned = relay.stderr.wait_for(words[0]);
-    assert!(warned.contains(words[2]), "{warned}");
+    assert!(warned.contains("hint: run `postbox migrate`"), "{warned}");
     relay.stop();
     let script = folder.ok(&["migrate", "--print"]).stdout;
     assert!(script.contains("RETURN 2592000;"), "{script}");

@@ -86,9 +86,9 @@ fn a_backlog_is_divided_at_once_by_a_multiple_and_by_no_other_number() {
     let other = folder.run(&["reshard", "main", "2"]);
     assert_eq!(other.code, Some(0), "{}", other.stderr);
     folder.run(&["reshard", "main", "3"]).failed_with(1, &["more than 100000 events", "a multiple of 2"]);
-    folder.run(&["reshard", "other", "3"]).failed_with(1, &["there is no stream other", "postbox status"]);
+    folder.run(&["reshard", "other", "3"]).failed_with(1, &["stream other does not exist", "postbox status"]);
     let folder = folder.env("POSTBOX__STREAM__MAIN__SHARDS", "4");
-    refused(&folder, &["divided into 2 shards", "postbox reshard main 4"]);
+    refused(&folder, &["has 2 shards", "postbox reshard main 4"]);
     folder.ok(&["reshard", "main", "4"]);
     let relay = folder.leading_relay();
     until("all is settled", || {

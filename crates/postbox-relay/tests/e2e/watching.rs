@@ -214,7 +214,7 @@ fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them() {
     let relay = folder.leading_relay();
     ready(&relay);
     execute(&database, "DROP SCHEMA postbox CASCADE");
-    not_ready(&relay, "database", &["no outbox", "\"mend\":\"postbox migrate\""]);
+    not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"postbox migrate\""]);
     folder.ok(&["migrate"]);
     ready(&relay);
     let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
@@ -237,7 +237,7 @@ fn case_v1_a_destination_that_is_out_or_silent_is_told() {
     let receiver = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     folder.ok(&["publish", "order", "1", "order.placed", "1"]);
     let (request, _) = receiver.accept().unwrap();
-    not_ready(&relay, "silent", &["has not answered", "postbox check"]);
+    not_ready(&relay, "silent", &["has not responded", "postbox check"]);
     drop((request, receiver));
     let place = format!("127.0.0.1:{port}");
     not_ready(&relay, "destination", &[&place, "postbox check"]);
@@ -267,7 +267,7 @@ fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing() {
     for aggregate in ["1", "2"] {
         folder.ok(&["publish", "order", aggregate, "order.placed", "1"]);
     }
-    not_ready(&relay, "destination", &[&port.to_string(), "no attempt is spent"]);
+    not_ready(&relay, "destination", &[&port.to_string(), "without using up attempts"]);
     relay.stop();
 }
 
@@ -286,7 +286,7 @@ fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told() {
         "[heartbeat]\nevery = \"1s\"\n[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
     let folder = Folder::with_config(nowhere);
     let relay = folder.leading_relay();
-    not_ready(&relay, "heartbeat", &["has not arrived"]);
+    not_ready(&relay, "heartbeat", &["was not delivered"]);
     relay.stop();
 }
 

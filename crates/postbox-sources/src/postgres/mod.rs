@@ -17,7 +17,7 @@ mod schema;
 mod state;
 
 pub(crate) use admin::PostgresAdmin;
-pub(crate) use connection::target::place;
+pub(crate) use connection::target::database_address;
 pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};
 pub use options::PostgresOptions;

@@ -156,11 +156,11 @@ impl LeaseTerm {
 
     /// See [`postbox_engine::Log::suspect`].
     pub(super) fn suspect(&self, event: Option<HeldId>, last_error: Option<&str>) -> Result<(), SourceError> {
-        let set = crashes::suspected("?2", "?3");
+        let set = crashes::set_in_flight_sql("?2", "?3");
         let sql = self.database.sql(&format!("UPDATE \"postbox_lease\" SET {set} WHERE stream = ?1"));
         self.database.transact("record the in-flight event", Immediate, |c| {
             self.fence(c)?;
-            c.prepare(&sql)?.execute(params![self.options.stream, event.map(crashes::name), last_error])?;
+            c.prepare(&sql)?.execute(params![self.options.stream, event.map(crashes::format_id), last_error])?;
             Ok(())
         })
     }
@@ -373,10 +373,10 @@ fn count_crashes(
     options: &Options,
     own_epoch: Option<i64>,
 ) -> Result<Crashes, Failure> {
-    let set = crashes::counted("(owner IS NOT NULL AND epoch IS NOT ?2)");
+    let set = crashes::count_crash_sql("(owner IS NOT NULL AND epoch IS NOT ?2)");
     let sql = format!("UPDATE \"postbox_lease\" SET {set} WHERE stream = ?1 RETURNING crashes, suspect, alone");
     let read =
-        |r: &rusqlite::Row<'_>| Ok(crashes::read(r.get(0)?, r.get::<_, Option<String>>(1)?.as_deref(), r.get(2)?));
+        |r: &rusqlite::Row<'_>| Ok(crashes::from_columns(r.get(0)?, r.get::<_, Option<String>>(1)?.as_deref(), r.get(2)?));
     let crashes = c.prepare(&database.sql(&sql))?.query_row(params![options.stream, own_epoch], read).optional()?;
     Ok(crashes.unwrap_or_default())
 }

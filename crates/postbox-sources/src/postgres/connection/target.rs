@@ -261,7 +261,7 @@ impl ServerCertVerifier for AnyHostVerifier {
 }
 
 /// Returns the hosts, ports and database name of a URL, which identify the database regardless of the credentials.
-pub(crate) fn place(url: &str) -> Option<String> {
+pub(crate) fn database_address(url: &str) -> Option<String> {
     let target = Target::parse(url).ok()?;
     let database = target.config.get_dbname().or(target.config.get_user()).unwrap_or_default();
     Some(format!("{}/{database}", target.endpoints()))

@@ -324,7 +324,7 @@ impl Log for PostgresLog {
 
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         let (term, o) = (self.current_term()?, &self.options);
-        let (event, last_error) = (event.map(crashes::name), self.lease_error(&term.lease.settler));
+        let (event, last_error) = (event.map(crashes::format_id), self.lease_error(&term.lease.settler));
         let (stream, settler) = (&*o.stream, &term.lease.settler);
         let values: [&(dyn ToSql + Sync); 5] = [&stream, &o.shard, &term.lease.epoch, &event, &last_error];
         let update = settler.execute(&self.lease_sql.suspect, &values);

@@ -6,7 +6,7 @@
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
 use crate::Told;
-use crate::crashes::{self, counted, suspected};
+use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
 use crate::postgres::connection::error::{unavailable, with_timeout};
 use crate::postgres::connection::session::{Session, require_own_backend};
@@ -63,7 +63,7 @@ pub(crate) async fn acquire(
     let values: [&(dyn ToSql + Sync); 8] =
         [&stream, &options.shard, &owner, &ttl, &options.shards, &previous_epoch, &lacks_sink, &archives];
     if let Some(row) = with_timeout(options.ttl, "acquire the lease", session.query_opt(&sql.acquire, &values)).await? {
-        return Ok(Ok((row.get(0), crashes::read(row.get(1), row.get(2), row.get(3)))));
+        return Ok(Ok((row.get(0), crashes::from_columns(row.get(1), row.get(2), row.get(3)))));
     }
     let row =
         with_timeout(options.ttl, "read the lease", session.query_opt(&sql.remaining, &[&stream, &options.shard]))
@@ -149,7 +149,7 @@ impl LeaseSql {
                 "UPDATE {schema}.lease SET owner = $3, epoch = epoch + 1, until = clock_timestamp() + make_interval(secs => $4), \
                  lasts = make_interval(secs => $4), archives = $8, {} WHERE stream = $1 AND shard = $2 AND shards = $5 AND NOT ($7 AND named) \
                  AND (closed IS NULL OR closed <= clock_timestamp()) AND (until IS NULL OR until <= clock_timestamp() OR until > clock_timestamp() + 2 * lasts OR (epoch = $6 AND owner = $3)) RETURNING epoch, crashes, suspect, alone",
-                counted("(owner <> $3) IS TRUE")
+                count_crash_sql("(owner <> $3) IS TRUE")
             ),
             remaining: format!(
                 "SELECT greatest(0, extract(epoch FROM greatest(until, closed) - clock_timestamp()))::float8 FROM {schema}.lease WHERE stream = $1 AND shard = $2"
@@ -160,7 +160,7 @@ impl LeaseSql {
             ),
             suspect: format!(
                 "UPDATE {schema}.lease SET {} WHERE stream = $1 AND shard = $2 AND epoch = $3",
-                suspected("$4::text", "$5::text")
+                set_in_flight_sql("$4::text", "$5::text")
             ),
             release: format!(
                 "UPDATE {schema}.lease SET until = NULL, owner = NULL, error = $4 WHERE stream = $1 AND shard = $2 AND epoch = $3"

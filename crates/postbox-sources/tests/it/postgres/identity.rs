@@ -352,5 +352,5 @@ async fn case_l6_another_number_of_shards_is_refused(version: PgVersion) {
     (options.shards, options.shard) = (2, 1);
     let error = PostgresLog::new(options).acquire().await.unwrap_err();
     assert_eq!(error.kind, SourceErrorKind::Refused);
-    assert!(error.message.contains("divided into 1 shards"), "{error}");
+    assert!(error.message.contains("has 1 shards"), "{error}");
 }

@@ -104,7 +104,7 @@ async fn the_other_parts_need_no_outbox(pg: PgVersion) {
         .batch_execute("SELECT postbox.accept('billing', gen_random_uuid()), postbox.audit('order', '42', 'paid')")
         .await
         .unwrap();
-    refused(&require(&migrated, "postbox").await.unwrap_err(), "has no outbox");
+    refused(&require(&migrated, "postbox").await.unwrap_err(), "the outbox does not exist");
     assert_eq!(migrate(&mut migrated, "postbox", WEEK).await.unwrap(), DONE);
     require(&migrated, "postbox").await.unwrap();
 }

@@ -384,7 +384,7 @@ async fn case_d1_the_ring_turns_by_the_configured_retention_and_a_change_empties
     ring.migrate(5).await;
     let [wrong] = &ring.wrong(2).await[..] else { panic!("one thing is wrong") };
     assert!(
-        wrong.contains("asks for 2 s") && wrong.contains("with 5 s") && wrong.contains("postbox migrate"),
+        wrong.contains("source.retention is 2 s") && wrong.contains("with 5 s") && wrong.contains("postbox migrate"),
         "{wrong}"
     );
     assert_eq!(ring.wrong(5).await, [""; 0]);
