@@ -1,7 +1,7 @@
 //! Writes log lines and notices to stderr. On a terminal, it keeps the relay's live status line below them.
 
+use crate::config::ConfigError;
 use crate::escape;
-use crate::failure::Failure;
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -25,7 +25,7 @@ impl Console {
     ///
     /// # Errors
     /// See [`log_filter`].
-    pub(crate) fn new() -> Result<Console, Failure> {
+    pub(crate) fn new() -> Result<Console, ConfigError> {
         let console = Console::default();
         let writer = console.clone();
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
@@ -70,8 +70,11 @@ impl Console {
 ///
 /// # Errors
 /// `RUST_LOG` is invalid.
-pub(crate) fn log_filter() -> Result<Targets, Failure> {
-    let invalid = |why: String| Failure::usage(format!("environment variable RUST_LOG: {why}")).remedy("RUST_LOG=info");
+pub(crate) fn log_filter() -> Result<Targets, ConfigError> {
+    let invalid = |why: String| ConfigError {
+        what: format!("environment variable RUST_LOG: {why}"),
+        remedy: "RUST_LOG=info".into(),
+    };
     let text = std::env::var_os("RUST_LOG").filter(|text| !text.is_empty()).unwrap_or_else(|| "info".into());
     let text = text.into_string().map_err(|_| invalid("the value is not UTF-8".into()))?;
     if text.contains('[') {

@@ -21,7 +21,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let mut report = service.check().await;
-    report.add(console::log_filter().map(|_| Vec::new())); // the relay would refuse an invalid RUST_LOG
+    report.add(console::log_filter().map(|_| Vec::new()).map_err(Failure::from)); // the relay would refuse an invalid RUST_LOG
     if args.format.json {
         print_json(&json!(report.findings))?;
     } else {

@@ -183,7 +183,7 @@ fn case_t5_names_from_the_configuration_are_quoted_or_refused() {
     let (refused, _) = migrated();
     for schema in ["", "a$body$; DROP SCHEMA postbox CASCADE; --", &"x".repeat(64)] {
         configure(&refused, schema, "1h");
-        refused.run(&["migrate"]).failed_with(2, &["invalid schema name"]);
+        refused.run(&["migrate"]).failed_with(2, &["invalid schema or role name"]);
     }
 }
 

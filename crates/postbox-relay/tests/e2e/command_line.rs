@@ -49,12 +49,12 @@ fn a_change_of_schema_is_judged_for_ci() {
     schema("list.json", "[1]");
     assert!(folder.ok(&["schema", "check", "1.json", "2.json"]).stdout.starts_with("compatible"));
     let broken = folder.run(&["schema", "check", "1.json", "3.json"]);
-    broken.failed_with(3, &["2 changes are not compatible", "an event type of its own"]);
+    broken.failed_with(3, &["2 changes are not compatible", "a new event type"]);
     assert!(broken.stdout.contains("old consumers  total: type changed from integer to string"), "{}", broken.stdout);
     let json = folder.run(&["schema", "check", "2.json", "1.json", "--json"]).stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json, serde_json::json!([{"field": "note", "what": "field removed", "breaks": "old_consumers"}]));
-    folder.run(&["schema", "check", "1.json", "list.json"]).failed_with(2, &["list.json", "no JSON Schema"]);
+    folder.run(&["schema", "check", "1.json", "list.json"]).failed_with(2, &["list.json", "not a JSON Schema"]);
     folder.run(&["schema", "check", "1.json", "none.json"]).failed_with(2, &["none.json"]);
 }
 
@@ -65,7 +65,7 @@ fn no_stream_is_made_by_a_slip_and_no_demo_reaches_a_destination() {
     slip.ended_relay(&[]).failed_with(2, &["stream.mian has no sink", "main"]);
     let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:1/\"\n\
                   allow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
-    Folder::with_config(config).ended_relay(&["--demo"]).failed_with(2, &["orders that nobody placed"]);
+    Folder::with_config(config).ended_relay(&["--demo"]).failed_with(2, &["fake orders"]);
     Folder::new().env("RUST_LOG", "debgu").ended_relay(&[]).failed_with(2, &["debgu", "is not a level"]);
 }
 
@@ -266,5 +266,7 @@ fn migrate_prints_what_it_would_run() {
     assert!(script.contains("CREATE SCHEMA") && !script.contains("DROP "), "{script}");
     let grants = postgres.ok(&["migrate", "--print", "--roles", "shop,shop_relay"]).stdout;
     assert!(grants.contains("\"shop_relay\"") && !grants.contains("CREATE TABLE"), "{grants}");
-    Folder::new().run(&["migrate", "--print", "--roles", "a,b"]).failed_with(2, &["SQLite has no roles"]);
+    Folder::new()
+        .run(&["migrate", "--print", "--roles", "a,b"])
+        .failed_with(2, &["roles is not supported by this source (SQLite)"]);
 }

@@ -141,7 +141,7 @@ fn archived_events_are_replayed_by_a_command() {
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "1s").env("POSTBOX__SOURCE__ARCHIVE", &archive);
     folder.ok(&["migrate"]);
     let check = folder.run(&["check"]);
-    assert!(check.stdout.contains("MEND  archive ") && check.stdout.contains("make the folder"), "{}", check.stdout);
+    assert!(check.stdout.contains("FAIL  archive ") && check.stdout.contains("create the folder"), "{}", check.stdout);
     std::fs::create_dir(&archive).unwrap();
     folder.ok(&["check"]);
     let relay = folder.leading_relay();
@@ -207,10 +207,10 @@ fn events_are_found_and_shown(folder: &Folder) {
     assert_eq!((&counted["meant"]["dead"], &counted["changed"]), (&1.into(), &0.into()));
     let unknown = "01a2836a-0000-7000-8000-000000000000";
     folder.run(&["events", "show", unknown]).failed_with(3, &["no event"]);
-    folder.run(&["events", "retry", unknown, "--yes"]).failed_with(3, &["no event is meant"]);
-    folder.run(&["events", "retry"]).failed_with(2, &["no terminal", "--yes"]);
-    folder.run(&["events", "discard", "--yes"]).failed_with(2, &["say which events"]);
-    folder.run(&["events", "replay", "--state", "dead"]).failed_with(2, &["not for events in the state dead"]);
+    folder.run(&["events", "retry", unknown, "--yes"]).failed_with(3, &["no matching event"]);
+    folder.run(&["events", "retry"]).failed_with(2, &["without a terminal", "--yes"]);
+    folder.run(&["events", "discard", "--yes"]).failed_with(2, &["specify which events"]);
+    folder.run(&["events", "replay", "--state", "dead"]).failed_with(2, &["cannot replay events in the state dead"]);
     folder.run(&["events", "list", "--since", "yesterday"]).failed_with(2, &["2h"]);
     folder.run(&["events", "replay", &published, "--to", "none", "--yes"]).failed_with(1, &["use one of: main"]);
     assert_eq!(folder.json(&["events", "log", "--json"]).as_array().unwrap().len(), 0, "nothing was changed");

@@ -146,7 +146,7 @@ impl Folder {
 }
 
 fn relay_has_tried(lines: &[String]) -> bool {
-    lines.iter().any(|line| line.contains("source unavailable") || line.contains("mend:") || line.contains("postbox: "))
+    lines.iter().any(|line| line.contains("source unavailable") || line.contains("hint:") || line.contains("postbox: "))
 }
 
 /// How a command ended.

@@ -71,7 +71,7 @@ fn a_letter_that_waits_is_no_replay_to_give_up() {
         };
         until("the letter waits", || letters() == 1);
         relay.stop();
-        folder.run(&["events", "discard", "--state", "replay", "--yes"]).failed_with(3, &["no event is meant"]);
+        folder.run(&["events", "discard", "--state", "replay", "--yes"]).failed_with(3, &["no matching event"]);
         assert_eq!(letters(), 1);
     }
 }
@@ -79,7 +79,7 @@ fn a_letter_that_waits_is_no_replay_to_give_up() {
 #[test]
 fn a_stream_that_halts_has_no_dead_topic() {
     let folder = Folder::with_config("[stream.main]\ndead = \"halt\"\ndead_topic = \"dead\"\n");
-    folder.ended_relay(&[]).failed_with(2, &["stream.main", "dead_topic", "mend: "]);
+    folder.ended_relay(&[]).failed_with(2, &["stream.main", "dead_topic", "hint: "]);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn people_are_told_of_a_stream_that_halts() {
 #[test]
 fn a_dead_webhook_is_a_url() {
     let folder = Folder::with_config("[stream.main]\ndead_webhook = \"#alarms\"\n");
-    folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_webhook", "mend: "]);
+    folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_webhook", "hint: "]);
 }
 
 #[test]

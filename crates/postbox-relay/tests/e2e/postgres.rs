@@ -37,7 +37,7 @@ pub(crate) fn refused(folder: &Folder, words: &[&str]) {
 fn a_consumers_database_has_what_it_needs_and_no_outbox() {
     let (folder, database) = fresh();
     let made = folder.ok(&["migrate", "inbox", "requests"]).stderr;
-    assert!(made.contains("the tables of the inbox are there") && made.contains("of the requests are there"), "{made}");
+    assert!(made.contains("created the inbox tables") && made.contains("created the requests tables"), "{made}");
     assert!(folder.ok(&["migrate", "inbox"]).stderr.contains("nothing to do"));
     let accept = "SELECT postbox.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b')::text";
     let told = [(); 2].map(|()| execute(&database, accept)[0][0].clone().unwrap());
@@ -45,7 +45,7 @@ fn a_consumers_database_has_what_it_needs_and_no_outbox() {
     assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')::text")[0][0], None);
     let grants = folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
     assert!(grants.contains("ON \"postbox\".inbox TO \"billing\""), "{grants}");
-    folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["its writer's and its relay's"]);
+    folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
     folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, requests, audit"]);
 }
 
@@ -128,7 +128,7 @@ fn another_retention_than_the_schemas_is_named_and_migrate_mends_it() {
     let (folder, _) = migrated();
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "30d");
     let check = folder.run(&["check"]);
-    let words = ["source.retention is 2592000 s", "migrated with 604800 s", "mend: postbox migrate"];
+    let words = ["source.retention is 2592000 s", "migrated with 604800 s", "hint: postbox migrate"];
     assert!(check.code == Some(3) && words.iter().all(|word| check.stdout.contains(word)), "{check:?}");
     let relay = folder.leading_relay();
     let warned = relay.stderr.wait_for(words[0]);
@@ -136,7 +136,7 @@ fn another_retention_than_the_schemas_is_named_and_migrate_mends_it() {
     relay.stop();
     let script = folder.ok(&["migrate", "--print"]).stdout;
     assert!(script.contains("RETURN 2592000;"), "{script}");
-    assert!(folder.ok(&["migrate"]).stderr.contains("stay for 30d from now on"));
+    assert!(folder.ok(&["migrate"]).stderr.contains("are now kept for 30d"));
     assert!(folder.ok(&["migrate"]).stderr.contains("nothing to do"));
     folder.ok(&["check"]);
 }
@@ -149,7 +149,7 @@ fn check_connects_to_the_listening_address_too() {
     assert!(folder.ok(&["check"]).stdout.contains("listen_url: connected"));
     let port = postbox_testkit::services::free_port().unwrap();
     let check = folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(port)).run(&["check"]);
-    assert!(check.code == Some(3) && check.stdout.contains("MEND  listen_url: "), "{check:?}");
+    assert!(check.code == Some(3) && check.stdout.contains("FAIL  listen_url: "), "{check:?}");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn case_t3_a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
     let url = format!("postgres://login_{database}@127.0.0.1:{}/{database}", server.port());
     let login = Folder::new().env("DATABASE_URL", &url);
     let check = login.run(&["check"]);
-    assert!(check.code == Some(3) && check.stdout.contains("MEND"), "{check:?}");
+    assert!(check.code == Some(3) && check.stdout.contains("FAIL"), "{check:?}");
     refused(&login, &["permission denied", "grant"]);
     execute(&database, &grants);
     execute(&database, &format!("GRANT {} TO login_{database}", roles[1]));

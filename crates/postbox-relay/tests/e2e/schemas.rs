@@ -16,7 +16,7 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
     let bad = publish("\"secret\""); // before there was a rule
     schema(r#"{"properties": {"total": {"type": "integer"}}}"#);
     let rule = "the payload does not match order.placed.1.json: /properties/total/type";
-    publish("\"other\"").failed_with(1, &["nothing is written", rule]);
+    publish("\"other\"").failed_with(1, &["was not written", rule]);
     assert_eq!(publish("10").code, Some(0));
 
     let relay = folder.relay(&[]);

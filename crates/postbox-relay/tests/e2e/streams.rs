@@ -111,16 +111,13 @@ fn two_databases() -> (Folder, String, TcpProxy) {
 #[test]
 fn one_process_serves_two_databases_and_the_outage_of_one_leaves_the_other_alone() {
     let (folder, database, proxy) = two_databases();
-    folder
-        .run(&["migrate", "--source", "billing"])
-        .failed_with(0, &["source billing: the tables of the outbox are there"]);
+    folder.run(&["migrate", "--source", "billing"]).failed_with(0, &["source billing: created the outbox tables"]);
     // Its file is not there yet: refused, while the other one works.
     let relay = folder.leading_relay();
     not_ready(&relay, "database", &["\"stream\":\"main\"", "postbox migrate"]);
-    folder.run(&["migrate"]).failed_with(
-        0,
-        &["the tables of the outbox are there", "source billing: the tables of the outbox are at version"],
-    );
+    folder
+        .run(&["migrate"])
+        .failed_with(0, &["created the outbox tables", "source billing: the outbox tables are at version"]);
     ready(&relay);
     let published = |args: &[&str]| folder.ok(&[&["publish"], args].concat()).stdout.trim().to_owned();
     relay.stdout.wait_for(&published(&["order", "1", "order.placed", "1"]));
@@ -161,7 +158,7 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     ready(&relay);
     std::fs::write(folder.file("more.toml"), format!("{config}{routes}[stream.new]\nsink = \"stdout\"\n")).unwrap();
     let status = folder.ok(&["status", "--config", "more.toml"]).stdout;
-    assert!(status.contains("new: no relay has worked for it yet"), "{status}");
+    assert!(status.contains("new: no relay has started this stream yet"), "{status}");
     let order = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout.trim().to_owned();
     let lost = folder.ok(&["publish", "invoice", "1", "invoice.lost", "1", "--source", "billing"]).stdout;
     let state = |id: &str| folder.json(&["trace", id.trim(), "--json"])[0]["state"].clone();
@@ -229,9 +226,9 @@ fn status_and_metrics_tell_for_which_stream_retention_waits() {
         );
         let status = folder.ok(&["status"]).stdout;
         for words in [
-            "old: retention has waited for it for 3d",
+            "old: retention has waited 3d",
             "postbox retire old",
-            "main: an event of 10d ago is dead",
+            "main: an event written 10d ago is dead",
             "--state dead",
         ] {
             assert!(status.contains(words), "no {words} in {status}");

@@ -126,7 +126,7 @@ fn migrating_under_load_loses_nothing() {
     folder.run(&["migrate"]).failed_with(1, &["nothing was changed", "try again"]);
     execute(&database, &format!("COMMIT PREPARED '{database}'"));
     writer.writes();
-    folder.run(&["migrate"]).failed_with(0, &["were at version 1"]);
+    folder.run(&["migrate"]).failed_with(0, &["from version 1"]);
     writer.writes();
     writer.all_comes(&[&relay.stdout]);
     relay.stdout.wait_for("slow");

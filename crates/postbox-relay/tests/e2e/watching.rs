@@ -163,7 +163,7 @@ fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
     let taken = format!("127.0.0.1:{}", free_port().unwrap());
     let holder = TcpListener::bind(&taken).unwrap();
     let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", &taken);
-    folder.ended_relay(&[]).failed_with(1, &["http.listen", &taken, "mend: "]);
+    folder.ended_relay(&[]).failed_with(1, &["http.listen", &taken, "hint: "]);
     assert!(!folder.file("postbox.db").exists(), "nothing was made");
     drop(holder);
     assert_eq!(address(&folder.leading_relay()), taken);

@@ -375,8 +375,9 @@ fn count_crashes(
 ) -> Result<Crashes, Failure> {
     let set = crashes::count_crash_sql("(owner IS NOT NULL AND epoch IS NOT ?2)");
     let sql = format!("UPDATE \"postbox_lease\" SET {set} WHERE stream = ?1 RETURNING crashes, suspect, alone");
-    let read =
-        |r: &rusqlite::Row<'_>| Ok(crashes::from_columns(r.get(0)?, r.get::<_, Option<String>>(1)?.as_deref(), r.get(2)?));
+    let read = |r: &rusqlite::Row<'_>| {
+        Ok(crashes::from_columns(r.get(0)?, r.get::<_, Option<String>>(1)?.as_deref(), r.get(2)?))
+    };
     let crashes = c.prepare(&database.sql(&sql))?.query_row(params![options.stream, own_epoch], read).optional()?;
     Ok(crashes.unwrap_or_default())
 }

@@ -138,7 +138,8 @@ impl Rebase<'_> {
             ("act_id_seq", "act", "id"),
         ] {
             let sql = format!(
-                "SELECT setval('{0}.{sequence}'::regclass, greatest((SELECT max({column}) FROM {0}.{table}), (SELECT last_value FROM {0}.{sequence})))",
+                "SELECT setval('{1}.{sequence}'::regclass, greatest((SELECT max({column}) FROM {0}.{table}), (SELECT last_value FROM {0}.{sequence})))",
+                self.name,
                 self.name.replace('\'', "''")
             );
             self.run("set the sequences", &sql).await?;

@@ -226,7 +226,7 @@ pub(crate) fn validate_name(schema: &str) -> Result<&str, SourceError> {
         }
         s => return Ok(s),
     };
-    Err(refused(format!("invalid schema name {}: {reason}; hint: choose another name", quote(schema))))
+    Err(refused(format!("invalid schema or role name {}: {reason}; hint: choose another name", quote(schema))))
 }
 
 /// Requires a primary with `pg_snapshot` and `xid8`. Servers that are only wire-compatible lack these types.

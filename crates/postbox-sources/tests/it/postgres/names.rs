@@ -2,7 +2,7 @@
 
 use super::{Db, LIMIT, SECOND, WEEK, acquire, client, in_time, on_15_and_18, published, relayed_until};
 use postbox_engine::{HeldChange, HeldQuery, HeldState, Log};
-use postbox_sources::postgres::{PostgresLog, admin, migrate};
+use postbox_sources::postgres::{PostgresLog, admin, migrate, rebase};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -62,6 +62,11 @@ async fn case_r8_a_hostile_schema_name_beside_another_outbox(version: PgVersion)
     assert!(status[0].retry > 0);
     let findings = admin::check(&db.url, None, SCHEMA, SECOND).await;
     assert!(findings.iter().all(|f| f.ok), "{findings:?}");
+
+    // The cursor now appears to come from another cluster.
+    log.release().await.unwrap();
+    db.sql(&format!("UPDATE {}.cursor SET system_id = 1", postbox::schema::quote(SCHEMA))).await;
+    assert!(rebase::rebase(&db.url, SCHEMA, SECOND).await.unwrap().is_some());
 }
 
 async fn case_r8_a_column_added_under_the_relay(version: PgVersion) {
