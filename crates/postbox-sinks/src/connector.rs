@@ -127,11 +127,12 @@ pub fn check_range<T: PartialOrd + Copy>(
     Err(InvalidOption::new(key, problem, "`postbox config default` explains the key and shows its default"))
 }
 
-/// The destinations that a stream's configuration names.
+/// The known destinations of a stream.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Destinations<'a> {
-    /// The topics without a placeholder, including the dead-letter topic.
+    /// The topics without a placeholder, the dead-letter topic, and the destinations of failed and recent events.
+    /// The latter come from rows, so they may be invalid.
     pub fixed: Vec<&'a str>,
     /// Whether other topics depend on the event.
     pub has_templates: bool,

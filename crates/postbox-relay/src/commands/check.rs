@@ -9,7 +9,7 @@ use serde_json::json;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Changes nothing and sends no event.
+Checks the configured topics, and up to 25 destinations of failed and recent events. Changes nothing and sends no event.
 
 Examples:
   postbox check

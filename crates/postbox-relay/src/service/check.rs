@@ -6,10 +6,14 @@ use crate::config::{Database, StreamSettings};
 use crate::failure::{Code, Failure};
 use crate::streams;
 use crate::validation::Validator;
+use postbox_engine::{Event, EventParts, Route};
 use postbox_sinks::connector::{Destinations, Diagnosis};
 use postbox_sources::admin::{Finding, StreamStatus};
 use std::collections::BTreeSet;
 use std::path::Path;
+
+/// Each destination can cost a request with a timeout, so only this many are taken from events.
+const SAMPLED_DESTINATIONS_MAX: usize = 25;
 
 #[derive(Default)]
 pub(crate) struct CheckReport {
@@ -39,14 +43,18 @@ impl Service {
     pub(crate) async fn check(&self) -> CheckReport {
         let mut report = CheckReport::default();
         report.add(self.blocking(Validator::load).await.map(|_| Vec::new()).map_err(Failure::from));
+        let mut healthy = Vec::new();
         for database in self.settings.databases() {
             let first = report.findings.len();
             report.add(self.check_source(database).await);
             report.findings[first..].iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
+            if report.findings[first..].iter().all(|finding| finding.ok) {
+                healthy.push(database.name);
+            }
         }
         for (name, stream) in &self.settings.stream {
             report.add(check_unused_sink_table(name, stream));
-            report.add(self.check_sink(name, stream).await);
+            report.add(self.check_sink(name, stream, healthy.contains(&stream.source.as_deref())).await);
         }
         if report.problems() == 0 {
             // Parts that are valid on their own may still conflict.
@@ -69,11 +77,37 @@ impl Service {
         Ok(findings)
     }
 
-    async fn check_sink(&self, name: &str, stream: &StreamSettings) -> Result<Vec<Finding>, Failure> {
+    /// The destinations of failed and recent events, which templates or the events themselves chose.
+    async fn sampled_destinations(
+        &self,
+        name: &str,
+        stream: &StreamSettings,
+        route: &Route,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let mut destinations = BTreeSet::new();
+        for sample in self.admin(self.settings.database_of(stream))?.routing_samples(name).await? {
+            let event = Event::new(&EventParts {
+                aggregate_type: &sample.aggregate_type,
+                event_type: &sample.event_type,
+                destination: sample.destination.as_deref(),
+                ..EventParts::default()
+            });
+            if destinations.len() < SAMPLED_DESTINATIONS_MAX
+                && let Ok(Some(message)) = route.message(&event, false)
+            {
+                destinations.insert(message.destination.to_string());
+            }
+        }
+        Ok(destinations)
+    }
+
+    async fn check_sink(&self, name: &str, stream: &StreamSettings, sample: bool) -> Result<Vec<Finding>, Failure> {
         let key = name.to_owned();
         let (sink, route) =
             self.blocking(move |settings| streams::sink_and_route(&key, &settings.stream[&key])).await?;
-        let fixed = route.fixed_topics().chain(stream.dead_topic.as_deref()).collect();
+        let sampled = if sample { self.sampled_destinations(name, stream, &route).await? } else { BTreeSet::new() };
+        let fixed = route.fixed_topics().chain(stream.dead_topic.as_deref()).chain(sampled.iter().map(String::as_str));
+        let fixed = Vec::from_iter(BTreeSet::from_iter(fixed));
         let results = sink.diagnose(&Destinations::new(fixed, route.has_templates())).await;
         let warning = sink.warning().map(|warning| Diagnosis::passed(format!("warning: {warning}")));
         let finding = |Diagnosis { ok, message, .. }| Finding {

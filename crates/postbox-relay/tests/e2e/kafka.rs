@@ -1,6 +1,7 @@
 //! PostgreSQL to a real Kafka broker, with a real consumer at the end.
 
 use crate::harness::{DEADLINE, Folder, until};
+use crate::outbox::{Outbox, on_both_databases};
 use crate::postgres::{execute, migrated};
 use postbox_testkit::services::{Kafka, free_port};
 use rdkafka::ClientConfig;
@@ -302,3 +303,20 @@ fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards() {
     second.stop();
     first.stop();
 }
+
+fn check_covers_the_topics_of_events(outbox: &Outbox) {
+    let (topic, brokers) = (topic_name(), Kafka::shared().bootstrap());
+    outbox
+        .configure(&format!("[stream.main]\nsink = \"kafka\"\nretry.attempts_max = 1\nkafka.brokers = {brokers:?}\n"));
+    outbox.folder.ok(&["check"]);
+    outbox.folder.ok(&["publish", &topic, "1", "placed", "{}"]);
+    outbox.check_reports(&[&topic]);
+    let relay = outbox.folder.leading_relay();
+    outbox.wait_for("dead", 1);
+    relay.stop();
+    outbox.check_reports(&[&topic]);
+    outbox.folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
+    outbox.folder.ok(&["check"]);
+}
+
+on_both_databases!(check_covers_the_topics_of_events);

@@ -1,6 +1,6 @@
 //! The one interface through which commands and monitoring reach any source.
 
-use super::types::{Finding, Migrated, Roles, StreamStatus, Trace};
+use super::types::{Finding, Migrated, Roles, RoutingSample, StreamStatus, Trace};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
 use async_trait::async_trait;
@@ -65,6 +65,11 @@ pub trait Admin: Send + Sync {
     /// The first problem that keeps every relay from working, if there is one.
     async fn blocking_problem(&self) -> Option<Finding> {
         self.check().await.into_iter().find(|finding| !finding.ok)
+    }
+
+    /// The distinct routing attributes of the stream's failed events, followed by those of the newest events.
+    async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        Ok(Vec::new())
     }
 
     /// A warning to show before the first migration.

@@ -2,8 +2,9 @@
 
 mod interface;
 pub(crate) mod progress;
+pub(crate) mod sample;
 mod types;
 
 pub(crate) use interface::find_part;
 pub use interface::{Admin, Progress, StatusUpdates};
-pub use types::{Finding, Migrated, Roles, StreamStatus, Trace};
+pub use types::{Finding, Migrated, Roles, RoutingSample, StreamStatus, Trace};

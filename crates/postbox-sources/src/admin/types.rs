@@ -128,3 +128,15 @@ pub struct Roles {
     /// The relay's role, which only the outbox needs.
     pub relay: Option<String>,
 }
+
+/// The attributes of an event that decide its destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RoutingSample {
+    /// The aggregate type.
+    pub aggregate_type: String,
+    /// The event type.
+    pub event_type: String,
+    /// The event's own destination, if it has one.
+    pub destination: Option<String>,
+}

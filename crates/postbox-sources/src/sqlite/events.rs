@@ -5,6 +5,7 @@ use super::connection::{Database, clock};
 use super::error::Failure;
 use super::schema::with_outbox;
 use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
+use crate::admin::{RoutingSample, sample};
 use postbox_engine::SourceError;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row, params_from_iter};
@@ -204,6 +205,23 @@ pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Reco
         };
         let mut statement = c.prepare(&database.sql(&sql))?;
         Ok(statement.query_map([], record)?.collect::<rusqlite::Result<_>>()?)
+    })
+    .await
+}
+
+pub(super) async fn routing_samples(
+    path: &Path,
+    schema: &str,
+    stream: &str,
+) -> Result<Vec<RoutingSample>, SourceError> {
+    let stream = stream.to_owned();
+    with_outbox(path, schema, "sample the events", move |database, c| {
+        let mut statement = c.prepare(&database.sql(&sample::sql("\"postbox_outbox\"", "\"postbox_held\"")))?;
+        let samples = statement.query_map([stream], |row| {
+            let destination = (row.get_ref(2)? != ValueRef::Null).then(|| text(row, 2)).transpose()?;
+            Ok(RoutingSample { aggregate_type: text(row, 0)?, event_type: text(row, 1)?, destination })
+        })?;
+        Ok(samples.collect::<rusqlite::Result<_>>()?)
     })
     .await
 }

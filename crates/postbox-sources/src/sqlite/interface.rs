@@ -3,7 +3,7 @@
 
 use super::{acts, admin, events, repair, schema};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Admin, Finding, Migrated, Progress, StreamStatus, Trace, find_part, progress};
+use crate::admin::{Admin, Finding, Migrated, Progress, RoutingSample, StreamStatus, Trace, find_part, progress};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
 use postbox_engine::SourceError;
@@ -53,6 +53,10 @@ impl Admin for SqliteAdmin {
 
     async fn install_warning(&self) -> Option<String> {
         self.blocking(schema::install_warning).await
+    }
+
+    async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        events::routing_samples(&self.path, &self.schema, stream).await
     }
 
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {

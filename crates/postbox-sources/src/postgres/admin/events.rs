@@ -4,6 +4,7 @@
 use super::pool::Pool;
 use super::session::{AdminSession, Parameters, rfc3339, state_index_condition};
 use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
+use crate::admin::{RoutingSample, sample};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::values::{lossy_text, optional_lossy_text};
 use postbox::schema::quote;
@@ -115,4 +116,17 @@ pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, So
         why: row.get(7),
     };
     Ok(rows.iter().map(record).collect())
+}
+
+pub(super) async fn routing_samples(pool: &Pool, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+    let (session, schema) = (pool.verified().await?, quote(&pool.schema));
+    let sql = sample::sql(&format!("{schema}.outbox"), &format!("{schema}.held"));
+    let rows = with_timeout(STATEMENT_TIMEOUT, "sample the events", session.query(&sql, &[&stream])).await?;
+    pool.release(session);
+    let sample = |row: &Row| RoutingSample {
+        aggregate_type: lossy_text(row, 0),
+        event_type: lossy_text(row, 1),
+        destination: optional_lossy_text(row, 2),
+    };
+    Ok(rows.iter().map(sample).collect())
 }

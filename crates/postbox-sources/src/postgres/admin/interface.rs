@@ -4,7 +4,9 @@
 use super::pool::Pool;
 use super::{check, commands, events, operations, rebase, repair, reshard, status};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Admin, Finding, Migrated, Progress, Roles, StatusUpdates, StreamStatus, Trace, find_part};
+use crate::admin::{
+    Admin, Finding, Migrated, Progress, Roles, RoutingSample, StatusUpdates, StreamStatus, Trace, find_part,
+};
 use crate::error::refused;
 use crate::postgres::schema::{migrate, roles};
 use async_trait::async_trait;
@@ -44,6 +46,10 @@ impl Admin for PostgresAdmin {
 
     async fn blocking_problem(&self) -> Option<Finding> {
         check::blocking_problem(&self.pool.url, &self.pool.schema).await
+    }
+
+    async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        events::routing_samples(&self.pool, stream).await
     }
 
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
