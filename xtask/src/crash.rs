@@ -7,6 +7,7 @@
 mod matrix;
 mod relays;
 mod servers;
+mod sinks;
 
 use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::world::{World, connect};
@@ -44,6 +45,9 @@ pub(crate) struct Options {
     /// Number of shards that the relays share
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256), conflicts_with = "servers")]
     shards: u16,
+    /// Deliver to this sink instead of Kafka
+    #[arg(long, value_name = "NAME", group = "servers", value_parser = crate::sink_world::SINKS)]
+    sink: Option<String>,
     /// Kill one of three Kafka brokers instead of a relay
     #[arg(long, group = "servers")]
     broker: bool,
@@ -74,9 +78,10 @@ pub(crate) fn run(options: Options) -> Result<()> {
     };
     let kills = options.kills.unwrap_or(if server.is_some() { 10 } else { 50 });
     tokio::runtime::Runtime::new()?.block_on(async {
-        match server {
-            Some(server) => servers::run(kills, seed, server).await,
-            None => relays::run(kills, seed, options.shards).await,
+        match (server, &options.sink) {
+            (Some(server), _) => servers::run(kills, seed, server).await,
+            (None, Some(sink)) => sinks::run(sink, kills, seed).await,
+            (None, None) => relays::run(kills, seed, options.shards).await,
         }
     })
 }

@@ -14,6 +14,7 @@ mod machine;
 mod mutate;
 mod relay;
 mod shell;
+mod sink_world;
 mod soak;
 mod tidy;
 mod tiers;

@@ -82,6 +82,12 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
+/// Builds the release binary with all sinks, and returns its path. It also builds xtask, which shares their clients.
+pub(crate) fn build_full_release() -> Result<PathBuf> {
+    run(cargo(&["build", "--release", "-p", "postbox-relay", "-p", "xtask", "--features", "postbox-relay/full"]))?;
+    Ok(target().join("release/postbox"))
+}
+
 /// Builds the debug binary that tests use, with all features including failpoints.
 pub(crate) fn build_with_failpoints() -> Result<PathBuf> {
     build_as_tests_do(&["--all-features"])
@@ -111,7 +117,7 @@ pub(crate) fn rerun_in_release() -> Result<bool> {
     if !cfg!(debug_assertions) {
         return Ok(false);
     }
-    run(cargo(&["build", "--release", "--quiet", "--package", "xtask"]))?;
+    build_full_release()?;
     let mut again = Command::new(target().join("release/xtask"));
     again.args(std::env::args_os().skip(1)).current_dir(root());
     let status = again.status().context("cannot start the release build of xtask")?;

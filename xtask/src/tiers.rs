@@ -9,6 +9,8 @@ use std::time::Instant;
 
 /// Tests whose names contain one of these strings run only in the full tier.
 const FULL_ONLY: &[&str] = &[
+    // Tests that mark themselves as slow.
+    "full_tier",
     // The same test on a second server version.
     "on_14",
     "on_18",
@@ -39,6 +41,14 @@ const LONG_RUNS: &[&str] = &[
     "crash --database --kills 3",
     "crash --failover --kills 3",
     "crash --broker --kills 2",
+    "crash --kills 5 --sink rabbitmq",
+    "crash --kills 5 --sink sqs",
+    "crash --kills 5 --sink sns",
+    "crash --kills 5 --sink eventbridge",
+    "crash --kills 5 --sink nats",
+    "crash --kills 5 --sink redis",
+    "crash --kills 5 --sink postgres",
+    "bench sinks --small",
 ];
 
 /// Most tests spend most of their time waiting for servers, leases and timeouts.

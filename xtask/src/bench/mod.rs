@@ -8,6 +8,7 @@ mod due;
 mod idle;
 mod interference;
 mod latency;
+mod sinks;
 mod sustained;
 mod writers;
 
@@ -46,6 +47,8 @@ pub(crate) enum Scenario {
     C1,
     /// Kafka consumer throughput, with one event per transaction and in batches
     C2,
+    /// Drain rate into each broker other than Kafka, compared with its bare client
+    Sinks,
     /// Latency: from the return of COMMIT to the consumer, at a steady rate
     S2,
 }
@@ -59,8 +62,8 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2: number of events [default: 2000000 for s5 and for s4 with one shard and relay,
-    /// otherwise 1000000]
+    /// s3, s4, s5, s7, s12, c2, sinks: number of events [default: 2000000 for s5 and for s4 with one shard and relay,
+    /// 100000 for sinks (a hundredth on emulators), otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
     /// s4: number of already published events in the outbox before the backlog is written
@@ -84,7 +87,7 @@ pub(crate) struct Scale {
     /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3]
     #[arg(long)]
     rounds: Option<usize>,
 }
@@ -159,6 +162,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S9 => interference::run(scale).await,
         Scenario::S11 => idle::run(scale).await,
         Scenario::S12 => due::run(scale).await,
+        Scenario::Sinks => sinks::run(scale).await,
         Scenario::C1 => consumer::c1(scale).await,
         Scenario::C2 => consumer::c2(scale).await,
     }

@@ -6,6 +6,8 @@ mod adversarial;
 mod alarms;
 mod altered;
 mod bad_input;
+#[cfg(feature = "full")]
+mod brokers;
 mod command_line;
 mod costs;
 mod dropped;

@@ -1,0 +1,51 @@
+//! Each broker sink through the binary: configuration, `check`, delivery, a dead event and a replay.
+
+use crate::harness::until;
+use crate::outbox::Outbox;
+use postbox_testkit::brokers;
+
+fn delivers_and_replays(sink: &str) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (target, mut outbox) = (runtime.block_on(brokers::target(sink)).unwrap(), Outbox::sqlite());
+    let (topic, options) = (target.topic(), target.options());
+    outbox.configure(&format!(
+        "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{options}"
+    ));
+    outbox.folder = target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
+    let folder = &outbox.folder;
+    folder.ok(&["check"]);
+
+    let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
+    folder.ok(&["publish", "order", "1", "order.placed", "{}", "--header", "postbox_headers=reserved"]);
+    let id = folder.ok(&["publish", "order", "Zoë 42", "order.placed", payload, "--header", "tenant_id=7"]).stdout;
+    let relay = folder.leading_relay();
+    outbox.wait_for("dead", 1);
+    outbox.wait_for("pending", 0);
+    folder.ok(&["events", "replay", id.trim(), "--yes"]);
+    let received = || runtime.block_on(target.received()).unwrap();
+    until("the replay arrives", || {
+        received().iter().any(|message| message.headers.iter().any(|(name, _)| name == "replay"))
+    });
+    relay.stop();
+
+    let messages = received();
+    assert!(messages.len() >= 2, "{messages:?}");
+    for message in messages {
+        assert_eq!(uuid::Uuid::from_bytes(message.event_id).to_string(), id.trim());
+        assert_eq!((&*message.key, message.body.as_deref()), ("Zoë 42", Some(payload.as_bytes())));
+        for (name, value) in [("event_type", "order.placed"), ("aggregate_type", "order"), ("tenant_id", "7")] {
+            assert!(message.headers.contains(&(name.into(), value.into())), "{name}: {message:?}");
+        }
+    }
+}
+
+macro_rules! sinks {
+    ($($sink:ident)*) => {$(
+        #[test]
+        fn $sink() {
+            delivers_and_replays(stringify!($sink));
+        }
+    )*};
+}
+
+sinks!(rabbitmq sqs sns eventbridge nats redis postgres);
