@@ -75,10 +75,13 @@ pub async fn reshard(
     };
     if moved.is_err() {
         let sql = format!("UPDATE {name}.lease SET closed = NULL WHERE stream = $1");
-        if with_timeout(STATEMENT_TIMEOUT, "reopen the stream's leases", session.execute(&sql, &[&stream]))
-            .await
-            .is_err()
-        {
+        // The failure may have broken the connection, so this step uses a new one.
+        drop(session);
+        let reopen = async {
+            let session = Pool::new(url, schema).connection().await?;
+            with_timeout(STATEMENT_TIMEOUT, "reopen the stream's leases", session.execute(&sql, &[&stream])).await
+        };
+        if reopen.await.is_err() {
             report("could not reopen the leases; relays resume within 20 seconds");
         }
     }
