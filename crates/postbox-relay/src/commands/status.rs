@@ -24,7 +24,7 @@ Columns:
   OLDEST HELD    Age of the oldest event in RETRY or WAITING
   DEAD           Events that need an operator; OLDEST DEAD is the age of the oldest
   LAST SETTLED   Time since the stream last recorded progress
-  OLDEST BIN     PostgreSQL: age of the oldest retained partition; up to 1.5 times the retention is normal
+  RETAINED       PostgreSQL: age of the oldest retained partition; up to 1.5 times the retention is normal
 
 Examples:
   postbox status
@@ -91,7 +91,7 @@ const NAMES: [&str; 13] = [
     "DEAD",
     "OLDEST DEAD",
     "LAST SETTLED",
-    "OLDEST BIN",
+    "RETAINED",
 ];
 
 fn name(status: &StreamStatus) -> String {

@@ -157,10 +157,10 @@ fn case_l4_sigterm_drains_and_ends_with_0() {
     let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout;
     let line = relay.stdout.wait_for(id.trim());
     assert!(line.contains("\"payload\":{\"total\": 10}"), "{line}");
-    relay.stderr.wait_for("made postbox.db");
+    relay.stderr.wait_for("created postbox.db");
     let stderr = relay.stderr.clone();
     relay.stop();
-    stderr.wait_for("stopped: nothing is in hand, and the lease is handed over");
+    stderr.wait_for("stopped: no events are in flight, and the lease is released");
     let status = folder.json(&["status", "--json"]);
     assert!(status[0]["owner"].is_null() && status[0]["pending"] == 0, "{status}");
 }

@@ -207,7 +207,7 @@ fn case_l4_answers_that_come_while_draining_are_recorded_and_nothing_else() {
     stderr.wait_for("stopping; ");
     proxy(&broker).set(Mode::Pass);
     assert_eq!(relay.wait(), 0);
-    stderr.wait_for("stopped: nothing is in hand");
+    stderr.wait_for("stopped: no events are in flight");
     let there = usize::try_from(reader.there()).unwrap();
     assert!((2..=101).contains(&there), "{there} are there, 100 were in hand");
     assert_eq!(reader.until_in_order(there), 0, "nothing came twice");

@@ -48,7 +48,7 @@ fn a_refused_stream_leaves_the_others_alone_and_needs_no_restart() {
     relay.stop();
     std::fs::write(folder.file("postbox.toml"), format!("{TWO_STREAMS}shards = 2\n")).unwrap();
     let relay = folder.relay(&[]);
-    let line = relay.stderr.wait_for("the others go on");
+    let line = relay.stderr.wait_for("other streams continue");
     assert!(line.contains("ERROR") && line.contains("postbox reshard audit 2"), "{line}");
     not_ready(&relay, "database", &["\"stream\":\"audit\"", "postbox reshard audit 2"]);
     until("the other one is well", || reasons(&address(&relay)).iter().all(|reason| reason["stream"] == "audit"));

@@ -61,7 +61,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         let error = e.error.unwrap_or_else(|| "-".into());
         vec![e.event_id, e.event_type, aggregate, e.stream, e.state, e.attempts.to_string(), e.written_at, error]
     });
-    let names = ["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILED", "WRITTEN", "ERROR"];
+    let names = ["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILURES", "WRITTEN", "ERROR"];
     print(&table(&names, &rows.collect::<Vec<_>>()))?;
     failed
 }
