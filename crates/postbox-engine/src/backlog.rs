@@ -3,7 +3,7 @@
 //! The backlog does no I/O. [`LogSource`](crate::LogSource) feeds it pages and held rows and persists its [`Changes`];
 //! the tests and the simulator use the same code as their model. This file holds the main path: `push`, `claim`,
 //! `changes`. The submodules apply verdicts (`settle`), track which keys must wait (`keys`), claim events from held
-//! rows (`held_rows`) and claim delayed events that become due in memory (`delayed`).
+//! rows (`held_rows`), claim delayed events that become due in memory (`delayed`) and park slow keys (`parking`).
 
 mod delayed;
 #[cfg(feature = "planted")]
@@ -11,6 +11,7 @@ mod fingerprint;
 mod held_rows;
 mod keys;
 mod page;
+mod parking;
 mod settle;
 
 use crate::held::{DeadPolicy, HeldChange, HeldEvent, HeldState};
@@ -21,6 +22,7 @@ use crate::planted::{self, Bug};
 use crate::{ClaimLimit, Claimed, Event, HeldId};
 use keys::HeldKey;
 use page::{DelayedEvent, Entry, Page, entry, page};
+use parking::Parked;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -47,6 +49,7 @@ pub struct Backlog<M> {
     keys: HashMap<u64, HeldKey, KeyIsHash>,
     /// Held keys whose waiting rows may be claimed.
     open_keys: BTreeSet<u64>,
+    parked: Parked,
     /// Held events that are currently claimed, by ticket.
     claimed_held: BTreeMap<u64, HeldEvent>,
     /// The dead letters in `claimed_held`. The flag is set if the event died again meanwhile and needs another letter.
@@ -101,6 +104,7 @@ impl<M: Clone> Backlog<M> {
             released_tickets: BTreeSet::new(),
             keys: HashMap::default(),
             open_keys: BTreeSet::new(),
+            parked: Parked::default(),
             claimed_held: BTreeMap::new(),
             claimed_letters: BTreeMap::new(),
             next_held_ticket: 0,
@@ -251,10 +255,13 @@ impl<M: Clone> Backlog<M> {
     /// Turns an undecided event into a waiting row of its key.
     fn hold_as_waiting(&mut self, ticket: u64) {
         if let Some(event) = self.decide(ticket) {
-            if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&event.key()) {
-                self.queued_keys.push(event.key());
-            }
+            let key = event.key();
             self.hold(ticket, HeldChange::new(event, HeldState::Waiting));
+            if self.parked.contains(key) {
+                self.refresh_key(key); // no retry precedes the row, so nothing else would open the key
+            } else if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&key) {
+                self.queued_keys.push(key);
+            }
         }
     }
 

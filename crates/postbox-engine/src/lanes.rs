@@ -5,6 +5,9 @@
 
 #[cfg(feature = "planted")]
 mod fingerprint;
+mod slow;
+
+pub(crate) use slow::SLOW_KEYS_MAX;
 
 use crate::planted::{self, Bug};
 use crate::{Claimed, Settlement, Verdict};
@@ -29,6 +32,8 @@ pub struct Lanes {
     in_flight: usize,
     pipelined: bool,
     draining: bool,
+    /// Counts the calls of [`Lanes::slow_keys`], which stand in for a clock.
+    round: u32,
 }
 
 /// Events to send together. Return the batch with [`Lanes::complete`].
@@ -71,6 +76,8 @@ struct Slot {
     lane: u32,
     next: u32,
     generation: u32,
+    /// The round in which the event was admitted.
+    round: u32,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -113,6 +120,7 @@ impl Lanes {
             in_flight: 0,
             pipelined,
             draining: false,
+            round: 0,
         }
     }
 
@@ -165,7 +173,8 @@ impl Lanes {
 
     fn slot(&mut self, claimed: Claimed, lane: u32) -> u32 {
         let generation = self.free.last().map_or(0, |slot| self.slots[*slot as usize].generation);
-        let new = Slot { claimed: Some(claimed), state: State::Queued, lane, next: NONE, generation };
+        let new =
+            Slot { claimed: Some(claimed), state: State::Queued, lane, next: NONE, generation, round: self.round };
         allocate(&mut self.slots, &mut self.free, new)
     }
 
@@ -314,18 +323,24 @@ impl Lanes {
     fn pop(&mut self, lane: u32, verdict: Verdict) {
         let l = &mut self.lanes[lane as usize];
         let slot = l.head;
-        let s = &mut self.slots[slot as usize];
-        let claimed = s.claimed.take().expect("a slot in a lane is in use");
-        s.generation = s.generation.wrapping_add(1);
-        l.head = s.next;
+        l.head = self.slots[slot as usize].next;
         if l.head == NONE {
             self.by_key.remove(&l.key);
             self.free_lanes.push(lane);
         }
+        let ticket = self.free_slot(slot);
+        self.settled.push(Settlement { ticket, verdict });
+    }
+
+    /// Frees a slot that has left its lane, and returns its event's ticket.
+    fn free_slot(&mut self, slot: u32) -> u64 {
+        let s = &mut self.slots[slot as usize];
+        let claimed = s.claimed.take().expect("a slot in a lane is in use");
+        s.generation = s.generation.wrapping_add(1);
         self.free.push(slot);
         self.events -= 1;
         self.bytes -= claimed.event.bytes();
-        self.settled.push(Settlement { ticket: claimed.ticket, verdict });
+        claimed.ticket
     }
 }
 

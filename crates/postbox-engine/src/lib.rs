@@ -34,6 +34,7 @@ mod sink;
 mod source;
 mod stream;
 mod telemetry;
+mod throttle;
 
 pub use backlog::Backlog;
 pub use dyn_sink::DynSink;
@@ -55,3 +56,4 @@ pub use sink::{Limits, SendError, SendErrorKind, Sink};
 pub use source::{Claim, ClaimLimit, Claimed, Letter, Settlement, Source, SourceError, SourceErrorKind, Verdict};
 pub use stream::{Group, Stream};
 pub use telemetry::{Counters, Snapshot, StreamCounters};
+pub use throttle::Throttle;

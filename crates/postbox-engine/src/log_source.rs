@@ -283,6 +283,10 @@ impl<L: Log> Source for LogSource<L> {
         self.log.trouble(what);
     }
 
+    fn park(&self, slow: &[u64]) -> Vec<u64> {
+        self.inner().backlog.park(slow, self.window)
+    }
+
     fn meter(&self) -> Arc<SourceMeter> {
         self.log.meter()
     }

@@ -8,7 +8,7 @@ mod timeout;
 
 use crate::planted::{self, Bug};
 use crate::telemetry::Counters;
-use crate::{ClaimLimit, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind};
+use crate::{ClaimLimit, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Throttle};
 use lease_term::{End, LeaseTerm};
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -73,6 +73,7 @@ pub struct Relay<S, K> {
     pub(crate) counters: Arc<Counters>,
     /// Treat `Refused` as an outage. Set if the stream has already worked, so that the error may be transient.
     pub(crate) retry_refused: bool,
+    throttle: Throttle,
 }
 
 /// The result of stopping a relay.
@@ -111,7 +112,20 @@ pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 impl<S: Source, K: Sink> Relay<S, K> {
     /// Creates a relay. It does nothing until [`Relay::run`] is called.
     pub fn new(source: Arc<S>, sink: Arc<K>, route: Route, options: RelayOptions) -> Relay<S, K> {
-        Relay { source, sink, route, options, counters: Arc::default(), retry_refused: false }
+        Relay {
+            source,
+            sink,
+            route,
+            options,
+            counters: Arc::default(),
+            retry_refused: false,
+            throttle: Throttle::default(),
+        }
+    }
+
+    /// Limits the relay's concurrent sends and its rate.
+    pub fn with_throttle(self, throttle: Throttle) -> Relay<S, K> {
+        Relay { throttle, ..self }
     }
 
     /// The relay's counters, which remain readable after it stops.

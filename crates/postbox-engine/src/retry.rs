@@ -1,7 +1,9 @@
 //! The retry policy: turns a send error into a `Retry` or `Dead` verdict, using capped exponential backoff with full
 //! jitter.
 
+use crate::sink::summary;
 use crate::{SendError, SendErrorKind, Verdict};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The retry policy of a stream.
@@ -50,14 +52,15 @@ impl Retry {
 
     /// The verdict for an event that failed with `error`, after `before` earlier attempts and `failing` total backoff.
     pub fn verdict(&self, before: u32, failing: Duration, error: &SendError, rng: &mut Rng) -> Verdict {
-        let text = error.message.as_str().into();
+        let text: Arc<str> = error.message.as_str().into();
         let blameless = matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
         let attempts = before + u32::from(!blameless);
         if error.kind == SendErrorKind::Rejected || (attempts >= self.attempts_max && !blameless) {
             return Verdict::Dead { attempts, error: text };
         }
         if let Some(max) = self.failing_max.filter(|max| failing >= *max && !blameless) {
-            let error = format!("{text} (retries exhausted: reached retry.failing_max of {max:?})").into();
+            let (first_line, rest) = text.split_at(summary(&text).len());
+            let error = format!("{first_line} (retries exhausted: reached retry.failing_max of {max:?}){rest}").into();
             return Verdict::Dead { attempts, error };
         }
         // Events waiting for one destination would all be due at once, so spread them over up to twice the delay.

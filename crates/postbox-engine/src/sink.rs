@@ -46,7 +46,8 @@ pub struct Limits {
 pub struct SendError {
     /// Determines how the relay reacts.
     pub kind: SendErrorKind,
-    /// The error message. Must not contain the payload or a secret.
+    /// The error message. Must not contain the payload or a secret. Only its first line is logged, so further lines may
+    /// quote the destination's response.
     pub message: String,
     /// The minimum backoff, requested by the destination (`Retry-After`) or chosen by the sink.
     pub retry_after: Option<Duration>,
@@ -72,7 +73,7 @@ pub enum SendErrorKind {
     /// id. Costs no attempt.
     Unknown,
     /// The message was skipped because an earlier message of its key failed. That message's verdict determines when
-    /// this one is sent.
+    /// this one is sent. If no earlier message is in flight, this one is sent again after all others that are ready.
     Behind,
 }
 
@@ -81,4 +82,9 @@ impl SendError {
     pub fn new(kind: SendErrorKind, message: impl Into<String>) -> SendError {
         SendError { kind, message: message.into(), retry_after: None }
     }
+}
+
+/// The part of a send error's message that may appear in logs and health reports.
+pub(crate) fn summary(message: &str) -> &str {
+    message.lines().next().unwrap_or_default()
 }

@@ -38,6 +38,13 @@ pub trait Source: Send + Sync + 'static {
     fn settle(&self, settlements: &[Settlement], sent: Instant)
     -> impl Future<Output = Result<(), SourceError>> + Send;
 
+    /// Reports slow keys, whose claimed events have long been queued behind each other. Returns the keys that the source
+    /// parks: it stores their queues, and hands them out in small parts from now on, so that other keys can continue.
+    /// Before it claims again, the relay releases all but the first claimed event of each. The default parks nothing.
+    fn park(&self, _slow: &[u64]) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Sets or clears the error that keeps this relay from sending. The next `renew` persists it for operators to see.
     fn trouble(&self, _: Option<&str>) {}
 

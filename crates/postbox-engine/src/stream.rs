@@ -6,7 +6,9 @@ use crate::planted::{self, Bug};
 use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};
 use crate::share::{Closed, View};
 use crate::telemetry::StreamCounters;
-use crate::{ClaimLimit, Relay, RelayOptions, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Stopped};
+use crate::{
+    ClaimLimit, Relay, RelayOptions, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Stopped, Throttle,
+};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
@@ -38,6 +40,7 @@ pub struct Stream<G, K> {
     sink: Arc<K>,
     route: Route,
     options: RelayOptions,
+    throttle: Throttle,
     counters: Arc<StreamCounters>,
 }
 
@@ -54,7 +57,12 @@ impl<G: Group, K: Sink> Stream<G, K> {
     /// Creates a stream. It does nothing until [`Stream::run`] is called. `events_max` and `bytes_max` in `options` are
     /// divided among all shards.
     pub fn new(group: G, sink: Arc<K>, route: Route, options: RelayOptions) -> Stream<G, K> {
-        Stream { group, sink, route, options, counters: Arc::default() }
+        Stream { group, sink, route, options, throttle: Throttle::default(), counters: Arc::default() }
+    }
+
+    /// Limits the stream's concurrent sends and its rate. The limits are divided among all shards.
+    pub fn with_throttle(self, throttle: Throttle) -> Stream<G, K> {
+        Stream { throttle, ..self }
     }
 
     /// The stream's counters, which remain readable after it stops.
@@ -181,7 +189,8 @@ impl<G: Group, K: Sink> Stream<G, K> {
             ..self.options.clone()
         };
         let source = Arc::new(self.group.source(shard, shards, options.hand()));
-        let mut relay = Relay::new(source, self.sink.clone(), self.route.clone(), options);
+        let mut relay = Relay::new(source, self.sink.clone(), self.route.clone(), options)
+            .with_throttle(self.throttle.divided(shards));
         (relay.counters, relay.retry_refused) = (self.counters.shard(shard), retry_refused);
         relay
     }

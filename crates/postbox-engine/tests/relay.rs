@@ -3,7 +3,7 @@
 
 use postbox_engine::{
     Claim, ClaimLimit, Claimed, Counters, Event, EventParts, Limits, Message, Relay, RelayOptions, Retry, Route, Rule,
-    SendError, SendErrorKind, Settlement, Sink, Source, SourceError, SourceErrorKind, Stopped, Verdict,
+    SendError, SendErrorKind, Settlement, Sink, Source, SourceError, SourceErrorKind, Stopped, Throttle, Verdict,
 };
 use std::collections::VecDeque;
 use std::future::pending;
@@ -187,6 +187,9 @@ impl Running {
         Running::with(source, sink, false)
     }
     fn with(source: Told, sink: Script, halts: bool) -> Running {
+        Running::throttled(source, sink, halts, Throttle::default())
+    }
+    fn throttled(source: Told, sink: Script, halts: bool, throttle: Throttle) -> Running {
         let (source, sink) = (Arc::new(source), Arc::new(sink));
         let rule = Rule { topic: "t".into(), ..Rule::default() };
         let options = RelayOptions {
@@ -196,7 +199,8 @@ impl Running {
             halts,
             ..RelayOptions::default()
         };
-        let relay = Relay::new(source.clone(), sink.clone(), Route::new(vec![rule]).unwrap(), options);
+        let relay =
+            Relay::new(source.clone(), sink.clone(), Route::new(vec![rule]).unwrap(), options).with_throttle(throttle);
         let (counters, (stop, stopped)) = (relay.counters(), oneshot::channel());
         let relay = tokio::spawn(relay.run(async move {
             if stopped.await.is_err() {
@@ -504,5 +508,24 @@ async fn a_tenure_that_no_renewal_can_help_ends_at_once() {
         sleep(LEASE).await;
         let acquired = relay.source.acquired.lock().unwrap().clone();
         assert!(acquired.len() == 2 && acquired[1] - acquired[0] < LEASE / 2, "{acquired:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rate_limit_spreads_events_evenly() {
+    for (rate, batch_max, events) in [(0.5, 100, 10), (10.0, 100, 50), (1_000.0, 100, 3_000), (2_500.0, 1, 5_000)] {
+        let mut throttle = Throttle::default();
+        throttle.rate_max = Some(rate);
+        let (source, sink) = (Told::with(&vec!["a"; events]), Script::new(&vec![(0, Ok(())); events], batch_max));
+        let (running, began) = (Running::throttled(source, sink, false, throttle), Instant::now());
+        sleep(Duration::from_secs(30)).await;
+        let mut sent = 0;
+        for (at, count) in running.sink.sends.lock().unwrap().iter() {
+            let lateness = (*at - began).as_secs_f64() - sent as f64 / rate;
+            assert!((-1e-6..0.02).contains(&lateness), "rate {rate}: event {sent} is {lateness} s late");
+            assert!(*count as f64 <= (rate / 50.0).max(1.0));
+            sent += count;
+        }
+        assert_eq!(sent, events);
     }
 }

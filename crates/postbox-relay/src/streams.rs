@@ -4,7 +4,7 @@ use crate::config::{DeadName, RelaySection, Settings, StreamSettings};
 use crate::failure::{Failure, with_causes};
 use crate::identity;
 use crate::validation::Validator;
-use postbox_engine::{DynSink, RelayOptions, Route, Stream};
+use postbox_engine::{DynSink, RelayOptions, Route, Stream, Throttle};
 use postbox_sinks::connector::Connector;
 use postbox_sources::{BoxGroup, Databases, SourceConfig, Told};
 use std::sync::Arc;
@@ -30,7 +30,12 @@ fn build(
         Some(unused) => tracing::warn!("{unused}; hint: {}", unused.remedy),
         None => {}
     }
-    let (sink, route) = sink_and_route(name, stream)?;
+    let (mut sink, route) = sink_and_route(name, stream)?;
+    if let Some(requests) = stream.concurrency {
+        sink.set_concurrency(requests);
+    }
+    let mut throttle = Throttle::default();
+    (throttle.concurrency, throttle.rate_max) = (stream.concurrency, stream.rate_max);
     let route = validator.guard(route);
     let RelaySection { events_max, bytes_max, send_timeout, drain_timeout, .. } = settings.relay;
     let options = RelayOptions {
@@ -46,7 +51,8 @@ fn build(
     };
     let group = databases.open(&source_config(settings, name, stream), stream.event_bytes_limit());
     let group = group.map_err(|error| settings.database_of(stream).misconfigured(error))?;
-    Ok((name.into(), Arc::new(Stream::new(group, Arc::new(sink as Box<dyn DynSink>), route, options))))
+    let stream = Stream::new(group, Arc::new(sink as Box<dyn DynSink>), route, options).with_throttle(throttle);
+    Ok((name.into(), Arc::new(stream)))
 }
 
 /// Builds the sink and the routes, and checks every configured destination against the sink's rules.

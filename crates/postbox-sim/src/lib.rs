@@ -94,6 +94,8 @@ pub struct Stats {
     pub killed: u64,
     /// The number of times that the stream was resharded.
     pub divisions: u64,
+    /// Slow keys whose queues moved to held rows.
+    pub parked: u64,
     pub virtual_seconds: u64,
 }
 
@@ -114,6 +116,7 @@ impl Stats {
         self.acts += other.acts;
         self.killed += other.killed;
         self.divisions += other.divisions;
+        self.parked += other.parked;
         self.virtual_seconds += other.virtual_seconds;
     }
 }

@@ -18,7 +18,7 @@ pub(crate) enum SinkKind {
 pub(crate) type PerMille = u64;
 
 /// Fault rates. They apply only during the fault phase.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
     pub(crate) database: PerMille,
     pub(crate) database_slow: PerMille,
@@ -45,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) transactions: u64,
     pub(crate) writer_pause: u64,
     pub(crate) sink: SinkKind,
+    /// The bound on the broker's ordinary response time, in milliseconds.
+    pub(crate) latency_max: u64,
     pub(crate) policy: DeadPolicy,
     /// Whether the stream halts while an event is dead.
     pub(crate) halts: bool,
@@ -96,6 +98,7 @@ impl Plan {
             writer_pause: pick(rng, &[0, 5, 60, 900]),
             sink: pick(rng, &[SinkKind::Pipelined, SinkKind::Single]),
             policy: pick(rng, &[DeadPolicy::Skip, DeadPolicy::Skip, DeadPolicy::Block]),
+            latency_max: 8,
             halts: false,
             batch_max: pick(rng, &[1, 2, 5, 16]),
             bytes_max: pick(rng, &[1, 700, 1 << 20, 1 << 20]),
@@ -136,6 +139,12 @@ impl Plan {
         }
         let faults = Faults { database: 0, database_slow: 0, pause: 0, ..self.faults };
         Plan { halts, faults, database_down: Vec::new(), ..self }
+    }
+
+    /// Slows the broker down in half of the runs that send one message per key, so that relays park keys under faults.
+    pub(crate) fn with_slow_keys(self, seed: u64) -> Plan {
+        let slow = self.sink == SinkKind::Single && Rng::new(seed ^ 0x510e).below(2) == 0;
+        Plan { latency_max: if slow { 400 } else { self.latency_max }, ..self }
     }
 
     /// Whether no fault can delay a relay's polls of the database.

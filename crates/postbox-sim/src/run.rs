@@ -1,6 +1,9 @@
 //! Runs one seed: starts the writers, relays and operator, injects process faults during the fault phase, then waits
 //! for all events to settle and stops the relays.
 
+#[cfg(test)]
+mod hot_keys;
+
 use crate::check::Violation;
 use crate::group::SimGroup;
 use crate::plan::{Plan, between, chance};
@@ -33,7 +36,7 @@ async fn simulate(seed: u64, bug: Option<Bug>) -> Outcome {
     let mut rng = Rng::new(seed);
     let plan = Plan::new(&mut rng);
     // Skip these variations for planted bugs, so that the known seeds of rare bugs stay valid.
-    let plan = if bug.is_none() { plan.with_killers(seed) } else { plan };
+    let plan = if bug.is_none() { plan.with_killers(seed).with_slow_keys(seed) } else { plan };
     let plan = if matches!(bug, None | Some(Bug::HaltIgnored)) { plan.with_halts(seed) } else { plan };
     let shared = Shared::new(World::new(plan.clone(), rng));
     let violated = tokio::select! {
@@ -124,7 +127,8 @@ fn bound(shared: &Shared, plan: &Plan) -> Duration {
     let ends = u32::try_from(killers).expect("runs are small") * KILLS_MAX * (plan.relays as u32);
     let pause = plan.retry_pause_max + Duration::from_secs(4);
     let halts = if plan.halts { u32::try_from(failing).expect("runs are small") } else { 0 };
-    Duration::from_secs(90) + plan.lease + pause * tries + (plan.lease + pause) * (ends + halts)
+    let sending = Duration::from_millis(shared.world().events.len() as u64 * plan.latency_max);
+    Duration::from_secs(90) + sending + plan.lease + pause * tries + (plan.lease + pause) * (ends + halts)
 }
 
 async fn settled(shared: &Shared) {

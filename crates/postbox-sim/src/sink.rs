@@ -62,8 +62,9 @@ impl SimSink {
     fn put(&self, ids: &[usize], batch: u64, abandoned: &Arc<AtomicBool>) -> oneshot::Receiver<Results> {
         let lands_at = {
             let mut world = self.shared.world();
-            let hang = world.plan.faults.hang;
-            let latency = if world.roll(hang) { between(&mut world.rng, 900, 15_000) } else { world.rng.below(8) };
+            let (hang, latency_max) = (world.plan.faults.hang, world.plan.latency_max);
+            let latency =
+                if world.roll(hang) { between(&mut world.rng, 900, 15_000) } else { world.rng.below(latency_max) };
             let lands_at = Instant::now() + Duration::from_millis(latency);
             world.late(Duration::from_millis(latency));
             let mut producer = lock(&self.producer);

@@ -145,6 +145,12 @@ impl Source for CheckedSource {
         self.inner.settle(settlements, sent).await
     }
 
+    fn park(&self, slow: &[u64]) -> Vec<u64> {
+        let parked = self.inner.park(slow);
+        self.shared.world().stats.parked += parked.len() as u64;
+        parked
+    }
+
     async fn write_down(&self) -> Result<(), SourceError> {
         self.inner.write_down().await
     }

@@ -11,7 +11,7 @@ fn three_hundred_seeds_pass() {
     assert!(stats.crashes > 100 && stats.pauses > 50 && stats.stops > 100, "{stats:?}");
     assert!(stats.tenures > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
-    assert!(stats.killed > 50, "{stats:?}");
+    assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
 }
 
 #[test]

@@ -64,6 +64,9 @@ impl Source for BoxSource {
     fn trouble(&self, error: Option<&str>) {
         self.0.dyn_trouble(error);
     }
+    fn park(&self, slow: &[u64]) -> Vec<u64> {
+        self.0.dyn_park(slow)
+    }
     fn meter(&self) -> Arc<SourceMeter> {
         self.0.dyn_meter()
     }
@@ -86,6 +89,7 @@ trait DynSource: Send + Sync {
     async fn dyn_acquire(&self) -> Result<Duration, SourceError>;
     async fn dyn_renew(&self) -> Result<Duration, SourceError>;
     fn dyn_trouble(&self, error: Option<&str>);
+    fn dyn_park(&self, slow: &[u64]) -> Vec<u64>;
     fn dyn_meter(&self) -> Arc<SourceMeter>;
     async fn dyn_claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError>;
     async fn dyn_settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError>;
@@ -103,6 +107,9 @@ impl<T: Source> DynSource for T {
     }
     fn dyn_trouble(&self, error: Option<&str>) {
         self.trouble(error);
+    }
+    fn dyn_park(&self, slow: &[u64]) -> Vec<u64> {
+        self.park(slow)
     }
     fn dyn_meter(&self) -> Arc<SourceMeter> {
         self.meter()

@@ -30,6 +30,7 @@ impl<M: Hash> Hash for Backlog<M> {
             reload_ticket,
             changes,
             delayed_starved: _, // depends on time, which the model lacks
+            parked: _,          // likewise
             next_held_ticket: _,
             claimed_in_pages: _, // derived from the pages
             buffered: _,         // sizes only bound memory

@@ -71,9 +71,12 @@ impl<M: Clone> Backlog<M> {
         self.released_held.clear();
         let share = if std::mem::take(&mut self.delayed_starved) { 2 } else { 1 };
         let (events_max, bytes_max) = (limit.events_max.div_ceil(share), limit.bytes_max / share);
+        let limit = ClaimLimit { events_max, bytes_max };
+        let ready = self.open_keys.iter().filter(|key| !self.parked.is_busy(**key));
+        let (parked, others): (Vec<u64>, Vec<u64>) = ready.partition(|key| self.parked.contains(**key));
         HeldQuery {
-            limit: ClaimLimit { events_max, bytes_max },
-            open: self.open_keys.iter().copied().collect(),
+            limit: if parked.is_empty() { limit } else { self.parked.share(limit) },
+            open: [parked, others].concat(),
             skip: self.claimed_held.values().map(|h| h.event.held_id()).collect(),
         }
     }
@@ -91,8 +94,10 @@ impl<M: Clone> Backlog<M> {
         if claimed.len() < fetched || !self.released_held.is_empty() || self.must_load() {
             return (claimed, Some(Duration::ZERO));
         }
+        // A parked key's share may have left no room for the other open keys.
+        let cut_short = claimed.iter().any(|c| self.parked.contains(c.event.key())) && self.has_open();
         let next = self.claim_due(&mut claimed, due_until, limit);
-        (claimed, next_due.into_iter().chain(next).min())
+        (claimed, next_due.into_iter().chain(next).chain(cut_short.then_some(Duration::ZERO)).min())
     }
 
     fn claim_rows(&mut self, events: Vec<HeldEvent>) -> Vec<Claimed> {
@@ -139,6 +144,7 @@ impl<M: Clone> Backlog<M> {
         if held.event.dead_id().is_some() {
             self.claimed_letters.insert(held.event.held_id(), false);
         }
+        self.parked.row_claimed(key);
         self.claimed_held.insert(ticket, held);
         Some(claimed)
     }

@@ -32,7 +32,7 @@ impl<M: Clone> Backlog<M> {
 
     /// Whether any key has waiting rows that may be claimed.
     pub fn has_open(&self) -> bool {
-        !self.open_keys.is_empty()
+        self.open_keys.iter().any(|key| !self.parked.is_busy(*key))
     }
 
     /// Counts a retry or dead row that blocks the key.
@@ -67,6 +67,7 @@ impl<M: Clone> Backlog<M> {
         }
         if k.rows == 0 && !k.blocked {
             self.keys.remove(&key);
+            self.parked.forget(key);
         }
     }
 }

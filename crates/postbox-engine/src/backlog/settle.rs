@@ -29,7 +29,8 @@ impl<M: Clone> Backlog<M> {
             entry.is_claimed = false;
             self.claimed_in_pages -= 1;
             let until = entry.until;
-            if entry.event.as_ref().is_some_and(|event| self.keys.contains_key(&event.key())) {
+            let key = entry.event.as_ref().map(Event::key);
+            if key.is_some_and(|key| self.keys.contains_key(&key) || self.parked.contains(key)) {
                 self.hold_as_waiting(ticket);
             } else if let Some(until) = until {
                 self.defer_again(ticket, until);
@@ -53,6 +54,7 @@ impl<M: Clone> Backlog<M> {
         let HeldEvent { event, attempts, failing, letter: _, state, act } = held;
         let key = event.key();
         self.settled_keys.insert(key);
+        self.parked.row_settled(key);
         let died_again = self.claimed_letters.remove(&event.held_id()) == Some(true);
         // Only the event that blocked a key can unblock it.
         let was_blocking = state == HeldState::Retry;

@@ -22,6 +22,7 @@ impl Hash for Lanes {
             events: _,
             bytes: _,
             in_flight: _,
+            round: _, // the model has no time
         } = self;
         (pipelined, draining, settled).hash(h);
         let mut in_use: Vec<_> = by_key.iter().collect();
@@ -31,7 +32,7 @@ impl Hash for Lanes {
             (key, stuck).hash(h);
             let mut at = *head;
             while at != NONE {
-                let Slot { claimed, state, lane: _, next, generation: _ } = &slots[at as usize];
+                let Slot { claimed, state, lane: _, next, generation: _, round: _ } = &slots[at as usize];
                 (claimed, state).hash(h);
                 at = *next;
             }

@@ -10,6 +10,7 @@ use crate::message::uuid_text;
 use crate::planted::{self, Bug};
 use crate::poison::POISON_CRASHES;
 use crate::route::correlation_id;
+use crate::sink::summary;
 use crate::telemetry::Counters;
 use crate::{
     Batch, Claim, ClaimLimit, Claimed, Event, Lanes, Message, Outcome, Retry, Rng, SendError, SendErrorKind,
@@ -31,6 +32,8 @@ const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const RENEW_BACKOFF: Duration = Duration::from_millis(250);
 /// Minimum backoff for a dead letter whose destination may be unavailable.
 const DEAD_LETTER_BACKOFF: Duration = Duration::from_secs(30);
+/// How often the relay looks for slow keys. They hold up other keys for at most twice this time.
+const SLOW_KEY_ROUND: Duration = Duration::from_secs(1);
 
 /// Why a lease term ended.
 pub(super) enum End {
@@ -64,6 +67,12 @@ pub(super) struct LeaseTerm<'a, S, K> {
     outages: u32,
     send_timeout: AdaptiveTimeout,
     paused_until: Option<Instant>,
+    /// The rate limit allows no send before this time.
+    next_send: Option<Instant>,
+    /// When to wake up because the rate limit holds back events.
+    throttled_until: Option<Instant>,
+    /// When to look for slow keys. `None` while no event is queued behind another.
+    round_ends: Option<Instant>,
     /// The drain deadline, once draining has started.
     draining: Option<Instant>,
     /// The stream halts because of a dead event.
@@ -95,6 +104,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             outages: 0,
             send_timeout: AdaptiveTimeout::new(relay.options.send_timeout),
             paused_until: None,
+            next_send: None,
+            throttled_until: None,
+            round_ends: None,
             draining: None,
             halted: false,
             retries: 0,
@@ -161,13 +173,20 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// Starts every send, settle and claim that the limits allow.
     async fn start(&mut self) {
         let counters = &self.relay.counters;
-        let limits = self.relay.sink.limits();
+        let limits = self.relay.throttle.apply(self.relay.sink.limits());
         let in_flight_max = if self.outages > 0 { 1 } else { limits.in_flight_max };
         while self.may_send() && self.sends.len() < in_flight_max {
+            self.throttled_until = self.next_send.filter(|due| *due > Instant::now());
+            if self.throttled_until.is_some() {
+                break;
+            }
             let Some(batch) = self.lanes.next_batch(limits.batch_max, limits.bytes_max) else { break };
             self.send(batch).await;
         }
         self.settle().await;
+        if self.round_ends.is_none() && self.lanes.has_queues() {
+            self.round_ends = Some(Instant::now() + SLOW_KEY_ROUND);
+        }
         let options = &self.relay.options;
         let room = options.events_max.saturating_sub(self.lanes.events());
         // A small claim costs as many round trips as a large one, so wait until an eighth of the capacity is free.
@@ -252,6 +271,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             return;
         }
         Counters::add(&self.relay.counters.sends, 1);
+        self.next_send = self.relay.throttle.next_send(self.next_send, messages.len());
         let timeout = self.send_timeout.timeout();
         let sink = self.relay.sink.clone();
         let sent = Instant::now();
@@ -298,7 +318,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             outcomes.push(match result {
                 Ok(()) => Outcome::Published,
                 Err(e) if e.kind == SendErrorKind::Unknown && planted::is(Bug::UnknownIsSuccess) => Outcome::Published,
-                Err(error) if error.kind == SendErrorKind::Behind => Outcome::Again,
+                Err(error) if error.kind == SendErrorKind::Behind => {
+                    self.next_send = self.relay.throttle.refund(self.next_send);
+                    Outcome::Again
+                }
                 Err(error) if is_outage(error.kind) => {
                     outage = Some(error);
                     Outcome::Again
@@ -312,7 +335,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                     if claimed.letter.is_some() && error.kind == SendErrorKind::Doubtful {
                         (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(DEAD_LETTER_BACKOFF));
                     }
-                    self.relay.counters.failed(&error);
+                    self.relay.counters.failed(&summary(&error.message));
                     let retry = &self.relay.options.retry;
                     let verdict = if claimed.letter.is_some() { Retry::dead_letter_verdict } else { Retry::verdict };
                     let verdict = verdict(retry, claimed.attempts, claimed.failing, &error, self.rng);
@@ -355,14 +378,14 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 let first = claimed.letter.is_none() && !claimed.replay;
                 self.halted |= self.relay.options.halts && first && self.draining.is_none();
                 let (aggregate, correlation_id) = log_fields(&claimed.event);
-                tracing::warn!(%stream, event_id, aggregate, correlation_id, attempts, %error, "an event is dead");
+                tracing::warn!(%stream, event_id, aggregate, correlation_id, attempts, error = %summary(error), "an event is dead");
             }
             Verdict::Retry { error, .. } => {
                 self.retries += 1;
                 if self.retries_logged_at.is_none_or(|at| at.elapsed() >= RETRY_LOG_INTERVAL) {
                     let (aggregate, correlation_id) = log_fields(&claimed.event);
                     tracing::warn!(
-                        %stream, retries = self.retries, event_id, aggregate, correlation_id, %error,
+                        %stream, failures_since_last_report = self.retries, event_id, aggregate, correlation_id, error = %summary(error),
                         "delivery failed, event held for retry"
                     );
                     (self.retries, self.retries_logged_at) = (0, Some(Instant::now()));
@@ -374,18 +397,28 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
 
     /// Pauses the stream because the sink is unavailable. Batches that were in flight together count as one outage.
     fn pause(&mut self, error: &SendError) {
-        self.relay.counters.failed(error);
+        let (retry_after, error) = (error.retry_after, summary(&error.message));
+        self.relay.counters.failed(&error);
         if self.paused_until.is_some() {
             return;
         }
         self.outages += 1;
-        self.relay.source.trouble(Some(&error.message));
+        self.relay.source.trouble(Some(error));
         self.renew_at = Instant::now(); // persists the outage, so that no event is blamed for a crash during it
         Counters::add(&self.relay.counters.outages, 1);
         let jittered = self.relay.options.retry.outage_pause(self.outages, self.rng);
-        let pause = jittered.max(error.retry_after.unwrap_or_default());
+        let pause = jittered.max(retry_after.unwrap_or_default());
         tracing::warn!(stream = %self.relay.options.stream, %error, ?pause, "sink unavailable, pausing the stream");
         self.paused_until = Some(Instant::now() + pause);
+    }
+
+    /// Returns the queues of slow keys to the source, if it parks them. During an outage every key is slow.
+    fn park_slow_keys(&mut self) {
+        self.round_ends = None;
+        let slow = self.lanes.slow_keys();
+        if !slow.is_empty() && self.outages == 0 {
+            self.relay.source.park(&slow).into_iter().for_each(|key| self.lanes.release_queue(key));
+        }
     }
 
     /// Stops claiming and sending, and starts the drain deadline.
@@ -425,6 +458,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             Some(settled) = self.settling.next() => {
                 self.unsettled -= settled.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
             }
+            () = sleep_until_some(self.round_ends) => self.park_slow_keys(),
             Some(sent) = self.sends.next() => self.complete(sent),
             () = stop, if self.draining.is_none() || self.halted => {
                 self.halted = false; // a stop signal overrides a halt
@@ -434,6 +468,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             }
             () = sleep_until_some(self.draining) => return Ok(Some(self.abandoned())),
             () = sleep_until_some(self.paused_until) => self.paused_until = None,
+            () = sleep_until_some(self.throttled_until) => self.throttled_until = None,
             claim = ready(&mut self.claiming) => {
                 self.claiming = None;
                 let claim = claim?;

@@ -18,7 +18,7 @@ Columns:
   LAG            Age of the oldest event that is neither published nor dead
   PENDING        Events that the stream has not reached yet; an estimate above 10,000
   RETRY          Events that failed and will be retried
-  WAITING        Events behind a failed event of their aggregate
+  WAITING        Events behind a failed or slow event of their aggregate
   DELAYED        Events that are scheduled for later
   REPLAY         Replayed events that are not sent yet
   OLDEST HELD    Age of the oldest event in RETRY or WAITING

@@ -99,6 +99,10 @@ pub struct StreamSection {
     pub retry: RetrySection,
     /// A larger event, in bytes, is dead without being fetched. `None`: 16 MB, or the sink's own limit if larger.
     pub event_bytes_max: Option<usize>,
+    /// The most concurrent requests to the sink. `None`: the sink's own limit.
+    pub concurrency: Option<usize>,
+    /// The most events per second. `None`: no limit.
+    pub rate_max: Option<f64>,
     sink_is_implicit: bool,
     sink_tables: SinkTables,
 }
@@ -190,7 +194,8 @@ macro_rules! convert_stream {
 }
 
 convert_stream! {
-    source dead dead_topic dead_webhook routes begin shards retry event_bytes_max sink_is_implicit sink_tables
+    source dead dead_topic dead_webhook routes begin shards retry event_bytes_max concurrency rate_max sink_is_implicit
+    sink_tables
 }
 
 impl Default for Config {

@@ -28,6 +28,8 @@ pub(crate) struct StreamSettings {
     #[serde(deserialize_with = "units::beginning")]
     pub(crate) begin: Option<Duration>,
     pub(crate) shards: Option<u16>,
+    pub(crate) concurrency: Option<usize>,
+    pub(crate) rate_max: Option<f64>,
     pub(crate) retry: RetrySection,
     #[serde(deserialize_with = "units::some_size")]
     pub(crate) event_bytes_max: Option<usize>,
@@ -49,6 +51,8 @@ impl Default for StreamSettings {
             routes: vec![Rule { topic: "{aggregate_type}".into(), ..Rule::default() }],
             begin: None,
             shards: None,
+            concurrency: None,
+            rate_max: None,
             retry: RetrySection::default(),
             event_bytes_max: None,
             sink_is_implicit: false,

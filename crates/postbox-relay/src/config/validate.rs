@@ -151,6 +151,9 @@ fn check_ranges(settings: &Settings) -> Result<(), ConfigError> {
         let key = |key: &str| format!("stream.{name}.{key}");
         // Keys hash into 256 slots, and each shard needs at least one.
         check_range(&key("shards"), stream.shards.unwrap_or(1), 1..=256, |n| n.to_string())?;
+        check_range(&key("concurrency"), stream.concurrency.unwrap_or(1), 1..=1024, |n| n.to_string())?;
+        // A slower stream would look stalled to the monitor.
+        check_range(&key("rate_max"), stream.rate_max.unwrap_or(1.0), 0.1..=1e7, |rate| rate.to_string())?;
         if let Some(max) = stream.event_bytes_max {
             check_range(&key("event_bytes_max"), max, 1 << 10..=1 << 30, show_size)?;
         }

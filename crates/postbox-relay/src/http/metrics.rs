@@ -72,7 +72,9 @@ const SHARD_GAUGES: &[Metric<ReadShardGauge>] = &[
     ("postbox_dead_age_seconds", "Age of the oldest dead event; 0 if there is none", |s| age(s.oldest_dead)),
     ("postbox_pending_events", "Events that no relay has claimed; estimated above 10,000", |s| s.pending as f64),
     ("postbox_retry_events", "Held events that failed and will be retried", |s| s.retry as f64),
-    ("postbox_waiting_events", "Held events blocked by a failed event with the same key", |s| s.waiting as f64),
+    ("postbox_waiting_events", "Held events queued behind a failed or slow event of their aggregate", |s| {
+        s.waiting as f64
+    }),
     ("postbox_delayed_events", "Held events that are not due yet", |s| s.delayed as f64),
     ("postbox_replay_events", "Published events queued for replay", |s| s.replay as f64),
     ("postbox_dead_events", "Dead events, which an operator must retry or discard", |s| s.dead as f64),

@@ -16,6 +16,7 @@ mod events;
 #[cfg(all(feature = "kafka", feature = "webhook"))]
 mod examples;
 mod failover;
+mod fairness;
 #[cfg(feature = "kafka")]
 mod faults;
 mod guide;

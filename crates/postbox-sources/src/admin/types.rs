@@ -22,7 +22,7 @@ pub struct StreamStatus {
     pub pending_is_estimate: bool,
     /// The number of events that failed and will be retried.
     pub retry: u64,
-    /// The number of events waiting behind a failed event with the same key.
+    /// The number of events waiting behind a failed or slow event with the same key.
     pub waiting: u64,
     /// The number of delayed events that are not due yet.
     pub delayed: u64,

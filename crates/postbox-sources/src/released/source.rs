@@ -44,6 +44,9 @@ impl Source for AnySource {
     fn trouble(&self, what: Option<&str>) {
         inner!(self, source => source.trouble(what));
     }
+    fn park(&self, slow: &[u64]) -> Vec<u64> {
+        inner!(self, source => source.park(slow))
+    }
     fn meter(&self) -> Arc<SourceMeter> {
         inner!(self, source => source.meter())
     }

@@ -1,0 +1,39 @@
+//! Finds slow keys, whose events wait behind each other while the sink could serve other keys.
+
+use super::{Lanes, NONE};
+use crate::{Settlement, Verdict};
+
+/// With more keys than this in the way, the sink is working through an ordinary backlog, and no key counts as slow.
+pub(crate) const SLOW_KEYS_MAX: usize = 32;
+
+impl Lanes {
+    /// Whether any event waits behind another event of its key that must be acknowledged first.
+    pub(crate) fn has_queues(&self) -> bool {
+        !self.pipelined && self.events > self.by_key.len()
+    }
+
+    /// Starts a new round. Returns the keys with an event that has waited behind its lane's head for the whole last round.
+    pub(crate) fn slow_keys(&mut self) -> Vec<u64> {
+        let round = self.round;
+        self.round = round.wrapping_add(1);
+        let slow = self.lanes.iter().filter(|lane| lane.head != NONE && !lane.stuck).filter(|lane| {
+            let second = self.slots[lane.head as usize].next;
+            second != NONE && self.slots[second as usize].round != round
+        });
+        let slow: Vec<u64> = slow.map(|lane| lane.key).take(SLOW_KEYS_MAX + 1).collect();
+        if slow.len().max(self.ready.len()) > SLOW_KEYS_MAX { Vec::new() } else { slow }
+    }
+
+    /// Releases the events behind the head of a key that [`Lanes::slow_keys`] has just returned. None of them was sent.
+    pub(crate) fn release_queue(&mut self, key: u64) {
+        let Some(&lane) = self.by_key.get(&key) else { return };
+        let lane = &mut self.lanes[lane as usize];
+        lane.tail = lane.head;
+        let mut slot = std::mem::replace(&mut self.slots[lane.head as usize].next, NONE);
+        while slot != NONE {
+            let ticket = self.free_slot(slot);
+            self.settled.push(Settlement { ticket, verdict: Verdict::Release });
+            slot = self.slots[slot as usize].next;
+        }
+    }
+}
