@@ -107,6 +107,11 @@ impl InvalidOption {
     pub fn new(key: impl Into<String>, problem: impl Into<String>, hint: impl Into<String>) -> InvalidOption {
         InvalidOption { key: key.into(), problem: problem.into(), hint: hint.into() }
     }
+
+    /// Converts the error for a sink's constructor, which a program may call without validating the options first.
+    pub fn building(self, sink: &'static str) -> BuildError {
+        BuildError::new(sink, format!("{self}; hint: {}", self.hint))
+    }
 }
 
 /// Checks that an option is within its range. `show` formats a value as the configuration writes it.

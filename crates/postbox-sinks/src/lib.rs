@@ -3,24 +3,45 @@
 //! A sink reports what the destination answered. Retries, ordering and leases are the engine's job.
 //! Each sink is one module that implements the traits in [`connector`], plus one line in [`registry`].
 
+#[cfg(feature = "eventbridge")]
+pub mod eventbridge;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+#[cfg(feature = "nats")]
+pub mod nats;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
+#[cfg(feature = "redis")]
+pub mod redis;
+#[cfg(feature = "sns")]
+pub mod sns;
+#[cfg(feature = "sqs")]
+pub mod sqs;
 pub mod stdout;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
 mod any;
+#[cfg(any(feature = "sqs", feature = "sns", feature = "eventbridge"))]
+pub mod aws;
 pub mod connector;
 mod error;
+#[allow(dead_code, reason = "a build may contain no sink that needs it")]
+mod link;
 pub mod notify;
+#[allow(dead_code, reason = "a build may contain no sink that needs it")]
+mod outcome;
 #[allow(dead_code, reason = "a build may contain no sink that needs it")]
 mod portable;
 pub mod registry;
 pub mod secret;
 #[allow(dead_code, reason = "a build may contain no sink that has a secret")]
 mod settings;
+#[cfg(feature = "tls")]
+#[allow(dead_code, reason = "not every sink needs every method")]
+mod tls;
 pub mod units;
 
 pub use any::{AnySink, SinkConfig, build};

@@ -12,6 +12,7 @@ mod message;
 pub use config::RabbitMqConfig;
 
 use crate::error::BuildError;
+use crate::outcome::held;
 use confirms::Reply;
 use connection::{Connection, Endpoint};
 use futures_util::future::join_all;
@@ -19,10 +20,6 @@ use lapin::types::ShortString;
 use message::Publish;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The minimum backoff of an event whose queue is full or whose routing key is forbidden.
-const DESTINATION_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Publishes events to one RabbitMQ exchange.
 pub struct RabbitMqSink {
@@ -38,7 +35,7 @@ impl RabbitMqSink {
     /// An option is invalid, or a file cannot be read.
     pub fn new(config: &RabbitMqConfig) -> Result<RabbitMqSink, BuildError> {
         let invalid = |message| BuildError::new("rabbitmq", message);
-        config.check().map_err(|error| invalid(format!("{error}; hint: {}", error.hint)))?;
+        config.check().map_err(|error| error.building("rabbitmq"))?;
         Ok(RabbitMqSink {
             endpoint: Arc::new(config.endpoint().map_err(invalid)?),
             exchange: config.exchange.as_str().into(),
@@ -64,7 +61,6 @@ impl RabbitMqSink {
 
     fn outcome(&self, connection: &Connection, message: &Message, reply: Reply) -> Result<(), SendError> {
         let (exchange, key) = (self.exchange.as_str(), &*message.destination);
-        let held = |kind, text| SendError { retry_after: Some(DESTINATION_BACKOFF), ..SendError::new(kind, text) };
         Err(match reply {
             Reply::Accepted => return Ok(()),
             Reply::Returned if exchange.is_empty() => missing_queue(key),
@@ -72,10 +68,9 @@ impl RabbitMqSink {
                 SendErrorKind::Failed,
                 format!("the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key"),
             ),
-            Reply::Nacked => held(
-                SendErrorKind::PlaceUnavailable,
-                format!("a queue for the routing key {key:?} is full or down; hint: see `rabbitmqctl list_queues`"),
-            ),
+            Reply::Nacked => held(format!(
+                "a queue for the routing key {key:?} is full or down; hint: see `rabbitmqctl list_queues`"
+            )),
             Reply::Invalid(reason) => SendError::new(
                 SendErrorKind::Rejected,
                 format!("{reason}; hint: compare the event with the server's max_message_size, then retry the event"),
@@ -84,7 +79,7 @@ impl RabbitMqSink {
                 let text = format!("{reason}; hint: allow the user to write to this exchange and routing key");
                 // A forbidden exchange and a forbidden routing key have the same code.
                 match connection.has_delivered() {
-                    true => held(SendErrorKind::PlaceUnavailable, text),
+                    true => held(text),
                     false => SendError::new(SendErrorKind::Doubtful, text),
                 }
             }

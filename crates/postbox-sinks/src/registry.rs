@@ -27,8 +27,14 @@ macro_rules! sinks {
 }
 
 sinks! {
+    "eventbridge" => crate::eventbridge::EventBridgeConfig,
     "kafka" => crate::kafka::KafkaConfig,
+    "nats" => crate::nats::NatsConfig,
+    "postgres" => crate::postgres::PostgresConfig,
     "rabbitmq" => crate::rabbitmq::RabbitMqConfig,
+    "redis" => crate::redis::RedisConfig,
+    "sns" => crate::sns::SnsConfig,
+    "sqs" => crate::sqs::SqsConfig,
     "webhook" => crate::webhook::WebhookConfig,
 }
 

@@ -1,6 +1,7 @@
 //! Secret handling shared by the sink configurations. A secret is given either inline or as a file.
 
-use secrecy::SecretString;
+use crate::secret::SecretUrl;
+use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use std::path::Path;
 
@@ -26,4 +27,11 @@ pub(crate) fn read_secret(
             Ok(Some(SecretString::from(text.trim_end_matches(['\r', '\n']))))
         }
     }
+}
+
+/// Reads the required option `url` or `url_file`. `hint` shows the syntax.
+pub(crate) fn read_url(direct: Option<&SecretUrl>, file: Option<&Path>, hint: &str) -> Result<SecretString, String> {
+    let direct = direct.map(|url| SecretString::from(url.expose_secret()));
+    let url = read_secret("url", direct.as_ref(), file)?.filter(|url| !url.expose_secret().trim().is_empty());
+    url.ok_or_else(|| format!("neither `url` nor `url_file` is set; hint: {hint}"))
 }

@@ -3,6 +3,7 @@
 use crate::harness::until;
 use crate::outbox::Outbox;
 use postbox_testkit::brokers;
+use postbox_testkit::services::Certificates;
 
 fn delivers_and_replays(sink: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -49,3 +50,27 @@ macro_rules! sinks {
 }
 
 sinks!(rabbitmq sqs sns eventbridge nats redis postgres);
+
+#[test]
+fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
+    let moto = brokers::emulators::Emulator::moto_with_tls().unwrap();
+    let check = |region: &str, without: &str, trusted: &std::path::Path| {
+        let mut outbox = Outbox::sqlite();
+        outbox.configure(&format!(
+            "[stream.main]\nsink = \"sqs\"\n[stream.main.sqs]\nendpoint = \"https://127.0.0.1:{}\"\n{region}",
+            moto.port
+        ));
+        let environment = brokers::aws::environment().into_iter().filter(|(name, _)| *name != without);
+        outbox.folder = environment.fold(outbox.folder, |folder, (name, value)| folder.env(name, &value));
+        outbox.folder.env("SSL_CERT_FILE", trusted).run(&["check"]).stdout
+    };
+    let (ca, region) = (Certificates::shared().unwrap().ca, "region = \"eu-central-1\"");
+    for (output, expected) in [
+        (check(region, "", &ca), "sink sqs: connected"),
+        (check(region, "", "/etc/ssl/certs/ca-certificates.crt".as_ref()), "certificate"),
+        (check("", "", &ca), "no AWS region"),
+        (check(region, "AWS_ACCESS_KEY_ID", &ca), "credentials"),
+    ] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+}

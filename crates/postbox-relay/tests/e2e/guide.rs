@@ -86,7 +86,14 @@ fn the_guides_configurations_are_read() {
         include_str!("../../../../docs/guide/streams.md"),
         include_str!("../../../../docs/guide/failures.md"),
         include_str!("../../../../docs/guide/monitoring.md"),
+        include_str!("../../../../docs/sinks/eventbridge.md"),
         include_str!("../../../../docs/sinks/kafka.md"),
+        include_str!("../../../../docs/sinks/nats.md"),
+        include_str!("../../../../docs/sinks/postgres.md"),
+        include_str!("../../../../docs/sinks/rabbitmq.md"),
+        include_str!("../../../../docs/sinks/redis.md"),
+        include_str!("../../../../docs/sinks/sns.md"),
+        include_str!("../../../../docs/sinks/sqs.md"),
     ] {
         for listing in listings(page, "toml") {
             let folder = Folder::with_config(listing);

@@ -4,16 +4,13 @@ use super::connection::Endpoint;
 use super::message::is_short_string;
 use crate::connector::{InvalidOption, check_range};
 use crate::secret::SecretUrl;
-use crate::settings::{read_secret, secret};
+use crate::settings::{read_secret, read_url, secret};
+use crate::tls::TlsFiles;
 use crate::units::{show_size, size};
 use lapin::uri::{AMQPScheme, AMQPUri};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
 use secrecy::{ExposeSecret, SecretString};
 use serde::Deserialize;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 
 const URL_HINT: &str = "write amqp://user@host:5672/vhost or amqps://..., and percent-encode special characters";
 
@@ -52,9 +49,7 @@ impl RabbitMqConfig {
     }
 
     pub(super) fn endpoint(&self) -> Result<Endpoint, String> {
-        let inline = self.url.as_ref().map(|url| SecretString::from(url.expose_secret()));
-        let url = read_secret("url", inline.as_ref(), self.url_file.as_deref())?
-            .ok_or_else(|| format!("neither `url` nor `url_file` is set; hint: {URL_HINT}"))?;
+        let url = read_url(self.url.as_ref(), self.url_file.as_deref(), URL_HINT)?;
         // The parser's error could quote a part of the password.
         let mut uri: AMQPUri =
             url.expose_secret().parse().map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))?;
@@ -65,47 +60,15 @@ impl RabbitMqConfig {
         if let Some(password) = read_secret("password", self.password.as_ref(), self.password_file.as_deref())? {
             uri.authority.userinfo.password = password.expose_secret().into();
         }
-        let has_tls_files = self.ca_file.is_some() || self.certificate_file.is_some() || self.key_file.is_some();
+        let files = TlsFiles {
+            ca: self.ca_file.as_deref(),
+            certificate: self.certificate_file.as_deref(),
+            key: self.key_file.as_deref(),
+        };
         let tls = match uri.scheme {
-            AMQPScheme::AMQPS => Some(self.tls()?.into()),
-            AMQPScheme::AMQP if has_tls_files => {
-                return Err("a TLS file is set, but `url` is not encrypted; hint: start it with amqps://".into());
-            }
-            AMQPScheme::AMQP => None,
+            AMQPScheme::AMQPS => Some(files.client_config()?.into()),
+            AMQPScheme::AMQP => files.refuse("amqps").map(|()| None)?,
         };
         Ok(Endpoint::new(uri, tls))
     }
-
-    fn tls(&self) -> Result<ClientConfig, String> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match &self.ca_file {
-            Some(file) => certificates("ca_file", file)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        });
-        if roots.is_empty() {
-            return Err("found no CA certificate; hint: set `ca_file` to a PEM file of certificates".into());
-        }
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("cannot set up TLS: {error}"))?
-            .with_root_certificates(roots);
-        match (&self.certificate_file, &self.key_file) {
-            (None, None) => Ok(builder.with_no_client_auth()),
-            (Some(certificate), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).map_err(|_| {
-                    format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", key.display())
-                })?;
-                builder.with_client_auth_cert(certificates("certificate_file", certificate)?, key).map_err(|error| {
-                    format!("cannot use `certificate_file`: {error}; hint: check that `key_file` belongs to it")
-                })
-            }
-            _ => Err("only one of `certificate_file` and `key_file` is set; hint: set both".into()),
-        }
-    }
-}
-
-fn certificates(key: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    CertificateDer::pem_file_iter(file)
-        .and_then(Iterator::collect)
-        .map_err(|error| format!("cannot read `{key}` {}: {error}; hint: give a PEM file", file.display()))
 }

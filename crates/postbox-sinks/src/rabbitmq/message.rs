@@ -1,9 +1,10 @@
 //! Turns a message into an AMQP publish, and rejects a message that would break the connection for all others.
 
+use crate::outcome::{invalid_topic, rejected};
 use crate::portable::{self, Header};
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use postbox_engine::{Message, SendError, SendErrorKind};
+use postbox_engine::{Message, SendError};
 
 /// The delivery mode that makes a durable queue write the message to disk before it confirms.
 const PERSISTENT: u8 = 2;
@@ -22,9 +23,7 @@ pub(super) struct Publish<'a> {
 
 impl<'a> Publish<'a> {
     pub(super) fn new(message: &'a Message, body_max: usize, frame_max: usize) -> Result<Publish<'a>, SendError> {
-        let rejected = |text: String| SendError::new(SendErrorKind::Rejected, text);
-        validate_routing_key(&message.destination)
-            .map_err(|problem| rejected(format!("{problem}; hint: change the topic, then retry the event")))?;
+        validate_routing_key(&message.destination).map_err(invalid_topic)?;
         let bytes = message.body().unwrap_or_default().len();
         if bytes > body_max {
             return Err(rejected(format!(

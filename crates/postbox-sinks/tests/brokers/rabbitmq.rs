@@ -1,82 +1,29 @@
 //! The RabbitMQ sink against a real node: the sink suite on quorum queues, and the broker's own failures.
 
+use crate::common::*;
 use futures_util::future::join_all;
 use lapin::ExchangeKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use postbox_engine::SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
-use postbox_engine::{Event, EventParts, Headers, Message, SendError, SendErrorKind, Sink};
-use postbox_sinks::connector::{Connector, Destinations};
+use postbox_engine::Sink;
 use postbox_sinks::rabbitmq::{RabbitMqConfig, RabbitMqSink};
 use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::{MESSAGE_BYTES_MAX, PASSWORD, Queue, RabbitMq, decode_delivery, url};
 use postbox_testkit::run_rule;
-use postbox_testkit::services::{Certificates, Mode, Side, TcpProxy};
-use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
-use std::collections::BTreeSet;
+use postbox_testkit::services::{Mode, Side, TcpProxy};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use uuid::Uuid;
 
 const BODY_MAX: usize = 100 << 10;
 
-struct Rabbit;
+postbox_testkit::sink_suite!(Suite(|| async {
+    let build = |port| sink(&url(port), "message_bytes_max = '100KB'");
+    Proxied::new(Queue::shared().await.unwrap(), server().port, Some(BODY_MAX), build)
+}));
 
-struct Proxied {
-    queue: Queue,
-    proxy: TcpProxy,
-}
-
-postbox_testkit::sink_suite!(Rabbit);
-
-impl Harness for Rabbit {
-    type Destination = Proxied;
-
-    async fn destination(&self) -> Proxied {
-        Proxied { queue: Queue::shared().await.unwrap(), proxy: TcpProxy::start(server().port).unwrap() }
-    }
-}
-
-impl Destination for Proxied {
-    type Sink = RabbitMqSink;
-
-    fn nature(&self) -> Nature {
-        let missing = Some("missing".into());
-        Nature {
-            body_bytes_max: Some(BODY_MAX),
-            tombstone: None,
-            any_header: false,
-            keyed: true,
-            outage: true,
-            missing,
-        }
-    }
-
-    fn name(&self) -> String {
-        self.queue.topic()
-    }
-
-    async fn sink(&self) -> RabbitMqSink {
-        sink(&url(self.proxy.port()), "message_bytes_max = '100KB'")
-    }
-
-    async fn received(&self, at_least: usize) -> Vec<Received> {
-        let all = self.queue.received().await.unwrap();
-        assert!(all.len() >= at_least, "a confirmed message is not in the queue");
-        all
-    }
-
-    async fn down(&self) {
-        self.proxy.set(Mode::Refuse);
-    }
-
-    async fn up(&self) {
-        self.proxy.set(Mode::Pass);
-    }
-
-    async fn complaints(&self, sink: &RabbitMqSink, name: &str) -> Option<Vec<String>> {
-        Some(complaints(sink, name).await)
-    }
+async fn proxied() -> (Queue, TcpProxy) {
+    (Queue::shared().await.unwrap(), TcpProxy::start(server().port).unwrap())
 }
 
 fn server() -> &'static RabbitMq {
@@ -89,48 +36,6 @@ fn config(url: &str, options: &str) -> RabbitMqConfig {
 
 fn sink(url: &str, options: &str) -> RabbitMqSink {
     RabbitMqSink::new(&config(url, options)).unwrap()
-}
-
-fn message(to: &str, bytes: usize) -> Message {
-    let id = Uuid::now_v7();
-    let event = Event::new(&EventParts {
-        event_id: id.into_bytes(),
-        aggregate_type: "order",
-        aggregate_id: &id.to_string(),
-        event_type: "order.placed",
-        content_type: "text/plain",
-        payload: Some(&vec![b'x'; bytes]),
-        ..EventParts::default()
-    });
-    Message { event, destination: to.into(), headers: Headers::default(), body: None }
-}
-
-fn kinds(outcomes: &[Result<(), SendError>]) -> Vec<Option<SendErrorKind>> {
-    outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind)).collect()
-}
-
-async fn send_one(sink: &RabbitMqSink, to: &str) -> Result<(), SendError> {
-    sink.send(&[message(to, 1)]).await.remove(0)
-}
-
-#[track_caller]
-fn assert_error(outcome: &Result<(), SendError>, kind: SendErrorKind, text: &str) {
-    let error = outcome.as_ref().unwrap_err();
-    assert!(error.kind == kind && error.message.contains(text) && error.message.contains("; hint: "), "{error:?}");
-    assert!(!error.message.contains(PASSWORD), "{error}");
-}
-
-async fn complaints(sink: &RabbitMqSink, name: &str) -> Vec<String> {
-    let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
-    lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
-}
-
-async fn arrived(queue: &Queue) -> BTreeSet<[u8; 16]> {
-    queue.received().await.unwrap().iter().map(|received| received.event_id).collect()
-}
-
-fn accepted(batch: &[Message], outcomes: &[Result<(), SendError>]) -> BTreeSet<[u8; 16]> {
-    batch.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok()).map(|(m, _)| m.event.event_id()).collect()
 }
 
 async fn bind(queue: &Queue, exchange: &str, key: &str) {
@@ -162,7 +67,7 @@ fn returns_are_matched_in_large_mixed_batches() {
 #[test]
 fn a_cut_among_returns_acknowledges_no_unroutable_message() {
     run_rule(async {
-        let Proxied { queue, proxy } = Rabbit.destination().await;
+        let (queue, proxy) = proxied().await;
         for bytes in [0, 500, 3000, 10_000] {
             let sink = sink(&url(proxy.port()), "");
             sink.check().await.unwrap();
@@ -236,17 +141,17 @@ fn an_old_channel_error_is_not_blamed_on_a_new_message() {
 #[test]
 fn limits_of_body_frame_and_routing_key_spare_the_connection() {
     run_rule(async {
-        let destination = Rabbit.destination().await;
-        let to = destination.name();
+        let queue = Queue::shared().await.unwrap();
+        let to = queue.topic();
         let mut batch = [BODY_MAX - 1, BODY_MAX, BODY_MAX + 1, 1, 1].map(|bytes| message(&to, bytes)).to_vec();
         batch[3].headers.push("large", &vec![b'v'; 129_800]);
         batch[4].headers.push("large", &vec![b'v'; 128 << 10]);
         batch.extend([&"k".repeat(255), &"k".repeat(256), "a\0", "amq.rabbitmq.reply-to.a"].map(|key| message(key, 1)));
-        let outcomes = destination.sink().await.send(&batch).await;
+        let outcomes = sink(&url(server().port), "message_bytes_max = '100KB'").send(&batch).await;
         let dead = Some(Rejected);
         assert_eq!(kinds(&outcomes), [None, None, dead, None, dead, Some(Failed), dead, dead, dead]);
         assert_error(&outcomes[4], Rejected, "frame_max");
-        assert_eq!(arrived(&destination.queue).await, accepted(&batch, &outcomes));
+        assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
         let small_frames = sink(&format!("{}?frame_max=8192", url(server().port)), "");
         assert_eq!(kinds(&small_frames.send(&batch[2..4]).await), [None, dead]);
     });
@@ -314,13 +219,11 @@ fn wrong_credentials_and_permissions_cost_no_attempt() {
 fn tls_verifies_both_sides() {
     run_rule(async {
         let queue = Queue::shared().await.unwrap();
-        let Certificates { ca, certificate, key } = Certificates::shared().unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
         let url = format!("amqps://relay@127.0.0.1:{}/", server().tls_port);
         let with = |options: &str| sink(&url, &format!("password_file = {:?}\n{options}", file.path()));
-        let (ca, client) =
-            (format!("ca_file = {ca:?}"), format!("certificate_file = {certificate:?}\nkey_file = {key:?}"));
+        let (ca, client) = tls_options();
         assert_eq!(with(&format!("{ca}\n{client}")).send(&[message(&queue.name, 1 << 20)]).await, [Ok(())]);
         assert_error(&send_one(&with(&client), &queue.name).await, Unavailable, "certificate");
         assert_error(&send_one(&with(&ca), &queue.name).await, Unavailable, "TLS");
@@ -331,13 +234,9 @@ fn tls_verifies_both_sides() {
 #[test]
 fn an_abandoned_send_replaces_a_half_open_connection() {
     run_rule(async {
-        let Proxied { queue, proxy } = Rabbit.destination().await;
-        let sink = sink(&url(proxy.port()), "");
-        send_one(&sink, &queue.name).await.unwrap();
-        proxy.hang();
-        tokio::time::timeout(Duration::from_millis(50), send_one(&sink, &queue.name)).await.unwrap_err();
-        send_one(&sink, &queue.name).await.unwrap();
-        assert_eq!((proxy.accepted(), arrived(&queue).await.len()), (2, 2));
+        let (queue, proxy) = proxied().await;
+        assert_replaces_half_open(&sink(&url(proxy.port()), ""), &proxy, &queue.name).await;
+        assert_eq!(arrived(&queue).await.len(), 2);
     });
 }
 

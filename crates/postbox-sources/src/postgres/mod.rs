@@ -17,6 +17,7 @@ mod schema;
 mod state;
 
 pub(crate) use admin::PostgresAdmin;
+pub use connection::address::{Address, Connection};
 pub(crate) use connection::target::database_address;
 pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};

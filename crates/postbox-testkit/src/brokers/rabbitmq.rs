@@ -2,18 +2,17 @@
 //!
 //! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
 
-use super::{Target, decode};
-use crate::services::supervisor::{ServerSpec, Supervisor};
+use super::target::{Target, bare_headers, decode, in_flight};
+use crate::services::supervisor::{ServerSpec, Supervisor, listens};
 use crate::services::{Certificates, cache, free_ports};
 use crate::sink_suite::Received;
 use anyhow::{Context, Result, anyhow, ensure};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::StreamExt;
 use lapin::message::Delivery;
 use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, Consumer};
 use serde_json::json;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
@@ -41,10 +40,6 @@ pub struct RabbitMq {
 fn program(name: &str) -> PathBuf {
     // The wrappers in /usr/sbin switch to the system's rabbitmq user.
     Path::new(&std::env::var_os("TEST_RABBITMQ_BIN").unwrap_or("/usr/lib/rabbitmq/bin".into())).join(name)
-}
-
-fn listens(port: u16) -> bool {
-    TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
 /// The URL of the user `relay`, for a server or proxy on this port.
@@ -227,25 +222,20 @@ impl Target for Queue {
     }
 
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
-        let publishes = stream::iter(0..count).map(|n| {
-            let (id, aggregate) = (Uuid::now_v7().to_string(), (n % 1000).to_string());
+        let publish = |n| {
             let mut headers = FieldTable::default();
-            for (name, value) in [
-                ("event_id", id.as_str()),
-                ("event_type", "order.placed"),
-                ("aggregate_type", "order"),
-                ("aggregate_id", &aggregate),
-            ] {
-                headers.insert(name.into(), AMQPValue::LongString(value.into()));
+            let texts = bare_headers(n);
+            for (name, value) in &texts {
+                headers.insert((*name).into(), AMQPValue::LongString(value.as_str().into()));
             }
             let properties = BasicProperties::default()
                 .with_delivery_mode(2)
-                .with_message_id(id.into())
-                .with_type("order.placed".into())
+                .with_message_id(texts[0].1.as_str().into())
+                .with_type("order.changed".into())
                 .with_content_type("application/json".into())
                 .with_headers(headers);
             self.publish(body, properties)
-        });
-        publishes.buffer_unordered(1000).try_collect().await
+        };
+        in_flight(1000, 0..count, publish).await
     }
 }

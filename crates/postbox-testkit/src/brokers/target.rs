@@ -3,6 +3,7 @@
 use crate::sink_suite::Received;
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 
 /// One queue, stream, bus or table on a running server.
@@ -42,4 +43,23 @@ pub fn decode(mut headers: BTreeMap<String, String>, body: &[u8]) -> Result<Rece
         body: (!headers.contains_key("tombstone")).then_some(body),
         headers: headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
     })
+}
+
+/// The headers of a bare client's message number `n`: those that the relay sends for a plain event.
+pub(super) fn bare_headers(n: usize) -> [(&'static str, String); 4] {
+    [
+        ("event_id", uuid::Uuid::now_v7().to_string()),
+        ("event_type", "order.changed".into()),
+        ("aggregate_type", "order".into()),
+        ("aggregate_id", (n % 1000).to_string()),
+    ]
+}
+
+/// Calls `send` for each number, with up to `limit` calls in flight.
+pub(super) async fn in_flight<F: Future<Output = Result<()>>>(
+    limit: usize,
+    numbers: impl Iterator<Item = usize>,
+    send: impl FnMut(usize) -> F,
+) -> Result<()> {
+    stream::iter(numbers).map(send).buffer_unordered(limit).try_collect().await
 }

@@ -54,6 +54,20 @@ impl Supervisor {
         Ok(Supervisor { spec, shell, commands, answers, pid: 0 })
     }
 
+    /// Creates a folder and a supervisor for a command, in whose words `{folder}` stands for that folder.
+    #[cfg(feature = "brokers")]
+    pub(crate) fn in_folder(name: &str, command: &[&str], env: Vec<(&'static str, String)>) -> Result<Supervisor> {
+        let folder = super::cache::server_folder()?;
+        let command = command.iter().map(|word| word.replace("{folder}", &folder.to_string_lossy())).collect();
+        Supervisor::new(ServerSpec { name: name.into(), folder, command, env })
+    }
+
+    /// Starts the server and waits until it listens on the port.
+    #[cfg(feature = "brokers")]
+    pub(crate) fn start_on(&mut self, port: u16) -> Result<()> {
+        self.start(|| listens(port))
+    }
+
     /// Starts the server and waits until `ready` returns true.
     ///
     /// # Errors
@@ -135,6 +149,12 @@ impl Drop for Supervisor {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Whether a server accepts connections on this port of 127.0.0.1.
+#[cfg(feature = "brokers")]
+pub(crate) fn listens(port: u16) -> bool {
+    std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
 /// Whether a process is running. A zombie process counts as stopped.

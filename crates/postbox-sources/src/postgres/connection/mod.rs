@@ -4,6 +4,7 @@
 //! failures to the engine's errors. `wire` takes over a session to read rows without allocating, `shared` lets tasks
 //! share a session, and `listener` receives notifications.
 
+pub(super) mod address;
 pub(super) mod clock;
 mod conninfo;
 pub(super) mod error;

@@ -49,6 +49,8 @@ pub(crate) enum Role {
     Listener,
     /// Runs admin commands.
     Admin,
+    /// Inserts events for the PostgreSQL sink.
+    Sink,
 }
 
 impl Role {
@@ -62,6 +64,7 @@ impl Role {
             Role::Retention => "postbox retention",
             Role::Listener => "postbox listener",
             Role::Admin => "postbox admin",
+            Role::Sink => "postbox sink",
         }
     }
 }
@@ -123,7 +126,7 @@ pub(crate) async fn connect(
     role: Role,
     on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> Result<Session, SourceError> {
-    let (mut session, sql_ascii) = connect_unchecked(url, role, on_notice).await?;
+    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role, on_notice).await?;
     require_supported(&session, role).await?;
     require_dedicated(&session, url, role).await?;
     session.backend_pid = configure(&session, role, sql_ascii).await?;
@@ -144,7 +147,7 @@ async fn require_dedicated(session: &Session, url: &str, role: Role) -> Result<(
     if own.starts_with(&format!("{} of ", session.backend_pid)) {
         return Ok(());
     }
-    let (second, _) = connect_unchecked(url, role, |_| ()).await?;
+    let (second, _) = connect_target(Target::parse(url)?, role, |_| ()).await?;
     let other = first_cell(&second, IDENTITY).await?;
     // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
     for (connection, expected) in [(session, &own), (session, &own), (&second, &other)].repeat(PROBE_ROUNDS) {
@@ -156,12 +159,11 @@ async fn require_dedicated(session: &Session, url: &str, role: Role) -> Result<(
 }
 
 /// Opens a connection without verifying or configuring it. Also returns whether the database's encoding is SQL_ASCII.
-async fn connect_unchecked(
-    url: &str,
+pub(super) async fn connect_target(
+    mut target: Target,
     role: Role,
     on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> Result<(Session, bool), SourceError> {
-    let mut target = Target::parse(url)?;
     let config = &mut target.config;
     if config.get_application_name().is_none() {
         config.application_name(role.application_name());
@@ -362,7 +364,7 @@ fn settings(role: Role) -> &'static str {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET statement_timeout = '10s'; SET synchronous_commit = off; SET default_transaction_isolation = 'read committed'"
         }
-        Role::Listener => "SET standard_conforming_strings = on; SET statement_timeout = '10s'",
+        Role::Listener | Role::Sink => "SET standard_conforming_strings = on; SET statement_timeout = '10s'",
     }
 }
 

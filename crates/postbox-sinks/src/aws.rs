@@ -1,0 +1,210 @@
+//! The common part of the SQS, SNS and EventBridge sinks. A [`Service`] supplies the API calls.
+//!
+//! The sink groups a batch by destination, splits it by size, and maps each entry of the response back to its message.
+//! A request can succeed in part, so the relay sends one message per aggregate at a time.
+
+#[cfg(any(feature = "sqs", feature = "sns"))]
+pub(crate) mod attributes;
+pub(crate) mod fault;
+pub(crate) mod service;
+
+use crate::connector::{Connector, Destinations, Diagnosis};
+use crate::outcome::{Outcome, invalid_topic, unavailable};
+use async_trait::async_trait;
+use aws_config::retry::RetryConfig;
+use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
+use fault::{Class, Fault};
+use futures_util::future::join_all;
+use postbox_engine::{Limits, Message, SendError, Sink};
+use service::{Account, Entry, Service};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::Instant;
+
+/// All three services take at most ten entries per request.
+const ENTRIES_MAX: usize = 10;
+/// How long a missing destination is remembered, so that its events do not exhaust the quota for lookups.
+const MISSING_TTL: Duration = Duration::from_secs(1);
+/// A lookup holds up the other sends, and `postbox check` must finish even if AWS does not respond.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The address that requests use for a destination, or why there is none.
+type Lookup = Result<String, Fault>;
+
+/// Sends events to one AWS service. The modules of the services name its instances.
+pub struct AwsSink<S: Service> {
+    service: S,
+    account: Account,
+    credentials: Option<SharedCredentialsProvider>,
+    /// The client and its region. Loading the SDK's configuration can read files and the network.
+    client: OnceCell<(S::Client, String)>,
+    /// The results of recent lookups, with the times at which they expire.
+    addresses: Mutex<BTreeMap<String, (Instant, Lookup)>>,
+}
+
+impl<S: Service> AwsSink<S> {
+    pub(crate) fn of(service: S, account: Account) -> AwsSink<S> {
+        AwsSink { service, account, credentials: None, client: OnceCell::new(), addresses: Mutex::default() }
+    }
+
+    /// Replaces the SDK's credential chain.
+    pub fn with_credentials(self, credentials: impl ProvideCredentials + 'static) -> AwsSink<S> {
+        AwsSink { credentials: Some(SharedCredentialsProvider::new(credentials)), client: OnceCell::new(), ..self }
+    }
+
+    async fn client(&self) -> Result<&(S::Client, String), SendError> {
+        let load = async || {
+            let Account { region, endpoint, profile } = &self.account;
+            // The relay retries. A retry inside the SDK would hide throttling and could outlast the lease.
+            let mut loader = postbox_auth::aws::loader(region.as_deref()).retry_config(RetryConfig::disabled());
+            if let Some(endpoint) = endpoint {
+                loader = loader.endpoint_url(endpoint);
+            }
+            if let Some(profile) = profile {
+                loader = loader.profile_name(profile);
+            }
+            if let Some(credentials) = &self.credentials {
+                loader = loader.credentials_provider(credentials.clone());
+            }
+            let config = Box::pin(loader.load()).await;
+            let region =
+                config.region().ok_or_else(|| unavailable("no AWS region; hint: set `region` or AWS_REGION"))?;
+            Ok((S::client(&config), region.to_string()))
+        };
+        self.client.get_or_try_init(load).await
+    }
+
+    async fn address(&self, (client, region): &(S::Client, String), destination: &str) -> Lookup {
+        if let Some(other) = service::arn_region(destination).filter(|other| other != region) {
+            return Err(Fault::new(Class::Missing, format!("it is in {other}, but the sink's region is {region}")));
+        }
+        let mut addresses = self.addresses.lock().await;
+        let now = Instant::now();
+        if let Some((_, known)) = addresses.get(destination).filter(|(expires, _)| *expires > now) {
+            return known.clone();
+        }
+        let found = limited(self.service.look_up(client, destination)).await;
+        let ttl = match &found {
+            Ok(_) => S::ADDRESS_TTL,
+            Err(fault) if matches!(fault.class, Class::Missing | Class::Forbidden) => MISSING_TTL,
+            Err(_) => return found,
+        };
+        addresses.retain(|_, (expires, _)| *expires > now);
+        addresses.insert(destination.into(), (now + ttl, found.clone()));
+        found
+    }
+
+    /// Sends entries of one destination that fit into one request.
+    async fn request(&self, client: &(S::Client, String), destination: &str, entries: &[&Entry]) -> Vec<Outcome> {
+        let error = |fault: Fault| Err(fault.into_error(S::NAME, destination));
+        let address = match self.address(client, destination).await {
+            Ok(address) => address,
+            Err(fault) => return vec![error(fault.of_lookup()); entries.len()],
+        };
+        let put = async |entries: &[&Entry]| self.service.put(&client.0, &address, entries).await;
+        let results = match put(entries).await {
+            Ok(results) => results,
+            // One entry may have spoiled the request, so each goes alone before any is blamed.
+            Err(fault) if entries.len() > 1 && matches!(fault.class, Class::Content | Class::Other) => {
+                join_all(entries.chunks(1).map(async |entry| put(entry).await?.remove(0))).await
+            }
+            Err(fault) => vec![Err(fault); entries.len()],
+        };
+        results.into_iter().map(|result| result.or_else(error)).collect()
+    }
+
+    fn entry(&self, message: &Message) -> Result<Entry, SendError> {
+        S::validate(&message.destination).map_err(invalid_topic)?;
+        self.service.entry(message)?.within(self.service.bytes_max(), S::NAME, S::SIZE_HINT)
+    }
+}
+
+impl<S: Service> Sink for AwsSink<S> {
+    fn limits(&self) -> Limits {
+        // A request takes tens of milliseconds, so throughput comes from concurrency.
+        Limits {
+            batch_max: ENTRIES_MAX,
+            bytes_max: self.service.bytes_max(),
+            in_flight_max: 32,
+            keeps_key_order: false,
+        }
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        let client = match self.client().await {
+            Ok(client) => client,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let entries: Vec<_> = batch.iter().map(|message| self.entry(message)).collect();
+        let mut requests: Vec<(&str, Vec<usize>, Vec<&Entry>)> = Vec::new();
+        for (n, entry) in entries.iter().enumerate() {
+            let (destination, Ok(entry)) = (&*batch[n].destination, entry) else { continue };
+            let has_room = |others: &[&Entry]| {
+                let bytes = entry.bytes + others.iter().map(|other| other.bytes).sum::<usize>();
+                others.len() < ENTRIES_MAX && bytes <= self.service.bytes_max()
+            };
+            match requests.iter_mut().find(|(to, _, others)| *to == destination && has_room(others)) {
+                Some((_, indices, others)) => _ = (indices.push(n), others.push(entry)),
+                None => requests.push((destination, vec![n], vec![entry])),
+            }
+        }
+        let mut results = Vec::new();
+        for (destination, _, entries) in &requests {
+            results.push(self.request(client, destination, entries));
+        }
+        let mut sent: BTreeMap<usize, Outcome> = BTreeMap::new();
+        for (outcomes, (_, indices, _)) in join_all(results).await.into_iter().zip(&requests) {
+            sent.extend(indices.iter().copied().zip(outcomes));
+        }
+        let outcome = |(n, entry): (usize, &Result<Entry, SendError>)| match entry {
+            Ok(_) => sent.remove(&n).expect("each valid entry is in one request"),
+            Err(error) => Err(error.clone()),
+        };
+        entries.iter().enumerate().map(outcome).collect()
+    }
+
+    /// Looks up a name that need not exist. Any answer about that name shows that AWS accepts the credentials.
+    async fn check(&self) -> Outcome {
+        const NAME: &str = "postbox-connection-check";
+        match limited(self.service.look_up(&self.client().await?.0, NAME)).await {
+            Err(fault) if !matches!(fault.class, Class::Missing | Class::Forbidden) => Err(fault.into_outage(S::NAME)),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[async_trait]
+impl<S: Service> Connector for AwsSink<S> {
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        S::validate(destination)
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let mut results = vec![Diagnosis::connection(self.check().await)];
+        let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
+        for destination in &destinations.fixed {
+            let failure = |fault: Fault| Diagnosis::failed(fault.into_error(S::NAME, destination));
+            if let Err(problem) = S::validate(destination) {
+                results.push(Diagnosis::failed(invalid_topic(problem)));
+                continue;
+            }
+            results.extend(match self.address(client, destination).await {
+                Err(fault) => Some(failure(fault)),
+                Ok(address) => match limited(self.service.inspect(&client.0, &address)).await {
+                    Ok(problem) => problem.map(|problem| Diagnosis::failed(format!("{destination:?} {problem}"))),
+                    Err(fault) if fault.class == Class::Forbidden => {
+                        Some(Diagnosis::passed(format!("{destination:?} is not checked: {}", fault.text)))
+                    }
+                    Err(fault) => Some(failure(fault)),
+                },
+            });
+        }
+        results
+    }
+}
+
+async fn limited<T>(lookup: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+    let timed_out = |_| Err(Fault::new(Class::NoAnswer, "a lookup timed out"));
+    tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_else(timed_out)
+}

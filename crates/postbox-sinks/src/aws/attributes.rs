@@ -1,0 +1,68 @@
+//! The message format that SQS and SNS share: a text body, at most ten attributes, and the ids of a FIFO message.
+//!
+//! SNS follows SQS's rules too, because it silently drops a message that a subscribed queue would refuse.
+
+use super::fault::Fault;
+use super::service::{Entry, Results, is_name};
+use crate::portable;
+use postbox_engine::{Message, SendError, key_of};
+
+const ATTRIBUTES_MAX: usize = 10;
+/// The data type of every attribute. Its name counts towards the message's size.
+pub(crate) const STRING: &str = "String";
+
+pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
+    let (body, encoding) = portable::text_body(message, is_xml_char);
+    let mut headers = portable::headers(message)?;
+    headers.splice(0..0, encoding); // first, so that it is never packed
+    let attributes = portable::pack(headers, ATTRIBUTES_MAX, is_plain_attribute);
+    let bytes: usize = attributes.iter().map(|(name, value)| name.len() + STRING.len() + value.len()).sum();
+    Ok(Entry {
+        bytes: bytes + body.len(),
+        body: body.into_owned(),
+        attributes: attributes.into_iter().map(|(name, value)| (name.into(), value.into_owned())).collect(),
+        fifo: message.destination.ends_with(".fifo").then(|| (group_id(message), portable::deduplication_id(message))),
+        ..Entry::default()
+    })
+}
+
+/// `TYPE/ID`, or a hash of both if that is not a legal group id.
+fn group_id(message: &Message) -> String {
+    let (kind, id) = (message.event.aggregate_type(), message.event.aggregate_id());
+    let plain = format!("{kind}/{id}");
+    if plain.len() <= 128 && plain.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return plain;
+    }
+    format!("{:016x}", key_of(kind, id))
+}
+
+fn is_xml_char(c: char) -> bool {
+    matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
+}
+
+fn is_plain_attribute(name: &str, value: &str) -> bool {
+    let first = name.split('.').next().unwrap_or_default();
+    let reserved = ["aws", "amazon"].iter().any(|own| first.eq_ignore_ascii_case(own));
+    let legal_name = is_name(name, 256, "_-.") && !name.split('.').any(str::is_empty);
+    legal_name && !reserved && !value.trim().is_empty() && value.chars().all(is_xml_char)
+}
+
+/// Whether the text can name a queue or a topic.
+pub(crate) fn is_destination_name(name: &str, max: usize) -> bool {
+    name.len() <= max && is_name(name.strip_suffix(".fifo").unwrap_or(name), max, "_-")
+}
+
+/// Orders the entries of a response, whose ids are the indices in the request. A failure wins over a success.
+pub(crate) fn results<'a>(
+    count: usize,
+    successful: impl Iterator<Item = &'a str>,
+    failed: impl Iterator<Item = (&'a str, Fault)>,
+) -> Results {
+    let mut results = vec![Err(Fault::unlisted()); count];
+    for (id, result) in successful.map(|id| (id, Ok(()))).chain(failed.map(|(id, fault)| (id, Err(fault)))) {
+        if let Some(slot) = id.parse().ok().and_then(|index: usize| results.get_mut(index)) {
+            *slot = result;
+        }
+    }
+    results
+}

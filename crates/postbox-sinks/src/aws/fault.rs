@@ -1,0 +1,123 @@
+//! Sorts the error codes of SQS, SNS and EventBridge by who is at fault. No code has two meanings among them.
+
+use crate::outcome::{doubtful, failed, held, rejected, unavailable, unknown};
+use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
+use aws_smithy_runtime_api::client::result::SdkError;
+use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use postbox_engine::SendError;
+use std::error::Error;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// The message is invalid.
+    Content,
+    /// The destination does not exist.
+    Missing,
+    /// The destination or its encryption key is forbidden or disabled.
+    Forbidden,
+    Throttled,
+    Credentials,
+    /// No response, a server error, or a response without the entry.
+    NoAnswer,
+    Other,
+}
+
+#[derive(Clone, Debug)]
+pub struct Fault {
+    pub(crate) class: Class,
+    pub(crate) text: String,
+}
+
+impl Fault {
+    pub(crate) fn new(class: Class, text: impl Into<String>) -> Fault {
+        Fault { class, text: text.into() }
+    }
+
+    pub(crate) fn unlisted() -> Fault {
+        Fault::new(Class::NoAnswer, "the response does not list the message")
+    }
+
+    /// The error of one entry in a successful response.
+    pub(crate) fn of_entry(code: &str, message: Option<&str>) -> Fault {
+        let class = match class_of(code) {
+            // For a whole request, these codes can also mean a wrong destination, which must not make events dead.
+            Class::Other if ["InvalidParameter", "InvalidParameterValue", "ParameterValueInvalid"].contains(&code) => {
+                Class::Content
+            }
+            class => class,
+        };
+        Fault::new(class, format!("{code}: {}", message.unwrap_or("no details")))
+    }
+
+    /// A lookup has no message to blame.
+    pub(super) fn of_lookup(self) -> Fault {
+        Fault { class: if self.class == Class::Content { Class::Other } else { self.class }, ..self }
+    }
+
+    pub(super) fn into_error(self, service: &str, destination: &str) -> SendError {
+        let reason = &self.text;
+        let text = |hint| format!("{service} cannot deliver to {destination:?}: {reason}; hint: {hint}");
+        // An error about content can quote the message, so it stays out of the first line.
+        let quoting = |hint| format!("{service} refused a message for {destination:?}; hint: {hint}\n{reason}");
+        match self.class {
+            Class::Content => rejected(quoting("`postbox events show` has the reason")),
+            Class::Other => doubtful(quoting("`postbox events show` has the reason")),
+            Class::Missing => failed(text("create it, or correct the topic or `region`")),
+            Class::Forbidden => held(text("check the IAM policy, the resource's policy and its KMS key")),
+            Class::Throttled | Class::Credentials | Class::NoAnswer => self.into_outage(service),
+        }
+    }
+
+    pub(super) fn into_outage(self, service: &str) -> SendError {
+        let text = |hint| format!("{service} is unavailable: {}; hint: {hint}", self.text);
+        match self.class {
+            Class::Throttled => unavailable(text("raise the quota, or set the stream's `rate_max`")),
+            Class::Credentials => unavailable(text("check the credentials with `aws sts get-caller-identity`")),
+            _ => unknown(text("check `region`, `endpoint`, the AWS credentials and the network")),
+        }
+    }
+}
+
+/// The error of a whole request.
+impl<E: ProvideErrorMetadata + Error + 'static> From<SdkError<E, HttpResponse>> for Fault {
+    fn from(error: SdkError<E, HttpResponse>) -> Fault {
+        let SdkError::ServiceError(service) = &error else {
+            let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+            let causes = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+            return Fault::new(Class::NoAnswer, causes.split_whitespace().collect::<Vec<_>>().join(" "));
+        };
+        let (status, code) = (service.raw().status().as_u16(), error.code().unwrap_or_default());
+        let class = match (class_of(code), status) {
+            (Class::Other, 429) => Class::Throttled,
+            (Class::Other, 401 | 403) => Class::Credentials,
+            // Without a code, the response came from something else, such as a proxy.
+            (Class::Other, _) if status >= 500 || code.is_empty() => Class::NoAnswer,
+            (class, _) => class,
+        };
+        Fault::new(class, format!("{code} (HTTP {status}): {}", error.message().unwrap_or("no details")))
+    }
+}
+
+fn class_of(code: &str) -> Class {
+    let code = code.trim_start_matches("AWS.SimpleQueueService.").trim_end_matches("Exception");
+    match code {
+        "InvalidMessageContents" | "BatchRequestTooLong" | "MalformedDetail" | "InvalidArgument" => Class::Content,
+        "QueueDoesNotExist" | "NonExistentQueue" | "NotFound" | "ResourceNotFound" => Class::Missing,
+        "AccessDenied" | "AuthorizationError" => Class::Forbidden,
+        _ if ["KMS", "Kms", "NotAuthorized"].iter().any(|start| code.starts_with(start)) => Class::Forbidden,
+        "RequestThrottled" | "Throttled" | "Throttling" | "TooManyRequests" | "RequestLimitExceeded" => {
+            Class::Throttled
+        }
+        "InvalidClientTokenId"
+        | "UnrecognizedClient"
+        | "SignatureDoesNotMatch"
+        | "InvalidSignature"
+        | "IncompleteSignature"
+        | "ExpiredToken"
+        | "RequestExpired"
+        | "InvalidSecurity"
+        | "MissingAuthenticationToken" => Class::Credentials,
+        "Internal" | "InternalError" | "InternalFailure" | "ServiceUnavailable" => Class::NoAnswer,
+        _ => Class::Other,
+    }
+}

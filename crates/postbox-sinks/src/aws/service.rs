@@ -1,0 +1,104 @@
+//! What distinguishes the AWS sinks from each other.
+
+use super::fault::Fault;
+use crate::connector::InvalidOption;
+use crate::outcome::rejected;
+use async_trait::async_trait;
+use aws_config::SdkConfig;
+use postbox_engine::{Message, SendError};
+use std::time::Duration;
+
+/// One AWS API that takes batches of messages.
+#[async_trait]
+pub trait Service: Send + Sync + 'static {
+    type Client: Send + Sync;
+    /// The service's name in messages.
+    const NAME: &'static str;
+    /// How long the result of [`Service::look_up`] stays valid.
+    const ADDRESS_TTL: Duration = Duration::from_secs(300);
+    /// How to get an oversized event through.
+    const SIZE_HINT: &'static str = "store the payload elsewhere and publish a reference to it";
+
+    fn client(config: &SdkConfig) -> Self::Client;
+
+    /// Checks the syntax of a route's topic.
+    fn validate(destination: &str) -> Result<(), String>;
+
+    /// The size limit of one entry, and of all entries of a request.
+    fn bytes_max(&self) -> usize;
+
+    fn entry(&self, message: &Message) -> Result<Entry, SendError>;
+
+    /// Turns a topic into the address that [`Service::put`] takes.
+    async fn look_up(&self, client: &Self::Client, destination: &str) -> Result<String, Fault>;
+
+    /// Sends one request. Returns one result per entry, unless the request failed as a whole.
+    async fn put(&self, client: &Self::Client, address: &str, entries: &[&Entry]) -> Result<Results, Fault>;
+
+    /// Describes why the destination would lose its messages, as the rest of a sentence that starts with its name.
+    async fn inspect(&self, client: &Self::Client, address: &str) -> Result<Option<&'static str>, Fault>;
+}
+
+pub(crate) type Results = Vec<Result<(), Fault>>;
+
+/// A message in a form that the service accepts.
+#[derive(Default)]
+pub struct Entry {
+    pub body: String,
+    /// SQS and SNS: the message attributes.
+    pub attributes: Vec<(String, String)>,
+    /// SQS and SNS: the group id and the deduplication id for a FIFO destination.
+    pub fifo: Option<(String, String)>,
+    /// EventBridge: the detail type.
+    pub detail_type: String,
+    /// The size as the service counts it.
+    pub bytes: usize,
+}
+
+impl Entry {
+    pub(super) fn within(self, max: usize, service: &str, hint: &str) -> Result<Entry, SendError> {
+        match self.bytes {
+            bytes if bytes > max => {
+                Err(rejected(format!("the encoded message has {bytes} bytes, but {service} takes {max}; hint: {hint}")))
+            }
+            _ => Ok(self),
+        }
+    }
+}
+
+/// The options that all AWS sinks have.
+#[derive(Clone)]
+pub(crate) struct Account {
+    pub(crate) region: Option<String>,
+    pub(crate) endpoint: Option<String>,
+    pub(crate) profile: Option<String>,
+}
+
+impl Account {
+    pub(crate) fn check(&self) -> Result<(), InvalidOption> {
+        if self.region.as_deref().is_some_and(|region| !is_name(region, 64, "-")) {
+            return Err(InvalidOption::new("region", "is not a region code", "write it like \"eu-central-1\""));
+        }
+        let is_http = |url: url::Url| matches!(url.scheme(), "http" | "https") && url.username().is_empty();
+        if self.endpoint.as_deref().is_some_and(|endpoint| !endpoint.parse().is_ok_and(is_http)) {
+            let hint = "write it like \"http://localhost:4566\", or remove the key to use AWS";
+            return Err(InvalidOption::new("endpoint", "is not an HTTP URL without credentials", hint));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the text has 1 to `max` ASCII letters, digits and characters from `others`.
+pub(crate) fn is_name(text: &str, max: usize, others: &str) -> bool {
+    (1..=max).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+/// Splits `arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE` into its last four parts.
+pub(crate) fn arn(text: &str) -> Option<[&str; 4]> {
+    let ["arn", _, service, region, account, resource] = Vec::from_iter(text.splitn(6, ':'))[..] else { return None };
+    (is_name(region, 64, "-") && is_name(account, 12, "")).then_some([service, region, account, resource])
+}
+
+pub(super) fn arn_region(text: &str) -> Option<&str> {
+    arn(text).map(|[_, region, ..]| region)
+}

@@ -1,0 +1,71 @@
+//! The Amazon EventBridge sink. A message's destination is the name or ARN of an event bus.
+
+mod service;
+
+use crate::aws::AwsSink;
+use crate::aws::service::Account;
+use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
+use crate::error::BuildError;
+use serde::Deserialize;
+
+/// Puts events on EventBridge buses.
+pub type EventBridgeSink = AwsSink<service::EventBridge>;
+
+/// The table `[stream.NAME.eventbridge]`. The configuration reference describes its keys.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EventBridgeConfig {
+    region: Option<String>,
+    endpoint: Option<String>,
+    profile: Option<String>,
+    #[serde(default = "default_source")]
+    source: String,
+    #[serde(default = "default_include_data")]
+    include_data: bool,
+}
+
+fn default_source() -> String {
+    "postbox".into()
+}
+
+fn default_include_data() -> bool {
+    true
+}
+
+impl EventBridgeConfig {
+    fn account(&self) -> Account {
+        Account { region: self.region.clone(), endpoint: self.endpoint.clone(), profile: self.profile.clone() }
+    }
+
+    fn check(&self) -> Result<(), InvalidOption> {
+        if !(1..=256).contains(&self.source.len()) || self.source.starts_with("aws.") {
+            let problem = "must have 1 to 256 bytes, and not start with \"aws.\"";
+            return Err(InvalidOption::new("source", problem, "name your service, as in \"com.example.shop\""));
+        }
+        self.account().check()
+    }
+}
+
+impl SinkOptions for EventBridgeConfig {
+    fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        self.check()
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(EventBridgeSink::new(self)?))
+    }
+}
+
+impl EventBridgeSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid.
+    pub fn new(config: &EventBridgeConfig) -> Result<EventBridgeSink, BuildError> {
+        config.check().map_err(|error| error.building("eventbridge"))?;
+        Ok(AwsSink::of(
+            service::EventBridge { source: config.source.clone(), include_data: config.include_data },
+            config.account(),
+        ))
+    }
+}

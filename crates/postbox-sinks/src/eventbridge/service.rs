@@ -1,0 +1,107 @@
+//! The calls to EventBridge, and the JSON object that carries an event's headers and payload.
+
+use crate::aws::fault::Fault;
+use crate::aws::service::{Entry, Results, Service, arn, is_name};
+use crate::outcome::rejected;
+use crate::portable;
+use async_trait::async_trait;
+use aws_sdk_eventbridge::Client;
+use aws_sdk_eventbridge::types::{PutEventsRequestEntry, PutEventsResultEntry};
+use postbox_engine::{Message, SendError};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const NAME_BYTES_MAX: usize = 256;
+const DETAIL_TYPE_CHARS_MAX: usize = 128;
+/// EventBridge counts this size for an entry's time.
+const TIME_BYTES: usize = 14;
+
+/// The EventBridge API.
+pub struct EventBridge {
+    pub(super) source: String,
+    pub(super) include_data: bool,
+}
+
+#[async_trait]
+impl Service for EventBridge {
+    type Client = Client;
+    const NAME: &'static str = "EventBridge";
+    /// EventBridge acknowledges and drops events for a bus that does not exist. This time bounds the loss after a bus is
+    /// deleted.
+    const ADDRESS_TTL: Duration = Duration::from_secs(5);
+    const SIZE_HINT: &'static str = "set `include_data = false`, or publish a reference instead of the payload";
+
+    fn client(config: &aws_config::SdkConfig) -> Client {
+        Client::new(config)
+    }
+
+    fn validate(destination: &str) -> Result<(), String> {
+        let name = match arn(destination) {
+            Some(["events", _, _, resource]) => resource.strip_prefix("event-bus/").unwrap_or(""),
+            _ => destination,
+        };
+        is_name(name, NAME_BYTES_MAX, "._-").then_some(()).ok_or_else(|| {
+            format!(
+                "{destination:?} is not a bus's name or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, `.`, \
+                 `-` and `_`"
+            )
+        })
+    }
+
+    /// A request must stay below 1 MB.
+    fn bytes_max(&self) -> usize {
+        999_999
+    }
+
+    /// EventBridge rewrites JSON, so `body` carries the exact payload as a string. `data` is only there for rules.
+    fn entry(&self, message: &Message) -> Result<Entry, SendError> {
+        let detail_type = message.event.event_type();
+        if !(1..=DETAIL_TYPE_CHARS_MAX).contains(&detail_type.chars().count()) {
+            return Err(rejected(format!(
+                "EventBridge takes an event type of 1 to {DETAIL_TYPE_CHARS_MAX} characters; hint: change it in the row, \
+                 then retry the event"
+            )));
+        }
+        let (body, encoding) = portable::text_body(message, |_| true);
+        let headers = BTreeMap::from_iter(portable::headers(message)?.into_iter().chain(encoding));
+        let mut detail = json!({ "headers": headers, "body": body });
+        if let Some(Ok(data)) = message.body().filter(|_| self.include_data).map(serde_json::from_slice::<Value>) {
+            detail["data"] = data;
+        }
+        let body = detail.to_string();
+        let bytes = TIME_BYTES + self.source.len() + detail_type.len() + body.len();
+        Ok(Entry { body, detail_type: detail_type.into(), bytes, ..Entry::default() })
+    }
+
+    async fn look_up(&self, client: &Client, bus: &str) -> Result<String, Fault> {
+        client.describe_event_bus().name(bus).send().await?;
+        Ok(bus.into())
+    }
+
+    async fn put(&self, client: &Client, bus: &str, entries: &[&Entry]) -> Result<Results, Fault> {
+        let built = entries.iter().map(|entry| {
+            let built = PutEventsRequestEntry::builder().event_bus_name(bus).source(&self.source);
+            built.detail_type(&entry.detail_type).detail(&entry.body).build()
+        });
+        let response = client.put_events().set_entries(Some(built.collect())).send().await?;
+        // Only their positions link the results to the entries.
+        if response.entries().len() != entries.len() {
+            return Err(Fault::unlisted());
+        }
+        let result = |entry: &PutEventsResultEntry| match (entry.error_code(), entry.event_id()) {
+            (Some(code), _) => Err(Fault::of_entry(code, entry.error_message())),
+            (None, Some(_)) => Ok(()),
+            (None, None) => Err(Fault::unlisted()),
+        };
+        Ok(response.entries().iter().map(result).collect())
+    }
+
+    async fn inspect(&self, client: &Client, bus: &str) -> Result<Option<&'static str>, Fault> {
+        let rules = client.list_rules().event_bus_name(bus).limit(1).send().await?;
+        Ok(rules
+            .rules()
+            .is_empty()
+            .then_some("has no rule, so EventBridge drops its events; hint: add a rule and a target"))
+    }
+}

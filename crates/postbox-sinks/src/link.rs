@@ -1,0 +1,108 @@
+//! One connection that concurrent sends share, and that is replaced after any outage.
+//!
+//! A send that is cancelled counts as an outage too. That is how a half-open connection is replaced: the relay abandons
+//! the send after its timeout.
+
+use crate::outcome::{Outcome, unavailable};
+use async_trait::async_trait;
+use postbox_engine::{SendError, SendErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The timeout for connecting, and for each query of `postbox check`. It is below the default `relay.send_timeout`, so
+/// that the log names the cause.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A server's address and credentials.
+#[async_trait]
+pub(crate) trait Endpoint: Send + Sync + 'static {
+    type Connection: Send + Sync + 'static;
+
+    /// The product and the address for messages, such as "Redis at localhost:6379".
+    fn name(&self) -> String;
+
+    /// Connects and logs in. The error is a cause with a hint.
+    async fn connect(&self) -> Result<Self::Connection, String>;
+
+    /// Whether the client library has noticed that the connection is gone.
+    fn is_closed(_connection: &Self::Connection) -> bool {
+        false
+    }
+}
+
+pub(crate) struct Link<E: Endpoint> {
+    pub(crate) endpoint: E,
+    current: tokio::sync::Mutex<Option<Arc<Shared<E::Connection>>>>,
+}
+
+struct Shared<C> {
+    connection: C,
+    discarded: AtomicBool,
+}
+
+/// The use of the connection by one call. Dropping it before [`InUse::finish`] discards the connection.
+pub(crate) struct InUse<C> {
+    shared: Arc<Shared<C>>,
+    healthy: bool,
+}
+
+impl<E: Endpoint> Link<E> {
+    pub(crate) fn new(endpoint: E) -> Arc<Link<E>> {
+        Arc::new(Link { endpoint, current: tokio::sync::Mutex::default() })
+    }
+
+    /// Connects in the background, if there is a runtime.
+    pub(crate) fn prepare(self: &Arc<Self>) {
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let link = self.clone();
+            runtime.spawn(async move { link.open().await.map(|connection| connection.finish(&[])) });
+        }
+    }
+
+    /// Returns the open connection, or connects.
+    pub(crate) async fn open(&self) -> Result<InUse<E::Connection>, SendError> {
+        let connecting = async {
+            let mut current = self.current.lock().await;
+            let usable = |shared: &Arc<Shared<E::Connection>>| {
+                !shared.discarded.load(Ordering::Relaxed) && !E::is_closed(&shared.connection)
+            };
+            let shared = match current.take().filter(usable) {
+                Some(shared) => shared,
+                None => Arc::new(Shared { connection: self.endpoint.connect().await?, discarded: false.into() }),
+            };
+            Ok(InUse { shared: current.insert(shared).clone(), healthy: false })
+        };
+        let timed_out = |_| Err("no response; hint: check the address and the network".to_owned());
+        let connected = tokio::time::timeout(TIMEOUT, connecting).await.unwrap_or_else(timed_out);
+        connected.map_err(|cause| unavailable(format!("cannot connect to {}: {cause}", self.endpoint.name())))
+    }
+
+    /// Awaits a query of a check, which must finish even if the server stops responding.
+    pub(crate) async fn limited<T>(&self, query: impl Future<Output = T>) -> Result<T, SendError> {
+        let silent = |_| unavailable(format!("{} does not respond; hint: check the network", self.endpoint.name()));
+        tokio::time::timeout(TIMEOUT, query).await.map_err(silent)
+    }
+}
+
+impl<C> InUse<C> {
+    /// Keeps the connection, unless an outcome shows an outage. A new connection may reach a server that works.
+    pub(crate) fn finish(mut self, outcomes: &[Outcome]) {
+        let outage = |error: &SendError| matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
+        self.healthy = !outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(outage));
+    }
+}
+
+impl<C> std::ops::Deref for InUse<C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.shared.connection
+    }
+}
+
+impl<C> Drop for InUse<C> {
+    fn drop(&mut self) {
+        self.shared.discarded.fetch_or(!self.healthy, Ordering::Relaxed);
+    }
+}

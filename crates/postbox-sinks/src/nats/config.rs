@@ -1,0 +1,84 @@
+//! The NATS sink's options, and the addresses, credentials and TLS settings that follow from them.
+
+use super::connection::{Login, Servers};
+use crate::secret::SecretUrl;
+use crate::settings::{read_secret, read_url, secret};
+use crate::tls::TlsFiles;
+use async_nats::ServerAddr;
+use percent_encoding::percent_decode_str;
+use secrecy::{ExposeSecret, SecretString};
+use serde::Deserialize;
+use std::path::PathBuf;
+
+const URL_HINT: &str = "write nats://host:4222 or tls://host:4222, and percent-encode special characters";
+
+/// The table `[stream.NAME.nats]`. The configuration reference describes its keys.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NatsConfig {
+    url: Option<SecretUrl>,
+    url_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "secret")]
+    password: Option<SecretString>,
+    password_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "secret")]
+    token: Option<SecretString>,
+    token_file: Option<PathBuf>,
+    credentials_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+    certificate_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
+}
+
+impl NatsConfig {
+    pub(super) fn servers(&self) -> Result<Servers, String> {
+        let urls = read_url(self.url.as_ref(), self.url_file.as_deref(), URL_HINT)?;
+        let urls: Option<Vec<_>> = urls.expose_secret().split(',').map(parse_url).collect();
+        let urls = urls.ok_or_else(|| format!("`url` is invalid; hint: {URL_HINT}"))?;
+        let files = TlsFiles {
+            ca: self.ca_file.as_deref(),
+            certificate: self.certificate_file.as_deref(),
+            key: self.key_file.as_deref(),
+        };
+        // NATS users write nats:// for encrypted servers too, so a TLS file is enough to require TLS.
+        let encrypted = files.any() || urls.iter().any(|url| url.scheme() == "tls");
+        let login = self.login(urls.iter().find(|url| !url.username().is_empty() || url.password().is_some()))?;
+        login.options()?;
+        // The client logs its addresses, so they must not contain credentials.
+        let address = |mut url: url::Url| {
+            _ = (url.set_username(""), url.set_password(None));
+            ServerAddr::from_url(url).map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))
+        };
+        Ok(Servers {
+            addresses: urls.into_iter().map(address).collect::<Result<_, _>>()?,
+            login,
+            tls: encrypted.then(|| files.client_config()).transpose()?,
+        })
+    }
+
+    fn login(&self, url: Option<&url::Url>) -> Result<Login, String> {
+        let decode = |text: &str| SecretString::from(percent_decode_str(text).decode_utf8_lossy().into_owned());
+        let password = read_secret("password", self.password.as_ref(), self.password_file.as_deref())?;
+        let password = password.or(url.and_then(url::Url::password).map(decode));
+        let user = url.map(url::Url::username).filter(|user| !user.is_empty()).map(decode);
+        let token = read_secret("token", self.token.as_ref(), self.token_file.as_deref())?;
+        match (user, password, token, &self.credentials_file) {
+            (None, None, None, None) => Ok(Login::Anonymous),
+            (Some(user), Some(password), None, None) => Ok(Login::Password { user, password }),
+            (Some(token), None, None, None) | (None, None, Some(token), None) => Ok(Login::Token(token)),
+            (None, None, None, Some(file)) => Ok(Login::Credentials(file.clone())),
+            (None, Some(_), None, None) => Err("the password has no user; hint: write nats://USER@host".into()),
+            _ => {
+                Err("several logins are set; hint: keep one of a user and password, a token and `credentials_file`"
+                    .into())
+            }
+        }
+    }
+}
+
+fn parse_url(text: &str) -> Option<url::Url> {
+    let url = text.trim().parse::<ServerAddr>().ok()?.into_inner();
+    // A path or a query is the rest of a password with an unencoded special character.
+    let only_address = matches!(url.path(), "" | "/") && url.query().or(url.fragment()).is_none();
+    (matches!(url.scheme(), "nats" | "tls") && url.has_host() && only_address).then_some(url)
+}

@@ -1,0 +1,80 @@
+//! Builds, validates and diagnoses the NATS sink for the relay.
+
+use super::connection::Connection;
+use super::message::{validate_subject, validate_subject_text};
+use super::{NatsConfig, NatsSink, no_stream, streams};
+use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
+use crate::error::BuildError;
+use crate::outcome::invalid_topic;
+use async_trait::async_trait;
+use postbox_engine::{SendError, SendErrorKind, Sink};
+use serde_json::Value;
+
+impl SinkOptions for NatsConfig {
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(NatsSink::new(self)?))
+    }
+}
+
+#[async_trait]
+impl Connector for NatsSink {
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        validate_subject(destination)
+    }
+
+    fn validate_template_text(&self, text: &str) -> Result<(), String> {
+        validate_subject_text(text)
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let connected = async {
+            self.check().await?;
+            self.link.open().await
+        };
+        let connection = match connected.await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Diagnosis::failed(error)],
+        };
+        let mut results = vec![Diagnosis::connection(Ok(()))];
+        for subject in &destinations.fixed {
+            let found = diagnose_subject(&connection, subject).await.unwrap_or_else(|error| match error.kind {
+                SendErrorKind::PlaceUnavailable => vec![Diagnosis::passed(format!("streams are not checked: {error}"))],
+                _ => vec![Diagnosis::failed(error)],
+            });
+            let new: Vec<_> = found.into_iter().filter(|line| !results.contains(line)).collect();
+            results.extend(new);
+        }
+        connection.finish(&[]);
+        results
+    }
+}
+
+async fn diagnose_subject(connection: &Connection, subject: &str) -> Result<Vec<Diagnosis>, SendError> {
+    validate_subject(subject).map_err(invalid_topic)?;
+    let name = streams::name_for(connection, subject).await?.ok_or_else(|| no_stream(subject))?;
+    Ok(diagnose_stream(&name, &streams::info(connection, &name).await?))
+}
+
+/// Reports the settings with which a stream loses acknowledged messages, or never acknowledges any.
+fn diagnose_stream(name: &str, info: &Value) -> Vec<Diagnosis> {
+    let config = &info["config"];
+    let limited = ["max_msgs", "max_bytes", "max_msgs_per_subject"].iter().any(|key| config[key].as_i64() > Some(0));
+    let failures = [
+        (config["no_ack"] == true, "sends no acknowledgements; hint: turn no_ack off"),
+        (
+            config["retention"] == "interest" && info["state"]["consumer_count"] == 0,
+            "has interest retention and no consumer, so it drops every message; hint: create the consumers first",
+        ),
+    ];
+    let warnings = [
+        (config["storage"] == "memory", "is kept in memory, so a restart loses it; hint: use file storage"),
+        (limited && config["discard"] == "old", "drops its oldest messages when full; hint: set discard to new"),
+        (config["num_replicas"] == 1, "has one replica, so a power failure can lose recent messages; hint: use three"),
+    ];
+    let failures = failures.iter().filter(|(found, _)| *found);
+    let warnings = warnings.iter().filter(|(found, _)| *found);
+    let failures = failures.map(|(_, text)| Diagnosis::failed(format!("the stream {name:?} {text}")));
+    failures
+        .chain(warnings.map(|(_, text)| Diagnosis::passed(format!("warning: the stream {name:?} {text}"))))
+        .collect()
+}

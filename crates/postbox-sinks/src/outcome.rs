@@ -1,0 +1,45 @@
+//! Short constructors for the outcomes of a send.
+
+use postbox_engine::{SendError, SendErrorKind};
+use std::time::Duration;
+
+/// The outcome of one message.
+pub(crate) type Outcome = Result<(), SendError>;
+
+/// The minimum backoff of an event whose destination is full or forbidden.
+const DESTINATION_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The message can never be accepted, so its event is dead.
+pub(crate) fn rejected(text: impl Into<String>) -> SendError {
+    SendError::new(SendErrorKind::Rejected, text)
+}
+
+/// Rejects a message whose topic no destination can have.
+pub(crate) fn invalid_topic(problem: String) -> SendError {
+    rejected(format!("{problem}; hint: change the topic, then retry the event"))
+}
+
+/// The message was refused, and uses an attempt.
+pub(crate) fn failed(text: impl Into<String>) -> SendError {
+    SendError::new(SendErrorKind::Failed, text)
+}
+
+/// This destination is full or forbidden. Its events wait without using attempts, and the others continue.
+pub(crate) fn held(text: impl Into<String>) -> SendError {
+    SendError { retry_after: Some(DESTINATION_BACKOFF), ..SendError::new(SendErrorKind::PlaceUnavailable, text) }
+}
+
+/// The error is not known to be the message's fault or the broker's.
+pub(crate) fn doubtful(text: impl Into<String>) -> SendError {
+    SendError::new(SendErrorKind::Doubtful, text)
+}
+
+/// The broker takes no message at the moment.
+pub(crate) fn unavailable(text: impl Into<String>) -> SendError {
+    SendError::new(SendErrorKind::Unavailable, text)
+}
+
+/// The message may or may not have arrived.
+pub(crate) fn unknown(text: impl Into<String>) -> SendError {
+    SendError::new(SendErrorKind::Unknown, text)
+}

@@ -1,0 +1,104 @@
+//! The PostgreSQL sink: inserts each event once into a table of another database.
+//!
+//! A batch is one statement, so it is stored whole or not at all, and the sink keeps each aggregate's order. If the
+//! server refuses a batch because of a row, the sink halves the batch until it has found that row.
+
+mod config;
+mod table;
+
+pub use config::PostgresConfig;
+
+use crate::connector::Connector;
+use crate::error::BuildError;
+use crate::link::Link;
+use crate::outcome::Outcome;
+use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
+use postbox_sources::postgres::Connection;
+use std::collections::HashSet;
+use std::sync::Arc;
+use table::{Row, Table};
+
+/// Inserts events into one PostgreSQL table.
+pub struct PostgresSink {
+    link: Arc<Link<Table>>,
+}
+
+impl PostgresSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    pub fn new(config: &PostgresConfig) -> Result<PostgresSink, BuildError> {
+        config.check().map_err(|error| error.building("postgres"))?;
+        Ok(PostgresSink { link: Link::new(config.table().map_err(|message| BuildError::new("postgres", message))?) })
+    }
+
+    async fn insert(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
+        let rows: Vec<_> = batch.iter().map(Row::new).collect();
+        let mut outcomes: Vec<Outcome> = vec![Ok(()); batch.len()];
+        let mut refused_keys = HashSet::new();
+        // The parts that are left to insert, last one first.
+        let mut parts = vec![Vec::from_iter(0..batch.len())];
+        while let Some(mut part) = parts.pop() {
+            part.retain(|&n| {
+                let behind = refused_keys.contains(&batch[n].event.key());
+                if behind {
+                    outcomes[n] =
+                        Err(SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate failed"));
+                }
+                !behind
+            });
+            let inserted = match part.iter().map(|&n| rows[n].as_ref()).collect::<Result<Vec<_>, _>>() {
+                Ok(rows) if rows.is_empty() => continue,
+                Ok(rows) => self.link.endpoint.insert(connection, &rows).await,
+                Err(error) => Err(error.clone()),
+            };
+            match inserted {
+                Ok(()) => {}
+                Err(error) if !matches!(error.kind, SendErrorKind::Rejected | SendErrorKind::Failed) => {
+                    parts.drain(..).flatten().chain(part).for_each(|n| outcomes[n] = Err(error.clone()));
+                }
+                Err(error) if part.len() == 1 => {
+                    refused_keys.insert(batch[part[0]].event.key());
+                    outcomes[part[0]] = Err(error);
+                }
+                Err(_) => parts.extend([part.split_off(part.len() / 2), part]),
+            }
+        }
+        outcomes
+    }
+}
+
+impl Sink for PostgresSink {
+    fn limits(&self) -> Limits {
+        // A second batch in flight could overtake a refused row of the first.
+        Limits { batch_max: 4096, bytes_max: 4 << 20, in_flight_max: 1, keeps_key_order: true }
+    }
+
+    fn prepare(&self) {
+        self.link.prepare();
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        let connection = match self.link.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let outcomes = self.insert(&connection, batch).await;
+        connection.finish(&outcomes);
+        outcomes
+    }
+
+    async fn check(&self) -> Outcome {
+        let connection = self.link.open().await?;
+        self.link.limited(self.link.endpoint.verify(&connection)).await??;
+        connection.finish(&[]);
+        Ok(())
+    }
+}
+
+impl Connector for PostgresSink {
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        table::validate_topic(destination)
+    }
+}

@@ -1,0 +1,141 @@
+//! The destination table: the statement that fills it, the check of its shape, and the meaning of its errors.
+//!
+//! Every statement is unnamed and is its own transaction, so the sink also works through a pooler in transaction mode.
+
+use crate::link::Endpoint;
+use crate::outcome::{Outcome, failed, invalid_topic, rejected, unavailable, unknown};
+use crate::portable;
+use async_trait::async_trait;
+use postbox_engine::{Message, SendError};
+use postbox_sources::postgres::{Address, Connection};
+use std::collections::BTreeMap;
+use tokio_postgres::types::{ToSql, Type};
+
+/// The topic is part of the unique index, whose entries are limited to about 2,700 bytes.
+const TOPIC_BYTES_MAX: usize = 1024;
+const SHAPE_HINT: &str = "create the table as the manual's page on the PostgreSQL sink shows, or correct `table`";
+
+pub(super) struct Table {
+    address: Address,
+    /// The quoted name.
+    name: String,
+    insert: String,
+}
+
+/// A message as a row.
+pub(super) struct Row<'a> {
+    message: &'a Message,
+    event_id: String,
+    headers: String,
+}
+
+impl Row<'_> {
+    pub(super) fn new(message: &Message) -> Result<Row<'_>, SendError> {
+        validate_topic(&message.destination).map_err(invalid_topic)?;
+        let headers = serde_json::to_string(&BTreeMap::from_iter(portable::headers(message)?));
+        Ok(Row { message, event_id: message.id_text(), headers: headers.expect("a map of strings is valid JSON") })
+    }
+}
+
+pub(super) fn validate_topic(topic: &str) -> Result<(), String> {
+    if topic.len() > TOPIC_BYTES_MAX || topic.contains('\0') {
+        return Err(format!(
+            "a topic has at most {TOPIC_BYTES_MAX} bytes and no NUL, and this one has {}",
+            topic.len()
+        ));
+    }
+    Ok(())
+}
+
+impl Table {
+    pub(super) fn new(address: Address, name: String) -> Table {
+        // The WHERE clause makes this transaction's commit durable where the default is asynchronous. Naming the
+        // conflict's columns keeps a violation of any other unique constraint from being ignored.
+        let insert = format!(
+            "INSERT INTO {name} (event_id, replay, topic, aggregate_type, aggregate_id, event_type, headers, payload) \
+             SELECT id::uuid, replay, topic, aggregate_type, aggregate_id, event_type, headers::jsonb, payload \
+             FROM unnest($1, $2, $3, $4, $5, $6, $7, $8) \
+               AS e (id, replay, topic, aggregate_type, aggregate_id, event_type, headers, payload) \
+             WHERE (SELECT CASE current_setting('synchronous_commit') \
+               WHEN 'off' THEN set_config('synchronous_commit', 'on', true) = 'on' ELSE true END) \
+             ON CONFLICT (event_id, replay, topic) DO NOTHING"
+        );
+        Table { address, name, insert }
+    }
+
+    /// Inserts the rows in order, in one transaction.
+    pub(super) async fn insert(&self, connection: &Connection, rows: &[&Row<'_>]) -> Outcome {
+        fn column<'a, T>(rows: &[&'a Row<'a>], value: impl Fn(&'a Row<'a>) -> T) -> Vec<T> {
+            rows.iter().map(|row| value(row)).collect()
+        }
+        let parameters: [(&(dyn ToSql + Sync), Type); 8] = [
+            (&column(rows, |row| &*row.event_id), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.message.event.replay()), Type::INT8_ARRAY),
+            (&column(rows, |row| &*row.message.destination), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.message.event.aggregate_type()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.message.event.aggregate_id()), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.message.event.event_type()), Type::TEXT_ARRAY),
+            (&column(rows, |row| &*row.headers), Type::TEXT_ARRAY),
+            (&column(rows, |row| row.message.body()), Type::BYTEA_ARRAY),
+        ];
+        connection.query_typed(&self.insert, &parameters).await.map(drop).map_err(|error| self.classify(&error))
+    }
+
+    /// Checks the columns, the unique constraint and the privileges by inserting no rows. Also refuses a table that would
+    /// accept events and then lose or alter them.
+    pub(super) async fn verify(&self, connection: &Connection) -> Outcome {
+        const SHAPE: &str = "SELECT a.atttypid = 'bytea'::regtype, c.relpersistence = 'p' \
+                             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
+                             WHERE c.oid = $1::regclass AND a.attname = 'payload'";
+        self.insert(connection, &[]).await?;
+        let shape = connection.query_typed_one(SHAPE, &[(&self.name, Type::TEXT)]).await;
+        let (shape, name) = (shape.map_err(|error| self.classify(&error))?, &self.name);
+        match (shape.get(0), shape.get(1)) {
+            (false, _) => Err(unavailable(format!("the column payload of {name} is not bytea; hint: {SHAPE_HINT}"))),
+            (_, false) => Err(unavailable(format!(
+                "a crash would empty the unlogged table {name}; hint: run ALTER TABLE {name} SET LOGGED"
+            ))),
+            (true, true) => Ok(()),
+        }
+    }
+
+    fn classify(&self, error: &tokio_postgres::Error) -> SendError {
+        let Some(error) = error.as_db_error() else {
+            return unknown(format!("PostgreSQL did not reply: {error}; hint: check the network and the server's log"));
+        };
+        let (name, code, reason) = (&self.name, error.code().code(), error.message());
+        // An error about a row can quote its values, so the reason stays out of the first line.
+        let about_row =
+            format!("{name} refused the row with SQLSTATE {code}; hint: see `postbox events show`\n{reason}");
+        let outage = |hint| unavailable(format!("cannot insert into {name}: {reason} ({code}); hint: {hint}"));
+        match code.get(..2).unwrap_or_default() {
+            // Invalid data, or a value beyond a limit.
+            "22" | "54" => rejected(about_row),
+            // A constraint, or an exception from a trigger.
+            "23" | "P0" => failed(about_row),
+            "42" if code == "42501" => outage("grant INSERT and SELECT on the table, and USAGE on its schema"),
+            "42" | "3F" => outage(SHAPE_HINT),
+            "25" => outage("point `url` to the primary"),
+            _ => outage("see the server's log"),
+        }
+    }
+}
+
+#[async_trait]
+impl Endpoint for Table {
+    type Connection = Connection;
+
+    fn name(&self) -> String {
+        "the destination database".into()
+    }
+
+    async fn connect(&self) -> Result<Connection, String> {
+        let connection = self.address.connect().await.map_err(|error| error.message)?;
+        self.verify(&connection).await.map_err(|error| error.message)?;
+        Ok(connection)
+    }
+
+    fn is_closed(connection: &Connection) -> bool {
+        connection.is_closed()
+    }
+}

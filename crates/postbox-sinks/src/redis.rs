@@ -1,0 +1,153 @@
+//! The Redis sink: one pipelined `XADD` per message, optionally followed by one `WAITAOF` per batch.
+//!
+//! A message's destination is the key of a stream. A pipeline continues after an error, so the relay sends one message
+//! per aggregate at a time.
+
+mod config;
+mod connection;
+mod connector;
+
+pub use config::RedisConfig;
+
+use crate::error::BuildError;
+use crate::link::Link;
+use crate::outcome::{Outcome, doubtful, failed, held, invalid_topic, rejected, unavailable, unknown};
+use crate::portable;
+use connection::Server;
+use postbox_engine::{Limits, Message, SendError, Sink};
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, Pipeline, Value};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+/// The field of an entry that holds the body. All other fields are headers.
+const PAYLOAD: &str = "payload";
+/// Redis allows longer keys, but they are quoted in stored errors.
+const KEY_BYTES_MAX: usize = 1024;
+
+/// Appends events to Redis streams.
+pub struct RedisSink {
+    link: Arc<Link<Server>>,
+    create_streams: bool,
+    length_max: Option<NonZeroU64>,
+    message_bytes_max: usize,
+}
+
+impl RedisSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    pub fn new(config: &RedisConfig) -> Result<RedisSink, BuildError> {
+        config.check().map_err(|error| error.building("redis"))?;
+        Ok(RedisSink {
+            link: Link::new(config.server().map_err(|message| BuildError::new("redis", message))?),
+            create_streams: config.create_streams,
+            length_max: config.length_max,
+            message_bytes_max: config.message_bytes_max,
+        })
+    }
+
+    fn command(&self, message: &Message) -> Result<Cmd, SendError> {
+        validate_key(&message.destination).map_err(invalid_topic)?;
+        let (body, max) = (message.body().unwrap_or_default(), self.message_bytes_max);
+        let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| name != PAYLOAD);
+        let bytes = body.len() + headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        if bytes > max {
+            return Err(rejected(format!(
+                "the message has {bytes} bytes, above the limit of {max}; hint: raise `message_bytes_max`, then retry \
+                 the event"
+            )));
+        }
+        let mut command = Cmd::with_capacity(2 * headers.len() + 10, bytes + message.destination.len() + 64);
+        command.arg("XADD").arg(&*message.destination);
+        if !self.create_streams {
+            command.arg("NOMKSTREAM");
+        }
+        if let Some(length) = self.length_max {
+            command.arg("MAXLEN").arg("~").arg(length.get());
+        }
+        command.arg("*");
+        for (name, value) in &headers {
+            command.arg(*name).arg(&**value);
+        }
+        command.arg(PAYLOAD).arg(body);
+        Ok(command)
+    }
+
+    async fn append(&self, connection: &MultiplexedConnection, batch: &[Message]) -> Vec<Outcome> {
+        let mut pipeline = Pipeline::with_capacity(batch.len() + 1);
+        let mut add = |command| _ = pipeline.add_command(command);
+        let queued: Vec<Outcome> = batch.iter().map(|message| self.command(message).map(&mut add)).collect();
+        let mut replies = self.link.endpoint.write(connection, pipeline).await.map(Vec::into_iter);
+        let outcomes = batch.iter().zip(queued).map(|(message, queued)| {
+            queued?;
+            let reply = replies.as_mut().map_err(|cause| unknown(&**cause))?.next();
+            outcome(&message.destination, reply)
+        });
+        outcomes.collect()
+    }
+}
+
+impl Sink for RedisSink {
+    fn limits(&self) -> Limits {
+        // `WAITAOF` blocks the connection until the next sync, so one large batch shares each wait.
+        let (batch_max, in_flight_max) = if self.link.endpoint.waits() { (8192, 1) } else { (512, 4) };
+        Limits { batch_max, bytes_max: 4 << 20, in_flight_max, keeps_key_order: false }
+    }
+
+    fn prepare(&self) {
+        self.link.prepare();
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        let connection = match self.link.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let outcomes = self.append(&connection, batch).await;
+        connection.finish(&outcomes);
+        outcomes
+    }
+
+    async fn check(&self) -> Outcome {
+        self.query(&["PING"]).await.map(drop)
+    }
+}
+
+fn outcome(key: &str, reply: Option<Value>) -> Outcome {
+    let error = match reply {
+        Some(Value::BulkString(_)) => return Ok(()),
+        Some(Value::Nil) => return Err(missing_stream(key)),
+        Some(Value::ServerError(error)) => error,
+        _ => return Err(unknown("Redis did not reply with an entry id; hint: check that `url` leads to Redis")),
+    };
+    let (code, details) = (error.code(), error.details().unwrap_or_default());
+    let text = |hint| format!("Redis refused an entry for {key:?}: {code} {details}; hint: {hint}");
+    Err(match code {
+        "WRONGTYPE" => failed(text("use a key that holds a stream")),
+        "NOPERM" => held(text("allow the user to run XADD on this key")),
+        "OOM" => unavailable(text("raise maxmemory, or trim the streams")),
+        "READONLY" | "MASTERDOWN" => unavailable(text("point `url` to the primary")),
+        "MOVED" | "ASK" | "CLUSTERDOWN" | "TRYAGAIN" => unavailable(text("Redis Cluster is not supported")),
+        "NOAUTH" => unavailable(text("set `password` or `password_file`")),
+        "LOADING" | "MISCONF" | "NOREPLICAS" | "BUSY" => unavailable(text("see the server's log")),
+        // Such an error can quote the command's arguments, so its text stays out of the first line.
+        _ => {
+            doubtful(format!("Redis refused an entry for {key:?} with {code}; hint: use Redis 6.2 or later\n{details}"))
+        }
+    })
+}
+
+fn missing_stream(key: &str) -> SendError {
+    failed(format!(
+        "the stream {key:?} does not exist; hint: create it with XGROUP CREATE and MKSTREAM, or set `create_streams`"
+    ))
+}
+
+fn validate_key(key: &str) -> Result<(), String> {
+    match key.len() {
+        1..=KEY_BYTES_MAX => Ok(()),
+        bytes => Err(format!("a stream's key has 1 to {KEY_BYTES_MAX} bytes, and this one has {bytes}")),
+    }
+}

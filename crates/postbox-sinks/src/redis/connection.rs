@@ -1,0 +1,85 @@
+//! Connects to Redis, and runs a pipeline of writes at the configured level of durability.
+
+use crate::link::Endpoint;
+use async_trait::async_trait;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, Client, ErrorKind, Pipeline, Value};
+
+/// Long enough for `appendfsync everysec` on a busy disk, and shorter than the timeout for connecting.
+const SYNC_TIMEOUT_MS: u64 = 10_000;
+
+pub(super) struct Server {
+    pub(super) client: Client,
+    /// The arguments of `WAITAOF`: how many primaries (0 or 1) and replicas must have synced a write.
+    pub(super) synced: [i64; 2],
+}
+
+#[async_trait]
+impl Endpoint for Server {
+    type Connection = MultiplexedConnection;
+
+    fn name(&self) -> String {
+        format!("Redis at {}", self.client.get_connection_info().addr())
+    }
+
+    async fn connect(&self) -> Result<MultiplexedConnection, String> {
+        // The link and the relay have their own timeouts. The client's are shorter than a slow batch.
+        let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let connection = self.client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
+            let hint = match error.kind() {
+                ErrorKind::AuthenticationFailed => "check the user and the password",
+                _ => "check `url`, the TLS options and that the server is running",
+            };
+            format!("{error}; hint: {hint}")
+        })?;
+        // If the server cannot confirm a sync, each retry would append its whole batch again. So try without a write.
+        self.write(&connection, Pipeline::new()).await?;
+        Ok(connection)
+    }
+}
+
+impl Server {
+    pub(super) fn waits(&self) -> bool {
+        self.synced != [0, 0]
+    }
+
+    /// Returns one reply per command, or the reason why none of them is known to be durable.
+    pub(super) async fn write(
+        &self,
+        connection: &MultiplexedConnection,
+        mut pipeline: Pipeline,
+    ) -> Result<Vec<Value>, String> {
+        if self.waits() {
+            pipeline.cmd("WAITAOF").arg(&self.synced[..]).arg(SYNC_TIMEOUT_MS);
+        }
+        if pipeline.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut replies =
+            connection.clone().send_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(|error| {
+                format!("Redis did not reply: {error}; hint: check the network and the server's log")
+            })?;
+        if self.waits() {
+            self.require_synced(replies.pop())?;
+        }
+        Ok(replies)
+    }
+
+    /// `WAITAOF` replies with counts even when it times out.
+    fn require_synced(&self, reply: Option<Value>) -> Result<(), String> {
+        let problem = match reply {
+            Some(Value::Array(counts)) => match counts[..] {
+                [Value::Int(local), Value::Int(replicas)] if local >= self.synced[0] && replicas >= self.synced[1] => {
+                    return Ok(());
+                }
+                [Value::Int(local), Value::Int(replicas)] => {
+                    format!("only {local} primary and {replicas} replicas synced")
+                }
+                _ => "unexpected reply".into(),
+            },
+            Some(Value::ServerError(error)) => format!("{} {}", error.code(), error.details().unwrap_or_default()),
+            _ => "unexpected reply".into(),
+        };
+        Err(format!("WAITAOF failed: {problem}; hint: it needs Redis 7.2, and `appendonly yes` on each counted server"))
+    }
+}

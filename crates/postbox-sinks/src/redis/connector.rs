@@ -1,0 +1,101 @@
+//! Builds, validates and diagnoses the Redis sink for the relay. A query that the user may not run is skipped.
+
+use super::{RedisConfig, RedisSink, missing_stream, validate_key};
+use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
+use crate::error::BuildError;
+use crate::outcome::{Outcome, failed, invalid_topic, unavailable};
+use async_trait::async_trait;
+use postbox_engine::{SendError, Sink};
+use std::collections::BTreeMap;
+
+impl SinkOptions for RedisConfig {
+    fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        self.check()
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(RedisSink::new(self)?))
+    }
+
+    fn message_bytes_max(&self) -> Option<usize> {
+        Some(self.message_bytes_max)
+    }
+}
+
+#[async_trait]
+impl Connector for RedisSink {
+    fn warning(&self) -> Option<&str> {
+        self.length_max.map(|_| "`length_max` trims entries even if no consumer has read them")
+    }
+
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        validate_key(destination)
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let mut results = vec![Diagnosis::connection(self.check().await)];
+        if !results[0].ok {
+            return results;
+        }
+        for key in &destinations.fixed {
+            results.extend(self.check_stream(key).await.err().map(Diagnosis::failed));
+        }
+        match self.query(&["INFO"]).await {
+            Ok(Some(info)) => results.extend(diagnose_server(&info)),
+            Ok(None) => {
+                results.push(Diagnosis::passed("the server's settings are not checked: the user may not run INFO"))
+            }
+            Err(error) => results.push(Diagnosis::failed(error)),
+        }
+        results
+    }
+}
+
+impl RedisSink {
+    /// Runs a read-only command. Returns `None` if the user lacks the permission.
+    pub(super) async fn query(&self, command: &[&str]) -> Result<Option<String>, SendError> {
+        let connection = self.link.open().await?;
+        let mut handle = connection.clone();
+        let reply = match self.link.limited(redis::cmd(command[0]).arg(&command[1..]).query_async(&mut handle)).await? {
+            Ok(reply) => Some(reply),
+            Err(error) if error.code() == Some("NOPERM") => None,
+            Err(error) => {
+                return Err(unavailable(format!("cannot query Redis: {error}; hint: check `url` and the password")));
+            }
+        };
+        connection.finish(&[]);
+        Ok(reply)
+    }
+
+    async fn check_stream(&self, key: &str) -> Outcome {
+        validate_key(key).map_err(invalid_topic)?;
+        match self.query(&["TYPE", key]).await?.as_deref() {
+            Some("none") if !self.create_streams => Err(missing_stream(key)),
+            Some("none" | "stream") | None => Ok(()),
+            Some(other) => Err(failed(format!("the key {key:?} holds a {other}; hint: use a key that holds a stream"))),
+        }
+    }
+}
+
+/// Reports the settings with which a server refuses writes or loses acknowledged entries.
+fn diagnose_server(info: &str) -> Vec<Diagnosis> {
+    let info: BTreeMap<&str, &str> = info.lines().filter_map(|line| line.split_once(':')).collect();
+    let get = |key| info.get(key).copied().unwrap_or_default();
+    let evicts = get("maxmemory") != "0" && get("maxmemory_policy").starts_with("allkeys");
+    let findings = [
+        (get("role") == "slave", Diagnosis::failed("the server is a replica; hint: point `url` to the primary")),
+        (
+            get("cluster_enabled") == "1",
+            Diagnosis::failed("Redis Cluster is not supported; hint: use a single primary"),
+        ),
+        (
+            evicts,
+            Diagnosis::failed("the server evicts whole streams when full; hint: set maxmemory-policy to noeviction"),
+        ),
+        (
+            get("aof_enabled") == "0",
+            Diagnosis::passed("warning: a restart of Redis can lose acknowledged events; hint: set `appendonly yes`"),
+        ),
+    ];
+    findings.into_iter().filter_map(|(found, line)| found.then_some(line)).collect()
+}

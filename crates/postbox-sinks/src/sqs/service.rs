@@ -1,0 +1,89 @@
+//! The calls to SQS.
+
+use crate::aws::attributes::{self, STRING, is_destination_name};
+use crate::aws::fault::Fault;
+use crate::aws::service::{Entry, Results, Service, arn};
+use async_trait::async_trait;
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName, SendMessageBatchRequestEntry};
+use postbox_engine::{Message, SendError};
+
+const NAME_BYTES_MAX: usize = 80;
+/// A URL is only a parameter: the SDK sends every request to the configured endpoint.
+const URL_BYTES_MAX: usize = 512;
+
+/// The SQS API.
+pub struct Sqs;
+
+fn is_url(destination: &str) -> bool {
+    destination.starts_with("https://") || destination.starts_with("http://")
+}
+
+#[async_trait]
+impl Service for Sqs {
+    type Client = Client;
+    const NAME: &'static str = "SQS";
+
+    fn client(config: &aws_config::SdkConfig) -> Client {
+        Client::new(config)
+    }
+
+    fn validate(destination: &str) -> Result<(), String> {
+        let name = match arn(destination) {
+            Some(["sqs", _, _, name]) => name,
+            _ if is_url(destination) && destination.len() <= URL_BYTES_MAX => {
+                destination.rsplit('/').next().unwrap_or("")
+            }
+            _ => destination,
+        };
+        is_destination_name(name, NAME_BYTES_MAX).then_some(()).ok_or_else(|| {
+            format!(
+                "{destination:?} is not a queue's name, URL or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, \
+                 `-` and `_`, and may end in .fifo"
+            )
+        })
+    }
+
+    fn bytes_max(&self) -> usize {
+        1 << 20
+    }
+
+    fn entry(&self, message: &Message) -> Result<Entry, SendError> {
+        attributes::entry(message)
+    }
+
+    async fn look_up(&self, client: &Client, destination: &str) -> Result<String, Fault> {
+        let request = match arn(destination) {
+            Some([_, _, account, name]) => client.get_queue_url().queue_name(name).queue_owner_aws_account_id(account),
+            None if is_url(destination) => return Ok(destination.into()),
+            None => client.get_queue_url().queue_name(destination),
+        };
+        request.send().await?.queue_url.ok_or_else(Fault::unlisted)
+    }
+
+    async fn put(&self, client: &Client, url: &str, entries: &[&Entry]) -> Result<Results, Fault> {
+        let mut request = client.send_message_batch().queue_url(url);
+        for (index, entry) in entries.iter().enumerate() {
+            let (group, deduplication) = entry.fifo.clone().unzip();
+            let mut built = SendMessageBatchRequestEntry::builder()
+                .id(index.to_string())
+                .message_body(&entry.body)
+                .set_message_group_id(group)
+                .set_message_deduplication_id(deduplication);
+            for (name, value) in &entry.attributes {
+                let value = MessageAttributeValue::builder().data_type(STRING).string_value(value).build();
+                built = built.message_attributes(name, value.expect("the data type is set"));
+            }
+            request = request.entries(built.build().expect("the id and the body are set"));
+        }
+        let response = request.send().await?;
+        let failed = response.failed().iter().map(|entry| (entry.id(), Fault::of_entry(entry.code(), entry.message())));
+        Ok(attributes::results(entries.len(), response.successful().iter().map(|entry| entry.id()), failed))
+    }
+
+    /// A queue keeps its messages without a consumer, so it only has to exist.
+    async fn inspect(&self, client: &Client, url: &str) -> Result<Option<&'static str>, Fault> {
+        client.get_queue_attributes().queue_url(url).attribute_names(QueueAttributeName::QueueArn).send().await?;
+        Ok(None)
+    }
+}

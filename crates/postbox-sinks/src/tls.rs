@@ -1,0 +1,62 @@
+//! The options `ca_file`, `certificate_file` and `key_file`, which several sinks share.
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+use std::path::Path;
+use std::sync::Arc;
+
+#[derive(Clone, Copy)]
+pub(crate) struct TlsFiles<'a> {
+    pub(crate) ca: Option<&'a Path>,
+    pub(crate) certificate: Option<&'a Path>,
+    pub(crate) key: Option<&'a Path>,
+}
+
+impl TlsFiles<'_> {
+    pub(crate) fn any(self) -> bool {
+        self.ca.or(self.certificate).or(self.key).is_some()
+    }
+
+    /// Refuses TLS files for a URL without TLS, which would look encrypted in the configuration.
+    pub(crate) fn refuse(self, tls_scheme: &str) -> Result<(), String> {
+        match self.any() {
+            true => Err(format!("a TLS file is set, but `url` is not encrypted; hint: start it with {tls_scheme}://")),
+            false => Ok(()),
+        }
+    }
+
+    /// Reads the files. Without `ca_file`, the system's certificates verify the server.
+    pub(crate) fn client_config(self) -> Result<ClientConfig, String> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(match self.ca {
+            Some(file) => certificates("ca_file", file)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
+        if roots.is_empty() {
+            return Err("found no CA certificate; hint: set `ca_file` to a PEM file of certificates".into());
+        }
+        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| format!("cannot set up TLS: {error}"))?
+            .with_root_certificates(roots);
+        match (self.certificate, self.key) {
+            (None, None) => Ok(builder.with_no_client_auth()),
+            (Some(certificate), Some(key)) => {
+                let key = PrivateKeyDer::from_pem_file(key).map_err(|_| {
+                    format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", key.display())
+                })?;
+                builder.with_client_auth_cert(certificates("certificate_file", certificate)?, key).map_err(|error| {
+                    format!("cannot use `certificate_file`: {error}; hint: check that `key_file` belongs to it")
+                })
+            }
+            _ => Err("only one of `certificate_file` and `key_file` is set; hint: set both".into()),
+        }
+    }
+}
+
+fn certificates(key: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    CertificateDer::pem_file_iter(file)
+        .and_then(Iterator::collect)
+        .map_err(|error| format!("cannot read `{key}` {}: {error}; hint: give a PEM file", file.display()))
+}

@@ -1,0 +1,165 @@
+//! The AWS sinks against a scripted server, for the responses that no emulator gives: throttling, partial failure, and a
+//! missing bus that accepts events.
+
+use crate::aws::{eventbridge, sns, sqs};
+use crate::common::*;
+use axum::http::{HeaderMap, StatusCode};
+use postbox_engine::SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
+use postbox_engine::{Message, Sink};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+const QUEUE: &str = "https://sqs.eu-central-1.amazonaws.com/123456789012/orders";
+const TOPIC: &str = "arn:aws:sns:eu-central-1:123456789012:orders";
+
+/// Serves `script`, which gets the operation's name and the request's body. Returns the port.
+async fn serve(script: impl Fn(&str, &str) -> (u16, String) + Clone + Send + Sync + 'static) -> u16 {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let handler = move |headers: HeaderMap, body: String| {
+        assert!(headers["authorization"].to_str().unwrap().starts_with("AWS4-HMAC-SHA256 Credential=dummy/"));
+        let operation = match headers.get("x-amz-target") {
+            Some(target) => target.to_str().unwrap().rsplit('.').next(),
+            None => body.split('&').find_map(|pair| pair.strip_prefix("Action=")),
+        };
+        let (status, response) = script(operation.unwrap(), &body);
+        std::future::ready((StatusCode::from_u16(status).unwrap(), response))
+    };
+    let router = axum::Router::new().fallback(handler);
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    port
+}
+
+fn json_error(status: u16, code: &str) -> (u16, String) {
+    (status, json!({ "__type": code, "message": "scripted" }).to_string())
+}
+
+fn xml_error(status: u16, code: &str) -> (u16, String) {
+    (status, format!("<ErrorResponse><Error><Code>{code}</Code><Message>scripted</Message></Error></ErrorResponse>"))
+}
+
+fn batch(to: &str, count: usize) -> Vec<Message> {
+    (0..count).map(|_| message(to, 1)).collect()
+}
+
+#[tokio::test]
+async fn a_refused_request_blames_no_event_and_is_not_repeated() {
+    for (status, code, kind) in [
+        (400, "RequestThrottled", Unavailable),
+        (400, "ThrottlingException", Unavailable),
+        (429, "SlowDown", Unavailable),
+        (403, "InvalidClientTokenId", Unavailable),
+        (400, "ExpiredTokenException", Unavailable),
+        (403, "AccessDenied", PlaceUnavailable),
+        (400, "KmsDisabled", PlaceUnavailable),
+        (500, "InternalFailure", Unknown),
+        (400, "InvalidParameter", Doubtful),
+    ] {
+        let puts = Arc::new(AtomicUsize::new(0));
+        let counter = puts.clone();
+        let port = serve(move |operation, _| {
+            counter.fetch_add(usize::from(operation != "DescribeEventBus"), SeqCst);
+            match operation {
+                "DescribeEventBus" => (200, "{}".into()),
+                "PublishBatch" => xml_error(status, code),
+                _ => json_error(status, code),
+            }
+        })
+        .await;
+        assert_error(&send_one(&sqs(port), QUEUE).await, kind, code);
+        assert_error(&send_one(&sns(port), TOPIC).await, kind, code);
+        assert_error(&send_one(&eventbridge(port), "shop").await, kind, code);
+        assert_eq!(puts.load(SeqCst), 3, "{code}");
+        assert_eq!(sqs(port).check().await.is_ok(), kind == PlaceUnavailable, "{code}");
+    }
+}
+
+/// K5. The last entry is missing from the response, or has neither an id nor an error.
+#[tokio::test]
+async fn each_entry_of_a_partial_failure_has_its_own_outcome() {
+    let port = serve(|operation, _| {
+        let failed = [("3", "InternalError"), ("0", "InvalidParameterValue"), ("2", "ThrottlingException")];
+        let response = match operation {
+            "SendMessageBatch" => json!({
+                "Successful": [{ "Id": "1", "MessageId": "m", "MD5OfMessageBody": "x" }],
+                "Failed": failed.map(|(id, code)| json!({ "Id": id, "Code": code, "SenderFault": false })),
+            }),
+            "PutEvents" => json!({ "FailedEntryCount": 3, "Entries": [
+                { "ErrorCode": "MalformedDetail" }, { "EventId": "e" }, { "ErrorCode": "ThrottlingException" },
+                { "ErrorCode": "InternalFailure" }, {},
+            ] }),
+            "PublishBatch" => {
+                let failed = failed.map(|(id, code)| {
+                    format!("<member><Id>{id}</Id><Code>{code}</Code><SenderFault>false</SenderFault></member>")
+                });
+                let result =
+                    format!("<Successful><member><Id>1</Id></member></Successful><Failed>{}</Failed>", failed.concat());
+                return (
+                    200,
+                    format!(
+                        "<PublishBatchResponse><PublishBatchResult>{result}</PublishBatchResult></PublishBatchResponse>"
+                    ),
+                );
+            }
+            _ => json!({}),
+        };
+        (200, response.to_string())
+    })
+    .await;
+    let expected = [Some(Rejected), None, Some(Unavailable), Some(Unknown), Some(Unknown)];
+    assert_eq!(kinds(&sqs(port).send(&batch(QUEUE, 5)).await), expected);
+    assert_eq!(kinds(&sns(port).send(&batch(TOPIC, 5)).await), expected);
+    assert_eq!(kinds(&eventbridge(port).send(&batch("shop", 5)).await), expected);
+    // Results that cannot be matched to their entries acknowledge nothing.
+    assert_eq!(kinds(&eventbridge(port).send(&batch("shop", 2)).await), [Some(Unknown); 2]);
+}
+
+/// K5.
+#[tokio::test]
+async fn a_request_refused_for_one_entry_is_sent_singly() {
+    let port = serve(|_, body| match body.contains("spoiled") {
+        true => json_error(400, "InvalidMessageContents"),
+        false => (200, json!({ "Successful": [{ "Id": "0", "MessageId": "m", "MD5OfMessageBody": "x" }] }).to_string()),
+    })
+    .await;
+    let batch = ["good", "spoiled", "fine"].map(|body| event_of(body, QUEUE, body.as_bytes()));
+    assert_eq!(kinds(&sqs(port).send(&batch).await), [None, Some(Rejected), None]);
+}
+
+/// As in AWS, `PutEvents` succeeds whether or not the bus exists.
+#[tokio::test]
+async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
+    let deleted = Arc::new(AtomicBool::new(false));
+    let is_deleted = deleted.clone();
+    let port = serve(move |operation, body| match operation {
+        "DescribeEventBus" if body.parse::<Value>().unwrap()["Name"] != "shop" || is_deleted.load(SeqCst) => {
+            json_error(400, "ResourceNotFoundException")
+        }
+        "PutEvents" => (200, json!({ "FailedEntryCount": 0, "Entries": [{ "EventId": "e" }] }).to_string()),
+        _ => (200, "{}".into()),
+    })
+    .await;
+    let sink = eventbridge(port);
+    assert_error(&send_one(&sink, "typo").await, Failed, "\"typo\"");
+    assert!(complaints(&sink, "typo").await[0].contains("ResourceNotFound"));
+    assert!(complaints(&sink, "shop").await[0].contains("has no rule"));
+    send_one(&sink, "shop").await.unwrap();
+    deleted.store(true, SeqCst);
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(5)).await;
+    tokio::time::resume();
+    assert_error(&send_one(&sink, "shop").await, Failed, "\"shop\"");
+}
+
+#[tokio::test]
+async fn a_topic_without_a_confirmed_subscription_fails_the_check() {
+    let port = serve(|operation, _| {
+        let pending =
+            "<Subscriptions><member><SubscriptionArn>PendingConfirmation</SubscriptionArn></member></Subscriptions>";
+        (200, format!("<{operation}Response><{operation}Result>{pending}</{operation}Result></{operation}Response>"))
+    })
+    .await;
+    assert!(complaints(&sns(port), TOPIC).await[0].contains("no confirmed subscription"));
+}

@@ -1,0 +1,157 @@
+//! Messages, assertions and a suite harness that the tests of all brokers share.
+
+use postbox_engine::{DynSink, Event, EventParts, Headers, Message, SendError, SendErrorKind, Sink};
+use postbox_sinks::connector::{Connector, Destinations};
+use postbox_testkit::brokers::Target;
+use postbox_testkit::services::{Certificates, Mode, TcpProxy};
+use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use uuid::Uuid;
+
+pub(crate) type Outcome = Result<(), SendError>;
+
+/// A message of a new aggregate, with a body of this size.
+pub(crate) fn message(to: &str, bytes: usize) -> Message {
+    event_of(&Uuid::now_v7().to_string(), to, &vec![b'x'; bytes])
+}
+
+pub(crate) fn event_of(aggregate_id: &str, to: &str, payload: &[u8]) -> Message {
+    let event = Event::new(&EventParts {
+        event_id: Uuid::now_v7().into_bytes(),
+        aggregate_type: "order",
+        aggregate_id,
+        event_type: "order.placed",
+        content_type: "text/plain",
+        payload: Some(payload),
+        ..EventParts::default()
+    });
+    Message { event, destination: to.into(), headers: Headers::default(), body: None }
+}
+
+pub(crate) fn kinds(outcomes: &[Outcome]) -> Vec<Option<SendErrorKind>> {
+    outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind)).collect()
+}
+
+pub(crate) async fn send_one(sink: &impl Sink, to: &str) -> Outcome {
+    sink.send(&[message(to, 1)]).await.remove(0)
+}
+
+/// Asserts the error's kind and a part of its text, and that it has a hint and no test server's password.
+#[track_caller]
+pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
+    use postbox_testkit::brokers::{nats, rabbitmq, redis};
+    let error = outcome.as_ref().unwrap_err();
+    assert!(error.kind == kind && error.message.contains(text) && error.message.contains("; hint: "), "{error:?}");
+    assert!([nats::PASSWORD, rabbitmq::PASSWORD, redis::PASSWORD].iter().all(|secret| !error.message.contains(secret)));
+}
+
+/// The failed lines of `postbox check` for a stream with this topic.
+pub(crate) async fn complaints(sink: &dyn Connector, name: &str) -> Vec<String> {
+    let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
+    lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
+}
+
+pub(crate) async fn arrived(target: &impl Target) -> BTreeSet<[u8; 16]> {
+    target.received().await.unwrap().iter().map(|received| received.event_id).collect()
+}
+
+pub(crate) fn accepted(batch: &[Message], outcomes: &[Outcome]) -> BTreeSet<[u8; 16]> {
+    batch.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok()).map(|(m, _)| m.event.event_id()).collect()
+}
+
+/// The options that trust the test servers, and those that identify the client to them.
+pub(crate) fn tls_options() -> (String, String) {
+    let Certificates { ca, certificate, key } = Certificates::shared().unwrap();
+    (format!("ca_file = {ca:?}\n"), format!("certificate_file = {certificate:?}\nkey_file = {key:?}\n"))
+}
+
+/// Sends one event twice and then its dead letter, which has a replay number. The destination must drop only the second.
+pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) {
+    let first = message(&target.topic(), 1);
+    let replay = Message { event: first.event.letter(), ..first.clone() };
+    for (message, total) in [(first.clone(), 1), (first, 1), (replay, 2)] {
+        assert_eq!(sink.send(&[message]).await, [Ok(())]);
+        assert_eq!(target.received().await.unwrap().len(), total);
+    }
+}
+
+/// The sink must use a new connection after a send on a half-open one was abandoned.
+pub(crate) async fn assert_replaces_half_open(sink: &impl Sink, proxy: &TcpProxy, to: &str) {
+    send_one(sink, to).await.unwrap();
+    proxy.hang();
+    tokio::time::timeout(Duration::from_millis(50), send_one(sink, to)).await.unwrap_err();
+    send_one(sink, to).await.unwrap();
+    assert_eq!(proxy.accepted(), 2);
+}
+
+/// Runs the sink suite on the destinations that a function creates.
+pub(crate) struct Suite<F>(pub(crate) fn() -> F);
+
+impl<F: Future<Output = Proxied> + Send> Harness for Suite<F> {
+    type Destination = Proxied;
+
+    async fn destination(&self) -> Proxied {
+        Box::pin(self.0()).await
+    }
+}
+
+/// A destination behind a proxy that simulates its outages.
+pub(crate) struct Proxied {
+    target: Box<dyn Target>,
+    proxy: TcpProxy,
+    /// Builds a sink for a port.
+    build: Box<dyn Fn(u16) -> Box<dyn Connector> + Send + Sync>,
+    pub(crate) nature: Nature,
+}
+
+impl Proxied {
+    pub(crate) fn new<S: Connector>(
+        target: impl Target + 'static,
+        port: u16,
+        body_bytes_max: Option<usize>,
+        build: impl Fn(u16) -> S + Send + Sync + 'static,
+    ) -> Proxied {
+        let missing = Some("missing".into());
+        Proxied {
+            target: Box::new(target),
+            proxy: TcpProxy::start(port).unwrap(),
+            build: Box::new(move |port| Box::new(build(port))),
+            nature: Nature { body_bytes_max, tombstone: None, any_header: false, keyed: true, outage: true, missing },
+        }
+    }
+}
+
+impl Destination for Proxied {
+    type Sink = Box<dyn DynSink>;
+
+    fn nature(&self) -> Nature {
+        self.nature.clone()
+    }
+
+    fn name(&self) -> String {
+        self.target.topic()
+    }
+
+    async fn sink(&self) -> Box<dyn DynSink> {
+        (self.build)(self.proxy.port())
+    }
+
+    async fn received(&self, at_least: usize) -> Vec<Received> {
+        let all = self.target.received().await.unwrap();
+        assert!(all.len() >= at_least, "an acknowledged message is not at the destination");
+        all
+    }
+
+    async fn down(&self) {
+        self.proxy.set(Mode::Refuse);
+    }
+
+    async fn up(&self) {
+        self.proxy.set(Mode::Pass);
+    }
+
+    async fn complaints(&self, _: &Box<dyn DynSink>, name: &str) -> Option<Vec<String>> {
+        Some(complaints(&*(self.build)(self.proxy.port()), name).await)
+    }
+}

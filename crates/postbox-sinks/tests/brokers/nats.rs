@@ -1,0 +1,179 @@
+//! The NATS sink against a real server: the sink suite, and JetStream's own failures.
+
+use crate::common::*;
+use async_nats::ConnectOptions;
+use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy};
+use futures_util::StreamExt;
+use postbox_engine::SendErrorKind::{Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
+use postbox_engine::Sink;
+use postbox_sinks::nats::{NatsConfig, NatsSink};
+use postbox_testkit::brokers::Target;
+use postbox_testkit::brokers::nats::{Nats, PASSWORD, PAYLOAD_BYTES_MAX, Stream, url};
+use postbox_testkit::run_rule;
+use postbox_testkit::services::{Certificates, Mode, Side, TcpProxy, free_port};
+
+postbox_testkit::sink_suite!(Suite(|| async {
+    Proxied::new(stream(Config::default()).await, port(), Some(PAYLOAD_BYTES_MAX), |port| sink(&url(port), ""))
+}));
+
+fn port() -> u16 {
+    Nats::shared().unwrap().port
+}
+
+async fn stream(config: Config) -> Stream {
+    Box::pin(Stream::shared(config)).await.unwrap()
+}
+
+fn config(url: &str, options: &str) -> NatsConfig {
+    toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()
+}
+
+fn sink(url: &str, options: &str) -> NatsSink {
+    NatsSink::new(&config(url, options)).unwrap()
+}
+
+/// K7.
+#[test]
+fn jetstream_drops_a_duplicate_but_not_a_replay() {
+    run_rule(async { assert_deduplicates(&sink(&url(port()), ""), &stream(Config::default()).await).await });
+}
+
+/// K5, K7.
+#[test]
+fn a_full_stream_holds_only_its_own_events() {
+    run_rule(async {
+        let full = stream(Config { max_messages: 1, discard: DiscardPolicy::New, ..Config::default() }).await;
+        let small = stream(Config { max_message_size: 1000, ..Config::default() }).await;
+        let sink = sink(&url(port()), "");
+        let batch =
+            [(&full, 1), (&full, 1), (&small, 1001), (&small, 1)].map(|(to, bytes)| message(&to.topic(), bytes));
+        let outcomes = sink.send(&batch).await;
+        assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(Rejected), None]);
+        assert_eq!(&arrived(&full).await | &arrived(&small).await, accepted(&batch, &outcomes));
+        // The refused message must not count as a duplicate of itself.
+        full.stream.purge().await.unwrap();
+        assert_eq!(sink.send(&batch[1..2]).await, [Ok(())]);
+        assert_eq!(arrived(&full).await, [batch[1].event.event_id()].into());
+    });
+}
+
+/// K7.
+#[test]
+fn a_plain_subscriber_is_not_a_stream() {
+    run_rule(async {
+        let (stream, sink) = (stream(Config::default()).await, sink(&url(port()), ""));
+        let _silent = stream.client.subscribe("silent").await.unwrap();
+        let mut service = stream.client.subscribe("service").await.unwrap();
+        stream.received().await.unwrap(); // a round trip, after which the server knows the subscriptions
+        assert_error(&send_one(&sink, "silent").await, Failed, "no stream stores");
+        let reply = async {
+            let request = service.next().await.unwrap();
+            stream.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
+        };
+        let (outcome, ()) = tokio::join!(send_one(&sink, "service"), reply);
+        assert!(matches!(kinds(&[outcome])[0], Some(PlaceUnavailable | Failed)));
+    });
+}
+
+/// K10.
+#[test]
+fn headers_and_subjects_cannot_steer_the_server() {
+    run_rule(async {
+        let stream = stream(Config { allow_rollup: true, ..Config::default() }).await;
+        let headers = [("Nats-Rollup", "all"), ("Nats-Msg-Id", "same"), ("note", "Nats-Rollup: all"), ("pad", " x ")];
+        let mut batch = vec![message(&stream.topic(), 1), message(&stream.topic(), 1)];
+        batch.iter_mut().for_each(|m| headers.iter().for_each(|(name, value)| m.headers.push(name, value.as_bytes())));
+        let purge = format!("$JS.API.STREAM.PURGE.{}", stream.stream.cached_info().config.name);
+        batch.extend([&purge, "a b", "a.*", "a..b", "", "a\r\nPING", &"a".repeat(5000)].map(|to| message(to, 1)));
+        let outcomes = sink(&url(port()), "").send(&batch).await;
+        assert_eq!(kinds(&outcomes), [[None; 2].as_slice(), &[Some(Rejected); 7]].concat());
+        let received = stream.received().await.unwrap();
+        assert_eq!(received.len(), 2);
+        assert!(headers.iter().all(|(name, value)| received[1].headers.contains(&((*name).into(), (*value).into()))));
+    });
+}
+
+#[test]
+fn wrong_credentials_and_permissions_cost_no_attempt() {
+    run_rule(async {
+        let (stream, url) = (stream(Config::default()).await, url(port()));
+        assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "credentials");
+        assert_error(&send_one(&sink(&url.replace("relay", "deaf"), ""), "a").await, Unavailable, "_INBOX");
+        let limited = sink(&url.replace("relay", "limited"), "");
+        assert_eq!(complaints(&limited, &stream.topic()).await, [""; 0]);
+        let outcomes = limited.send(&["forbidden", &stream.topic(), "allowed.missing"].map(|to| message(to, 1))).await;
+        assert_error(&outcomes[0], PlaceUnavailable, "may not publish to \"forbidden\"");
+        assert_eq!(kinds(&outcomes[1..]), [None, Some(PlaceUnavailable)]);
+    });
+}
+
+#[test]
+fn a_token_and_a_list_of_servers_work() {
+    run_rule(async {
+        let server = Nats::start("authorization { token: s3cret }").unwrap();
+        let (down, up) = (free_port().unwrap(), server.port);
+        sink(&format!("nats://s3cret@127.0.0.1:{down}, 127.0.0.1:{up}"), "").check().await.unwrap();
+        sink(&format!("127.0.0.1:{up}"), "token = 's3cret'").check().await.unwrap();
+        assert_error(&sink(&format!("127.0.0.1:{up}"), "").check().await, Unavailable, "credentials");
+        // A server without TLS must not be used when the URL asks for it.
+        let downgraded = sink(&format!("tls://s3cret@127.0.0.1:{up}"), &tls_options().0).check().await;
+        assert_error(&downgraded, Unavailable, "TLS");
+    });
+}
+
+#[test]
+fn a_credentials_file_works_over_mutual_tls() {
+    run_rule(async {
+        let (server, credentials) = Nats::start_secured().unwrap();
+        let Certificates { ca, certificate, key } = Certificates::shared().unwrap();
+        let options = ConnectOptions::with_credentials(&credentials).unwrap();
+        let options = options.add_root_certificates(ca).add_client_certificate(certificate, key);
+        let stream = Box::pin(Stream::create(server.port, options, Config::default())).await.unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, credentials).unwrap();
+        let ((ca, client), login) = (tls_options(), format!("credentials_file = {:?}\n", file.path()));
+        let with = |options: [&str; 3]| sink(&format!("tls://127.0.0.1:{}", server.port), &options.concat());
+        send_one(&with([&ca, &client, &login]), &stream.topic()).await.unwrap();
+        for lacking in [["", &client, &login], [&ca, "", &login], [&ca, &client, ""]] {
+            assert_error(&send_one(&with(lacking), &stream.topic()).await, Unavailable, "cannot connect");
+        }
+        assert_eq!(arrived(&stream).await.len(), 1);
+    });
+}
+
+/// K3.
+#[test]
+fn a_broken_connection_is_replaced() {
+    run_rule(async {
+        let (stream, proxy) = (stream(Config::default()).await, TcpProxy::start(port()).unwrap());
+        let (sink, batch) = (sink(&url(proxy.port()), ""), [message(&stream.topic(), 1)]);
+        assert_replaces_half_open(&sink, &proxy, &stream.topic()).await;
+        proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
+        assert_error(&sink.send(&batch).await[0], Unknown, "lost");
+        assert_eq!(sink.send(&batch).await, [Ok(())]);
+        assert_eq!(stream.received().await.unwrap().len(), 3);
+    });
+}
+
+#[test]
+fn a_stream_that_drops_everything_fails_the_check() {
+    run_rule(async {
+        let stream = stream(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
+        assert!(complaints(&sink(&url(port()), ""), &stream.topic()).await[0].contains("no consumer"));
+    });
+}
+
+#[test]
+fn invalid_options_are_explained_without_the_password() {
+    for (url, options, expected) in [
+        (url(1).replace("nats:", "http:"), "", "`url` is invalid"),
+        (format!("nats://relay:{PASSWORD}@host"), "", "`url` is invalid"),
+        (url(1), "token = 't'", "several logins"),
+        ("host".into(), "password = 'p'", "no user"),
+        ("host".into(), "credentials_file = 'absent.creds'", "absent.creds"),
+    ] {
+        let config = config(&url, options);
+        let error = NatsSink::new(&config).err().unwrap().to_string();
+        assert!(error.contains(expected) && !format!("{error} {config:?}").contains("%word"), "{error}");
+    }
+}

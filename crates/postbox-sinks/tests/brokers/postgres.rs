@@ -1,0 +1,155 @@
+//! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that are not fit for it.
+
+use crate::common::*;
+use postbox_engine::SendErrorKind::{Behind, Failed, Rejected, Unavailable, Unknown};
+use postbox_engine::Sink;
+use postbox_sinks::postgres::{PostgresConfig, PostgresSink};
+use postbox_testkit::brokers::Target;
+use postbox_testkit::brokers::postgres::{Table, server};
+use postbox_testkit::run_rule;
+use postbox_testkit::services::{Certificates, Mode, PgBouncer, PgVersion, Postgres, Side, TcpProxy};
+use std::os::unix::fs::PermissionsExt;
+
+postbox_testkit::sink_suite!(Suite(|| async {
+    let table = Table::shared().await.unwrap();
+    let url = table.url.clone();
+    let mut proxied = Proxied::new(table, port(), None, move |port| sink(&through(&url, port), ""));
+    proxied.nature.missing = None;
+    proxied
+}));
+
+fn port() -> u16 {
+    server().unwrap().port()
+}
+
+fn through(url: &str, proxy: u16) -> String {
+    url.replace(&format!(":{}/", port()), &format!(":{proxy}/"))
+}
+
+fn sink(url: &str, options: &str) -> PostgresSink {
+    PostgresSink::new(&toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()).unwrap()
+}
+
+async fn table_with(sql: &str) -> Table {
+    let table = Table::shared().await.unwrap();
+    table.client.batch_execute(sql).await.unwrap();
+    table
+}
+
+/// K3.
+#[test]
+fn a_row_is_stored_once_even_if_its_reply_is_lost() {
+    run_rule(async {
+        let (table, proxy) = (table_with("").await, TcpProxy::start(port()).unwrap());
+        let (sink, batch) = (sink(&through(&table.url, proxy.port()), ""), [event_of("42", "orders", b"\0")]);
+        assert_deduplicates(&sink, &table).await;
+        assert_replaces_half_open(&sink, &proxy, "order").await;
+        proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
+        assert_error(&sink.send(&batch).await[0], Unknown, "did not reply");
+        assert_eq!(sink.send(&batch).await, [Ok(())]);
+        let sql = "SELECT concat_ws(' ', event_id, replay, aggregate_type, aggregate_id, event_type, payload) \
+                   FROM received_events WHERE topic = 'orders'";
+        let row: String = table.client.query_one(sql, &[]).await.unwrap().get(0);
+        assert_eq!(row, format!("{} 0 order 42 order.placed \\x00", batch[0].id_text()));
+    });
+}
+
+/// K5, O4.
+#[test]
+fn a_refused_row_holds_only_the_rest_of_its_aggregate() {
+    run_rule(async {
+        let table = table_with("ALTER TABLE received_events ADD CHECK (payload <> 'bad'), ADD UNIQUE (payload)").await;
+        let rows = [("a", "1"), ("b", "2"), ("a", "bad"), ("c\0", "3"), ("b", "4"), ("a", "5"), ("d", "1"), ("e", "6")];
+        let mut batch = rows.map(|(key, payload)| event_of(key, "order", payload.as_bytes())).to_vec();
+        batch.extend([
+            event_of("e", &"t".repeat(3000), b"7"),
+            event_of("e", "order", b"8"),
+            event_of("b", "order", b"9"),
+        ]);
+        let outcomes = sink(&table.url, "").send(&batch).await;
+        let (failed, dead, behind) = (Some(Failed), Some(Rejected), Some(Behind));
+        assert_eq!(kinds(&outcomes), [None, None, failed, dead, None, behind, failed, None, dead, behind, None]);
+        assert_error(&outcomes[2], Failed, "received_events_payload_check");
+        let bodies = table.received().await.unwrap().into_iter().flat_map(|received| received.body.unwrap());
+        assert_eq!(Vec::from_iter(bodies), b"12469");
+    });
+}
+
+#[test]
+fn an_unfit_table_is_an_outage_and_fails_the_check() {
+    run_rule(async {
+        for (change, problem) in [
+            ("DROP TABLE received_events", "does not exist"),
+            ("ALTER TABLE received_events DROP CONSTRAINT received_events_event_id_replay_topic_key", "no unique"),
+            ("ALTER TABLE received_events ALTER payload TYPE text", "not bytea"),
+            ("ALTER TABLE received_events SET UNLOGGED", "unlogged"),
+        ] {
+            let sink = sink(&table_with(change).await.url, "");
+            assert_error(&send_one(&sink, "order").await, Unavailable, problem);
+            assert!(complaints(&sink, "order").await[0].contains(problem));
+        }
+    });
+}
+
+#[test]
+fn the_documented_privileges_suffice_and_names_stay_names() {
+    run_rule(async {
+        let table = table_with(
+            "CREATE ROLE inserter LOGIN; CREATE SCHEMA \"My-App\"; GRANT USAGE ON SCHEMA \"My-App\" TO inserter;
+             ALTER TABLE received_events RENAME TO \"it's; --\"; ALTER TABLE \"it's; --\" SET SCHEMA \"My-App\"",
+        )
+        .await;
+        let sink = sink(&table.url.replace("postgres@", "inserter@"), "table = \"My-App.it's; --\"");
+        assert_error(&send_one(&sink, "order").await, Unavailable, "grant INSERT");
+        table.client.batch_execute("GRANT INSERT, SELECT ON \"My-App\".\"it's; --\" TO inserter").await.unwrap();
+        send_one(&sink, "order").await.unwrap();
+    });
+    for name in ["", "a.b.c", "a\"b", &"n".repeat(64)] {
+        let config: PostgresConfig =
+            toml::from_str(&format!("url = 'postgres://localhost/'\ntable = '{name}'")).unwrap();
+        assert!(PostgresSink::new(&config).err().unwrap().to_string().contains("not a table name"));
+    }
+}
+
+#[test]
+fn commits_are_synchronous_through_a_pooler_without_affecting_others() {
+    run_rule(async {
+        let table = table_with(
+            "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET synchronous_commit = off', current_database()); END $$;
+             ALTER TABLE received_events ADD setting text DEFAULT current_setting('synchronous_commit')",
+        )
+        .await;
+        let (pooler, database) =
+            (PgBouncer::start(port(), "transaction").unwrap(), table.url.rsplit('/').next().unwrap());
+        send_one(&sink(&pooler.url(database), ""), "order").await.unwrap();
+        let sql = "SELECT setting || ' ' || current_setting('synchronous_commit') FROM received_events";
+        assert_eq!(pooler.execute(database, sql).unwrap(), [[Some("on off".to_owned())]]);
+    });
+}
+
+#[test]
+fn tls_and_the_password_are_verified() {
+    run_rule(async {
+        let mut server = Postgres::start(PgVersion::V15).unwrap();
+        let table = Table::create(server.admin_url()).await.unwrap();
+        table.client.batch_execute("ALTER ROLE postgres PASSWORD 'p@ss'").await.unwrap();
+        table.client.batch_execute("ALTER SYSTEM SET ssl = on").await.unwrap();
+        let (Certificates { ca, certificate, key }, data) =
+            (Certificates::shared().unwrap(), server.folder().join("data"));
+        let owner = std::fs::metadata(&data).unwrap();
+        for (from, to) in [(certificate, data.join("server.crt")), (key, data.join("server.key"))] {
+            use std::os::unix::fs::MetadataExt;
+            std::fs::copy(from, &to).unwrap();
+            std::fs::set_permissions(&to, PermissionsExt::from_mode(0o600)).unwrap();
+            std::os::unix::fs::chown(&to, Some(owner.uid()), Some(owner.gid())).unwrap();
+        }
+        let rules = "hostssl all all 127.0.0.1/32 scram-sha-256\nhostnossl all all 127.0.0.1/32 trust\n";
+        std::fs::write(data.join("pg_hba.conf"), rules).unwrap();
+        server.restart().unwrap();
+        let untrusted = format!("{}?sslmode=verify-full", table.url);
+        let trusted = format!("{untrusted}&sslrootcert={}", ca.display());
+        send_one(&sink(&trusted, "password = 'p@ss'"), "order").await.unwrap();
+        assert_error(&send_one(&sink(&trusted, "password = 'wrong'"), "order").await, Unavailable, "password");
+        assert_error(&send_one(&sink(&untrusted, "password = 'p@ss'"), "order").await, Unavailable, "certificate");
+    });
+}

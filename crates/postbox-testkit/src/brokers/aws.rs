@@ -1,0 +1,228 @@
+//! An SQS queue, an SNS topic or an EventBridge bus on an emulator. A topic and a bus are read through a queue.
+
+use super::emulators::Emulator;
+use super::target::{Target, bare_headers, decode, in_flight};
+use crate::sink_suite::Received;
+use anyhow::{Context, Result, ensure};
+use aws_sdk_eventbridge::types::{PutEventsRequestEntry, Target as RuleTarget};
+use aws_sdk_sns::types::PublishBatchRequestEntry;
+use aws_sdk_sqs::config::{BehaviorVersion, Credentials, Region};
+use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, QueueAttributeName, SendMessageBatchRequestEntry};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+pub const REGION: &str = "eu-central-1";
+
+/// Credentials that are valid nowhere.
+pub fn credentials() -> Credentials {
+    Credentials::new("dummy", "dummy", None, None, "test")
+}
+
+/// Gives a process the same credentials, and keeps its SDK from looking for others.
+pub fn environment() -> Vec<(&'static str, String)> {
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", "dummy"),
+        ("AWS_SECRET_ACCESS_KEY", "dummy"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+        ("AWS_CONFIG_FILE", "/dev/null"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
+    ];
+    variables.map(|(name, value)| (name, value.into())).into()
+}
+
+/// The keys of an AWS sink's table, for an emulator or proxy on this port.
+pub fn options(port: u16) -> String {
+    format!("region = {REGION:?}\nendpoint = \"http://127.0.0.1:{port}\"\n")
+}
+
+macro_rules! client {
+    ($sdk:ident, $port:expr) => {
+        $sdk::Client::from_conf(
+            $sdk::Config::builder()
+                .behavior_version(BehaviorVersion::latest())
+                .region(Region::new(REGION))
+                .credentials_provider(credentials())
+                .endpoint_url(format!("http://127.0.0.1:{}", $port))
+                .http_client(aws_smithy_http_client::Builder::new().build_http())
+                .build(),
+        )
+    };
+}
+
+enum Entrance {
+    Queue,
+    Topic { client: aws_sdk_sns::Client, arn: String },
+    Bus(aws_sdk_eventbridge::Client),
+}
+
+pub struct AwsTarget {
+    pub port: u16,
+    pub sqs: aws_sdk_sqs::Client,
+    /// The URL of the queue in which messages end up.
+    pub queue_url: String,
+    /// The ARN of the queue, topic or bus that the sink sends to.
+    pub arn: String,
+    name: String,
+    entrance: Entrance,
+    received: tokio::sync::Mutex<Vec<Received>>,
+}
+
+impl AwsTarget {
+    async fn queue_on(emulator: fn() -> Result<&'static Emulator>, fifo: bool) -> Result<AwsTarget> {
+        let port = tokio::task::spawn_blocking(emulator).await??.port;
+        let (sqs, name) =
+            (client!(aws_sdk_sqs, port), format!("e-{}{}", Uuid::now_v7(), if fifo { ".fifo" } else { "" }));
+        let attributes = fifo.then(|| [(QueueAttributeName::FifoQueue, "true".into())].into());
+        let created = sqs.create_queue().queue_name(&name).set_attributes(attributes).send().await?;
+        let queue_url = created.queue_url.context("no queue URL")?;
+        let described = sqs.get_queue_attributes().queue_url(&queue_url).attribute_names(QueueAttributeName::QueueArn);
+        let arn = described.send().await?.attributes.and_then(|mut all| all.remove(&QueueAttributeName::QueueArn));
+        let (arn, entrance) = (arn.context("no queue ARN")?, Entrance::Queue);
+        Ok(AwsTarget { port, sqs, queue_url, arn, name, entrance, received: Default::default() })
+    }
+
+    pub async fn queue(fifo: bool) -> Result<AwsTarget> {
+        AwsTarget::queue_on(Emulator::elasticmq, fifo).await
+    }
+
+    /// A topic with one raw subscription.
+    pub async fn topic(fifo: bool) -> Result<AwsTarget> {
+        let queue = AwsTarget::queue_on(Emulator::moto, fifo).await?;
+        let client = client!(aws_sdk_sns, queue.port);
+        let attributes = fifo.then(|| [("FifoTopic".into(), "true".into())].into());
+        let created = client.create_topic().name(&queue.name).set_attributes(attributes).send().await?;
+        let arn = created.topic_arn.context("no topic ARN")?;
+        let subscription = client.subscribe().topic_arn(&arn).protocol("sqs").endpoint(&queue.arn);
+        subscription.attributes("RawMessageDelivery", "true").send().await?;
+        Ok(AwsTarget { arn: arn.clone(), entrance: Entrance::Topic { client, arn }, ..queue })
+    }
+
+    /// A bus with one rule that matches `pattern`.
+    pub async fn bus(pattern: Value) -> Result<AwsTarget> {
+        let queue = AwsTarget::queue_on(Emulator::moto, false).await?;
+        let (client, name) = (client!(aws_sdk_eventbridge, queue.port), &queue.name);
+        let arn = client.create_event_bus().name(name).send().await?.event_bus_arn.context("no bus ARN")?;
+        client.put_rule().event_bus_name(name).name("all").event_pattern(pattern.to_string()).send().await?;
+        let target = RuleTarget::builder().id("queue").arn(&queue.arn).build()?;
+        client.put_targets().event_bus_name(name).rule("all").targets(target).send().await?;
+        Ok(AwsTarget { arn, entrance: Entrance::Bus(client), ..queue })
+    }
+
+    /// Takes up to ten messages from the queue.
+    pub async fn take(&self) -> Result<Vec<aws_sdk_sqs::types::Message>> {
+        let request = self.sqs.receive_message().queue_url(&self.queue_url).max_number_of_messages(10);
+        let request = request.message_attribute_names("All").message_system_attribute_names("All".into());
+        let messages = request.visibility_timeout(600).send().await?.messages.unwrap_or_default();
+        let mut delete = self.sqs.delete_message_batch().queue_url(&self.queue_url);
+        for (n, message) in messages.iter().enumerate() {
+            let entry = DeleteMessageBatchRequestEntry::builder().id(n.to_string());
+            delete = delete.entries(entry.set_receipt_handle(message.receipt_handle.clone()).build()?);
+        }
+        ensure!(messages.is_empty() || delete.send().await?.failed.is_empty(), "cannot delete a message");
+        Ok(messages)
+    }
+
+    fn decode(&self, message: aws_sdk_sqs::types::Message) -> Result<Received> {
+        let body = message.body.context("no body")?;
+        if let Entrance::Bus(_) = self.entrance {
+            let detail = &mut serde_json::from_str::<Value>(&body)?["detail"];
+            let headers = serde_json::from_value(detail["headers"].take())?;
+            return decode(headers, detail["body"].as_str().context("no body")?.as_bytes());
+        }
+        let attributes = message.message_attributes.unwrap_or_default();
+        ensure!(attributes.len() <= 10, "AWS would have dropped a message with {} attributes", attributes.len());
+        let headers = attributes.into_iter().map(|(name, value)| (name, value.string_value.unwrap_or_default()));
+        decode(headers.collect(), body.as_bytes())
+    }
+
+    /// Sends one request, and returns the number of entries that failed.
+    async fn put_bare(&self, numbers: std::ops::Range<usize>, body: &str) -> Result<usize> {
+        macro_rules! entries {
+            ($sdk:ident, $entry:ty, $body:ident) => {
+                numbers
+                    .map(|n| {
+                        let entry = <$entry>::builder().id(n.to_string()).$body(body);
+                        let mut entry =
+                            entry.message_group_id((n % 1000).to_string()).message_deduplication_id(n.to_string());
+                        for (name, value) in bare_headers(n) {
+                            let value =
+                                $sdk::types::MessageAttributeValue::builder().data_type("String").string_value(value);
+                            entry = entry.message_attributes(name, value.build()?);
+                        }
+                        entry.build()
+                    })
+                    .collect::<Result<Vec<_>, _>>()?
+            };
+        }
+        Ok(match &self.entrance {
+            Entrance::Queue => {
+                let entries = entries!(aws_sdk_sqs, SendMessageBatchRequestEntry, message_body);
+                self.sqs
+                    .send_message_batch()
+                    .queue_url(&self.queue_url)
+                    .set_entries(Some(entries))
+                    .send()
+                    .await?
+                    .failed
+                    .len()
+            }
+            Entrance::Topic { client, arn } => {
+                let entries = entries!(aws_sdk_sns, PublishBatchRequestEntry, message);
+                let request = client.publish_batch().topic_arn(arn).set_publish_batch_request_entries(Some(entries));
+                request.send().await?.failed().len()
+            }
+            Entrance::Bus(client) => {
+                let data: Value = serde_json::from_str(body)?;
+                let entries = numbers.map(|n| {
+                    let detail = json!({ "headers": BTreeMap::from(bare_headers(n)), "body": body, "data": data });
+                    let entry = PutEventsRequestEntry::builder().event_bus_name(&self.name).source("postbox");
+                    entry.detail_type("order.changed").detail(detail.to_string()).build()
+                });
+                client.put_events().set_entries(Some(entries.collect())).send().await?.failed_entry_count as usize
+            }
+        })
+    }
+}
+
+#[async_trait::async_trait]
+impl Target for AwsTarget {
+    fn topic(&self) -> String {
+        self.name.clone()
+    }
+
+    fn options(&self) -> String {
+        options(self.port)
+    }
+
+    fn environment(&self) -> Vec<(&'static str, String)> {
+        environment()
+    }
+
+    fn keeps_order(&self) -> bool {
+        self.name.ends_with(".fifo")
+    }
+
+    async fn received(&self) -> Result<Vec<Received>> {
+        let mut all = self.received.lock().await;
+        loop {
+            let messages = self.take().await?;
+            if messages.is_empty() {
+                return Ok(all.clone());
+            }
+            for message in messages {
+                all.push(self.decode(message)?);
+            }
+        }
+    }
+
+    /// A queue or topic must be FIFO.
+    async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
+        let body = std::str::from_utf8(body)?;
+        in_flight(32, (0..count).step_by(10), |first| async move {
+            ensure!(self.put_bare(first..count.min(first + 10), body).await? == 0, "the emulator refused a message");
+            Ok(())
+        })
+        .await
+    }
+}

@@ -1,0 +1,73 @@
+//! Emulators of AWS on loopback: ElasticMQ with strict limits for SQS, and moto for SNS and EventBridge.
+
+use crate::services::supervisor::Supervisor;
+use crate::services::{Certificates, cache, free_port};
+use anyhow::{Result, anyhow};
+use std::process::Command;
+use std::sync::LazyLock;
+
+const ELASTICMQ_POM: &str = include_str!("../../resources/elasticmq.pom.xml");
+/// moto's `server` extra would install the dependencies of all its services.
+const MOTO_PACKAGES: [&str; 3] = ["moto[events]==5.2.5", "flask", "flask-cors"];
+
+/// A running emulator. Dropping it kills it and removes its folder.
+pub struct Emulator {
+    _server: Supervisor,
+    pub port: u16,
+}
+
+impl Emulator {
+    /// The ElasticMQ server that the process shares.
+    pub fn elasticmq() -> Result<&'static Emulator> {
+        static SHARED: LazyLock<Result<Emulator>> = LazyLock::new(start_elasticmq);
+        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    /// The moto server that the process shares.
+    pub fn moto() -> Result<&'static Emulator> {
+        static SHARED: LazyLock<Result<Emulator>> = LazyLock::new(|| start_moto(None));
+        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    /// Starts a separate moto server that speaks HTTPS.
+    pub fn moto_with_tls() -> Result<Emulator> {
+        start_moto(Some(Certificates::shared()?))
+    }
+}
+
+fn start_elasticmq() -> Result<Emulator> {
+    let jars = cache::once("elasticmq-1.7.1", |folder| cache::maven(ELASTICMQ_POM, "copy-dependencies", folder))?;
+    let (port, classes) = (free_port()?, format!("{}/*", jars.display()));
+    let java = "java -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
+                -Dlogback.configurationFile={folder}/logback.xml -cp";
+    let command = Vec::from_iter(java.split(' ').chain([&*classes, "org.elasticmq.server.Main"]));
+    let mut server = Supervisor::in_folder("ElasticMQ", &command, Vec::new())?;
+    let config = format!(
+        "include classpath(\"application.conf\")\n\
+         rest-sqs {{ enabled = true, bind-hostname = \"127.0.0.1\", bind-port = {port}, sqs-limits = strict }}\n\
+         node-address {{ protocol = http, host = \"127.0.0.1\", port = {port}, context-path = \"\" }}\n\
+         rest-stats {{ enabled = false }}\n"
+    );
+    std::fs::write(server.folder().join("server.conf"), config)?;
+    std::fs::write(server.folder().join("logback.xml"), "<configuration><root level=\"OFF\"/></configuration>")?;
+    server.start_on(port)?;
+    Ok(Emulator { _server: server, port })
+}
+
+fn start_moto(tls: Option<Certificates>) -> Result<Emulator> {
+    let home = cache::once("moto-5.2.5", |folder| {
+        cache::run(Command::new("python3").args(["-m", "venv"]).arg(folder), "run `apt-get install python3-venv`")?;
+        let mut pip = Command::new(folder.join("bin/python"));
+        cache::run(pip.args(["-m", "pip", "install", "-q", "--no-compile"]).args(MOTO_PACKAGES), "check pip's index")
+    })?;
+    let port = free_port()?;
+    let mut command = vec![home.join("bin/python").display().to_string()];
+    command.extend(format!("-m moto.server -H 127.0.0.1 -p {port}").split(' ').map(String::from));
+    if let Some(Certificates { certificate, key, .. }) = tls {
+        command.extend(["-c".into(), certificate.display().to_string(), "-k".into(), key.display().to_string()]);
+    }
+    let command = Vec::from_iter(command.iter().map(String::as_str));
+    let mut server = Supervisor::in_folder("moto", &command, super::aws::environment())?;
+    server.start_on(port)?;
+    Ok(Emulator { _server: server, port })
+}
