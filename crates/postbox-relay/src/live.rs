@@ -95,9 +95,9 @@ fn log(progress: &mut Progress, status: Option<&StreamStatus>) {
     if now == before {
         return;
     }
-    let Snapshot { published, retried, dead, in_hand, leading, paused, .. } = now;
+    let Snapshot { published, retried, dead, in_hand: in_flight, leading, paused, .. } = now;
     let (rate, lag, held) = (rate.round(), status.map(lag), status.map(held));
-    tracing::info!(stream = %progress.name, published, rate, lag, held, in_hand, retried, dead, leading, paused, "progress");
+    tracing::info!(stream = %progress.name, published, rate, lag, held, in_flight, retried, dead, leading, paused, "progress");
 }
 
 /// The age of the oldest event that is not published.

@@ -11,6 +11,7 @@ use crate::service::Service;
 Run it as the tables' owner when a relay or `postbox check` asks for it. It restores partitions, column defaults and the
 id sequence, and renumbers pending events whose ids were used before. It never deletes an event. Running relays resume
 by themselves. A recreated table is empty and has no grants: apply `postbox migrate --print --roles WRITER,RELAY` again.
+To send a dead event again, use `postbox events retry` instead.
 
 Examples:
   postbox repair
