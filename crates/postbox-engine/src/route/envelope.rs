@@ -85,14 +85,16 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
     headers.push("ce_specversion", b"1.0");
     headers.push("ce_id", &uuid_text(event.event_id()));
     headers.push("ce_source", source(texts.aggregate_type).as_bytes());
-    headers.push("ce_type", texts.event_type.as_bytes());
-    headers.push("ce_subject", event.aggregate_id().as_bytes());
+    headers.push("ce_type", event_type(texts)?.as_bytes());
+    if !event.aggregate_id().is_empty() {
+        headers.push("ce_subject", event.aggregate_id().as_bytes()); // the attribute must be absent or non-empty
+    }
     headers.push("ce_time", rfc3339(event.created_at()).as_bytes());
     if event.schema_version() != 1 {
         headers.push("ce_schemaversion", Number::new(event.schema_version().into()).bytes());
     }
     if let Some(seq) = event.aggregate_seq() {
-        headers.push("ce_sequence", Number::new(seq).bytes());
+        headers.push("ce_sequence", sequence(seq).as_bytes());
     }
     if replay {
         headers.push("ce_replay", b"true");
@@ -115,11 +117,14 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
     let _ = write!(out, r#"{{"specversion":"1.0","id":"{id}""#); // writing to a string cannot fail
     for (name, value) in [
         ("source", source(texts.aggregate_type).as_str()),
-        ("type", texts.event_type),
+        ("type", event_type(texts)?),
         ("subject", event.aggregate_id()),
         ("time", rfc3339(event.created_at()).as_str()),
         ("datacontenttype", texts.media_type),
     ] {
+        if value.is_empty() {
+            continue; // only the subject can be empty, and must then be absent
+        }
         let value = serde_json::to_string(value).expect("a string always serialises");
         let _ = write!(out, r#","{name}":{value}"#);
     }
@@ -127,7 +132,7 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
         let _ = write!(out, r#","schemaversion":{}"#, event.schema_version());
     }
     if let Some(seq) = event.aggregate_seq() {
-        let _ = write!(out, r#","sequence":"{seq}""#); // the sequence extension requires a string
+        let _ = write!(out, r#","sequence":"{}""#, sequence(seq));
     }
     if replay {
         out.push_str(r#","replay":true"#);
@@ -250,6 +255,17 @@ fn source(aggregate_type: &str) -> String {
         }
     }
     out
+}
+
+/// The CloudEvents `type` attribute, which is required and must not be empty.
+fn event_type<'a>(texts: &Texts<'a>) -> Built<&'a str> {
+    let problem = "the event type is empty, which CloudEvents forbids; hint: set event_type, or use another envelope";
+    Some(texts.event_type).filter(|text| !text.is_empty()).ok_or_else(|| RouteError::Unfit(problem.into()))
+}
+
+/// The CloudEvents `sequence` extension, which consumers compare as a string. 19 digits fit every `i64`.
+fn sequence(seq: i64) -> String {
+    format!("{seq:019}")
 }
 
 /// A decimal number formatted on the stack. Using `fmt` would cost as much as writing the whole header.

@@ -236,12 +236,41 @@ fn cloudevents_binary_has_its_attributes_as_headers() {
         ("ce_type", "order.placed"),
         ("ce_subject", "42"),
         ("ce_time", "2024-02-29T23:59:59.999999Z"),
-        ("ce_sequence", "3"),
+        ("ce_sequence", "0000000000000000003"),
         ("content-type", "application/json"),
         ("tracestate", "a=b"),
     ];
     assert_eq!(pairs(&message), expected);
     assert_eq!(message.body, None, "the payload itself, not a copy");
+}
+
+/// A CloudEvents attribute in binary mode, after checking that structured mode has the same value.
+fn attribute(name: &str, parts: &EventParts<'_>) -> Option<String> {
+    let (binary, structured) =
+        (message_in(Envelope::CloudEventsBinary, parts), message_in(Envelope::CloudEventsStructured, parts));
+    let value = binary.headers.get(&format!("ce_{name}")).map(|value| std::str::from_utf8(value).unwrap());
+    let document: serde_json::Value = serde_json::from_slice(structured.body().unwrap()).unwrap();
+    assert_eq!(document.get(name).map(|value| value.as_str().unwrap()), value);
+    value.map(str::to_owned)
+}
+
+#[test]
+fn cloudevents_sequences_sort_as_text() {
+    let numbers = [0, 9, 10, 999_999_999_999_999_999, i64::MAX];
+    let texts = numbers.map(|seq| attribute("sequence", &EventParts { aggregate_seq: Some(seq), ..parts() }).unwrap());
+    assert!(texts.is_sorted(), "{texts:?}");
+    assert_eq!(texts.map(|text| text.parse::<i64>().unwrap()), numbers);
+}
+
+#[test]
+fn cloudevents_have_no_empty_attribute() {
+    assert_eq!(attribute("subject", &EventParts { aggregate_id: "", ..parts() }), None);
+    assert_eq!(attribute("source", &EventParts { aggregate_type: "", ..parts() }).unwrap(), "/");
+    for envelope in [Envelope::CloudEventsBinary, Envelope::CloudEventsStructured] {
+        let route = Route::new(vec![Rule { envelope, ..rule(None, None, "t") }]).unwrap();
+        let error = route.message(&Event::new(&EventParts { event_type: "", ..parts() }), false).unwrap_err();
+        assert!(error.to_string().contains("event type is empty"), "{error}");
+    }
 }
 
 #[test]
