@@ -6,12 +6,15 @@ use super::reference::DEFAULT_TOML;
 use super::secret::mask_url;
 use super::settings::DEFAULT_URL;
 use postbox_sinks::registry::SinkType;
+use postbox_sinks::secret::SecretUrl;
 use std::collections::BTreeMap;
 use std::path::Path;
 use toml::{Table, Value};
 
-/// Suffixes of secret keys. A test checks that they cover every value that `Debug` hides.
-const SECRET: [&str; 6] = ["password", "secret", "token", "key", "authorization", "dead_webhook"];
+/// Suffixes of secret keys. A test checks that they cover every value whose type hides it from `Debug`.
+const SECRET: [&str; 7] = ["password", "secret", "token", "api_key", "access_key", "private_key", "dead_webhook"];
+/// A sink's tables with free-form keys, any of which may have a secret value.
+const FREE_FORM: [&str; 2] = ["options", "headers"];
 
 /// The effective configuration as TOML, without unused sink tables.
 pub(crate) fn effective_toml(
@@ -47,7 +50,7 @@ pub(crate) fn effective_toml(
     if let Some(Value::Table(streams)) = config.get_mut("stream") {
         streams.iter_mut().for_each(|(_, stream)| leave_out_unused(stream));
     }
-    mask("", &mut config);
+    mask(&[], &mut config);
     Ok(toml::to_string_pretty(&config).expect("a TOML table serializes"))
 }
 
@@ -67,32 +70,73 @@ fn leave_out_unused(stream: &mut Value) {
     stream.retain(|key, _| SinkType::named(key).is_none() || *key == sink);
 }
 
-fn mask(key: &str, table: &mut Table) {
+fn mask(path: &[&str], table: &mut Table) {
     for (name, value) in table.iter_mut() {
-        mask_value(&format!("{key}.{name}"), value);
+        mask_value(&[path, &[name.as_str()]].concat(), value);
     }
 }
 
-/// Masks the path and query of an HTTP URL, which often contain a token.
-fn origin(url: &str) -> String {
-    let url = mask_url(url);
+fn mask_value(path: &[&str], value: &mut Value) {
+    match value {
+        Value::Table(table) => mask(path, table),
+        Value::Array(items) => items.iter_mut().for_each(|item| mask_value(path, item)),
+        Value::String(text) => *text = masked(path, text),
+        _ => {}
+    }
+}
+
+/// The text to print for the value at `path`, such as `["stream", "main", "webhook", "url"]`.
+fn masked(path: &[&str], text: &str) -> String {
+    let is_url = |key: &str| key.ends_with("url") || key == "proxy" || text.contains("://");
+    match path {
+        ["stream", _, _, .., "header_files", _] => text.into(),
+        ["stream", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
+        ["stream", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
+        [.., key] if SECRET.iter().any(|suffix| key.ends_with(suffix)) => "***".into(),
+        // A database's user name is not a secret. A broker's may be a token.
+        ["source" | "sources", .., key] if is_url(key) => mask_url(text),
+        [.., key] if is_url(key) => without_http_path(SecretUrl::from(text.to_owned()).to_string()),
+        _ => text.into(),
+    }
+}
+
+/// Masks the path of an HTTP URL, which often contains a token.
+fn without_http_path(url: String) -> String {
     let host = url.find("://").map_or(0, |at| at + 3);
     match url[host..].find(['/', '?', '#']).map(|at| &url[..host + at]) {
-        Some(origin) if url.len() > origin.len() + 1 => format!("{origin}/***"),
+        Some(origin) if url.to_lowercase().starts_with("http") && url.len() > origin.len() + 1 => {
+            format!("{origin}/***")
+        }
         _ => url,
     }
 }
 
-fn mask_value(key: &str, value: &mut Value) {
-    let key = key.to_lowercase();
-    let free = key.contains(".options."); // a sink's free-form options may contain anything
-    let secret = free || SECRET.iter().any(|end| key.ends_with(end));
-    match value {
-        Value::Table(table) => mask(&key, table),
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_value(&key, item)),
-        Value::String(text) if secret => *text = "***".into(),
-        Value::String(text) if text.to_lowercase().starts_with("http") && text.contains("://") => *text = origin(text),
-        Value::String(text) if key.ends_with("url") || text.contains("://") => *text = mask_url(text),
-        _ => {}
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn secrets_are_masked_and_other_values_are_not() {
+        for (path, text, shown) in [
+            ("stream.main.nats.url", "nats://TOKEN@host:4222", "nats://***@host:4222"),
+            ("stream.main.nats.url", "TOKEN@host:4222", "***"),
+            ("stream.main.nats.token", "TOKEN", "***"),
+            ("stream.main.redis.url", "redis://host/0?pass=TOKEN", "redis://host/0?***"),
+            ("stream.main.postgres.url", "host=h password=TOKEN", "***"),
+            ("stream.main.kafka.client_secret", "TOKEN", "***"),
+            ("stream.main.kafka.options.sasl.oauthbearer.config", "TOKEN", "***"),
+            ("stream.main.webhook.url", "HTTPS://host/TOKEN", "HTTPS://host/***"),
+            ("stream.main.webhook.proxy", "http://user:TOKEN@proxy:3128", "http://***@proxy:3128"),
+            ("stream.main.webhook.proxy", "user:TOKEN@proxy:3128", "***"),
+            ("stream.main.webhook.headers.X-Auth", "TOKEN", "***"),
+            ("stream.main.webhook.endpoints.a.headers.Cookie", "TOKEN", "***"),
+            ("stream.main.webhook.header_files.x-token", "/run/token", "/run/token"),
+            ("stream.main.routes.topic", "https://TOKEN@host?TOKEN", "https://***@host/***"),
+            ("stream.main.rabbitmq.routing_key", "orders", "orders"),
+            ("stream.main.rabbitmq.password_file", "/run/password", "/run/password"),
+            ("stream.options.sink", "kafka", "kafka"),
+            ("source.url", "postgres://user:TOKEN@host/db", "postgres://user:***@host/db"),
+            ("sources.billing.url", "sqlite:billing.db", "sqlite:billing.db"),
+        ] {
+            assert_eq!(super::masked(&Vec::from_iter(path.split('.')), text), shown, "{path}");
+        }
     }
 }
