@@ -6,6 +6,8 @@ const LANES: &str = "crates/postbox-engine/src/lanes.rs";
 const BACKLOG: &str = "crates/postbox-engine/src/backlog.rs";
 const LEASE_TERM: &str = "crates/postbox-engine/src/relay/lease_term.rs";
 const SIGN: &str = "crates/postbox-sinks/src/webhook/sign.rs";
+const VERDICT: &str = "crates/postbox-sinks/src/webhook/verdict.rs";
+const ENDPOINTS: &str = "crates/postbox-sinks/src/webhook/endpoints.rs";
 const BATCH: &str = "crates/postbox-sinks/src/kafka/batch.rs";
 const SESSION: &str = "crates/postbox-sinks/src/kafka/session.rs";
 const SQL: &str = "crates/postbox-sources/src/postgres/log/read_sql.rs";
@@ -69,6 +71,24 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
         binary: "it",
         test: "case_k9_id_and_signature_over_attempts",
         says: "left: \"v1,",
+    },
+    Mutation {
+        without: "K9: a webhook that accepts nothing uses no attempts",
+        file: VERDICT,
+        text: "history.is_strike && load == Load::Normal",
+        instead: "load == Load::Normal",
+        binary: "it",
+        test: "client_errors_cost_attempts_only_while_other_events_are_accepted",
+        says: "left: Some(Failed)",
+    },
+    Mutation {
+        without: "K9: a webhook's configured headers reach no other origin",
+        file: ENDPOINTS,
+        text: "endpoint.origin() == url.origin()",
+        instead: "endpoint.scheme() == url.scheme()",
+        binary: "it",
+        test: "configured_headers_reach_only_their_own_url",
+        says: "left: [\"Bearer",
     },
     Mutation {
         without: "O6: each message to Kafka has an outcome of its own",

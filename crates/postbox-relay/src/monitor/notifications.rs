@@ -73,7 +73,8 @@ fn message(stream: &str, dead: u64, unreported: &[&Listed]) -> String {
     let events = if dead == 1 { "1 event is dead".to_owned() } else { format!("{dead} events are dead") };
     let newest = unreported.first().map_or(String::new(), |event| {
         let Listed { event_type, aggregate_type, aggregate_id, event_id, error, .. } = event;
-        let error = error.as_deref().unwrap_or("unknown error");
+        // Later lines come from the receiver and may quote the payload, which must not reach a chat service.
+        let error = error.as_deref().and_then(|error| error.lines().next()).unwrap_or("unknown error");
         let event = format!("{event_type} of {aggregate_type}/{aggregate_id}, {event_id}: {error}");
         format!(" Newest: {}", escape::chat(&event))
     });

@@ -26,7 +26,7 @@ fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)
 #[test]
 fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
     for folder in [migrated().0, Folder::new()] {
-        let (hook, _events) = receiver(&["410 Gone"]);
+        let (hook, _events) = receiver(&["413 Payload Too Large"]);
         let (dead, letters) = receiver(&["503 Service Unavailable", "204 No Content"]);
         let config = format!(
             "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:{dead}/dead\"\nroutes = [{{ topic = \"orders\" }}]\n\
@@ -39,7 +39,9 @@ fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
         for _ in 0..2 {
             let (head, body) = letters.recv_timeout(DEADLINE).unwrap();
             assert!(head.starts_with("post /dead ") && head.contains(&format!("webhook-id: {id}")), "{head}");
-            for said in ["dead-reason: http://127.0.0.1", "410 gone", "dead-attempts: 1", "dead-topic: orders"] {
+            for said in
+                ["dead-reason: http://127.0.0.1", "413 payload too large", "dead-attempts: 1", "dead-topic: orders"]
+            {
                 assert!(head.contains(said), "no {said:?} in {head}");
             }
             assert_eq!(body, "{\"total\": 10}");
@@ -56,7 +58,7 @@ fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
 #[test]
 fn a_letter_that_waits_is_no_replay_to_give_up() {
     for folder in [migrated().0, Folder::new()] {
-        let (hook, _events) = receiver(&["410 Gone"]);
+        let (hook, _events) = receiver(&["413 Payload Too Large"]);
         let config = format!(
             "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:1/dead\"\nroutes = [{{ topic = \"orders\" }}]\n\
              [stream.main.webhook]\nurl = \"http://127.0.0.1:{hook}/\"\nallow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"

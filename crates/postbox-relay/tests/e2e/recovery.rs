@@ -33,7 +33,7 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body)?;
     let status = match &body[..] {
-        b"\"refuse\"" => "410 Gone",
+        b"\"refuse\"" => "413 Payload Too Large",
         b"\"fail\"" => "422 Oops",
         _ => "204 No Content",
     };

@@ -127,7 +127,7 @@ fn case_o2_dead_events_of_an_aggregate_are_sent_again_in_their_order() {
     let folder = to_hook(folder, hook.port);
     let relay = folder.leading_relay();
     let ids = ["1", "2", "3"].map(|n| {
-        hook.answers.send("410 Gone").unwrap();
+        hook.answers.send("413 Payload Too Large").unwrap();
         folder.ok(&["publish", "order", "1", "order.placed", n]).stdout
     });
     let dead = || folder.json(&["status", "--json"])[0]["dead"].clone();

@@ -1,9 +1,10 @@
-//! SQLite to a webhook: the receiver's first answer is a refusal, and the event comes again with the same id.
+//! Runs a relay from SQLite to webhook receivers that fail, are slow or are overloaded.
 
 use crate::harness::{DEADLINE, Folder, until};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Instant;
 
 /// Reads one request: its head in lower case, and its body.
 pub(crate) fn request(stream: &TcpStream) -> (String, String) {
@@ -62,4 +63,109 @@ fn a_webhook_without_an_address_or_with_a_useless_authority_is_told_by_check() {
     ));
     std::fs::write(folder.file("ca.pem"), "nothing").unwrap();
     folder.ended_relay(&[]).failed_with(2, &["ca.pem", "contains no certificate"]);
+}
+
+/// Starts a receiver with one thread per request. `answer` maps a request's head and body to a status and a body.
+fn serve(answer: impl Fn(String, String) -> (u16, &'static str) + Send + Sync + 'static) -> String {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let (url, answer) = (format!("http://{}", listener.local_addr().unwrap()), Arc::new(answer));
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let answer = answer.clone();
+            std::thread::spawn(move || {
+                let (head, body) = request(&stream);
+                let (status, body) = answer(head, body);
+                let length = body.len();
+                let response =
+                    format!("HTTP/1.1 {status} X\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}");
+                stream.write_all(response.as_bytes())
+            });
+        }
+    });
+    url
+}
+
+/// A migrated outbox with `events` events of different aggregates, and an unsigned stream to `url`.
+fn outbox(url: &str, stream_keys: &str, events: usize) -> Folder {
+    let folder = Folder::with_config(&format!(
+        "[relay]\nsend_timeout = \"10m\"\n[stream.main]\nsink = \"webhook\"\n{stream_keys}\n[stream.main.webhook]\n\
+         url = \"{url}\"\nallow_private = true\nsign = false\ntimeout = \"9m\"\nheaders = {{ X-Auth = \"hunter2\" }}\n"
+    ));
+    folder.ok(&["migrate"]);
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
+                  INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload) \
+                  SELECT 'order', CAST(i AS TEXT), 'order.placed', '{}' FROM n WHERE i <= ?1";
+    rusqlite::Connection::open(folder.file("postbox.db")).unwrap().execute(insert, [events as i64]).unwrap();
+    folder
+}
+
+#[test]
+fn case_k9_a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
+    let ((slow, slow_requests), (fast, fast_requests)) = (mpsc::channel(), mpsc::channel());
+    let stall = Arc::new(Mutex::new(()));
+    let (_stalled, stall) = (stall.lock().unwrap(), stall.clone());
+    let url = serve(move |head, _| {
+        if head.starts_with("post /fast ") {
+            fast.send(()).unwrap();
+        } else {
+            slow.send(()).unwrap();
+            drop(stall.lock());
+        }
+        (204, "")
+    });
+    let folder = outbox(&format!("{url}/slow"), "", 5_000);
+    let relay = folder.leading_relay();
+    (0..16).for_each(|_| slow_requests.recv_timeout(DEADLINE).unwrap());
+    assert_eq!(folder.json(&["status", "--json"])[0]["retry"], 0, "a single receiver's events are not held");
+    for _ in 0..3 {
+        folder.ok(&["publish", "invoice", "1", "invoice.sent", "1", "--destination", &format!("{url}/fast")]);
+        fast_requests.recv_timeout(DEADLINE).unwrap();
+    }
+    assert_eq!(slow_requests.try_iter().count(), 0);
+    relay.kill();
+}
+
+#[test]
+fn case_k9_an_overloaded_receiver_gets_fewer_requests_and_no_event_dies() {
+    let (began, counts) = (Instant::now(), Arc::new(Mutex::new((0, 0))));
+    let seen = counts.clone();
+    let url = serve(move |_, _| {
+        let (requests, accepted) = &mut *seen.lock().unwrap();
+        let has_capacity = *accepted < 1 + began.elapsed().as_millis() / 100;
+        (*requests, *accepted) = (*requests + 1, *accepted + u128::from(has_capacity));
+        (if has_capacity { 204 } else { 503 }, "")
+    });
+    let folder = outbox(&url, "retry = { attempts_max = 1 }", 80);
+    let relay = folder.leading_relay();
+    until("all events are accepted", || counts.lock().unwrap().1 == 80);
+    let requests: usize = counts.lock().unwrap().0;
+    assert!(requests <= 3 * 80, "{requests} requests");
+    relay.stop();
+}
+
+#[test]
+fn the_response_body_is_stored_as_text_and_stays_out_of_chat() {
+    let (seen, requests) = mpsc::channel();
+    let url = serve(move |head, body| {
+        if head.starts_with("post /live ") {
+            return (413, "{\"error\":\r\n\"unknown currency €\x1b[2J\0\"}");
+        }
+        seen.send((head, body)).unwrap();
+        (200, "")
+    });
+    let keys = format!("dead_topic = \"{url}/dead\"\ndead_webhook = \"{url}/chat\"");
+    let folder = outbox(&format!("{url}/live"), &keys, 0);
+    let id = folder.ok(&["publish", "order", "42", "order.placed", "1"]).stdout;
+    let relay = folder.leading_relay();
+    let mut both = [(); 2].map(|()| requests.recv_timeout(DEADLINE).unwrap());
+    both.sort();
+    let [(_, chat), (letter, _)] = both;
+    assert!(chat.contains("413") && !chat.contains("currency"), "{chat}");
+    assert!(letter.lines().any(|line| line.starts_with("dead-reason: ") && line.contains("currency €")), "{letter}");
+    assert!(!letter.contains("hunter2") && !folder.ok(&["config", "print"]).stdout.contains("hunter2"), "{letter}");
+    for command in [&["events", "show", id.trim()][..], &["events", "list"]] {
+        let shown = folder.ok(command).stdout;
+        assert!(shown.contains("\\n{\"error\":  \"unknown currency €") && !shown.contains('\x1b'), "{shown}");
+    }
+    relay.stop();
 }

@@ -38,6 +38,14 @@ async fn resolve(name: &str, allow_private: bool) -> Result<Vec<SocketAddr>, Any
     Ok(allowed)
 }
 
+/// Checks a host name that a proxy will resolve again. The proxy may choose any address, so all must be public.
+pub(super) async fn check_proxied_name(name: &str) -> Result<(), AnyError> {
+    if tokio::net::lookup_host((name, 0)).await?.any(|address| is_private(address.ip())) {
+        return Err(PrivateAddress(name.to_owned()).into());
+    }
+    Ok(())
+}
+
 /// Parses and validates a URL. IP literals are checked here because they never reach the resolver.
 pub(super) fn check_url(text: &str, allow_private: bool) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|e| format!("invalid URL: {e}"))?;
@@ -46,7 +54,7 @@ pub(super) fn check_url(text: &str, allow_private: bool) -> Result<Url, String> 
     }
     if !url.username().is_empty() || url.password().is_some() {
         return Err("the URL contains credentials, which could leak into logs; \
-                    hint: remove them and verify the signature at the receiver"
+                    hint: remove them, and set an Authorization header in `headers`"
             .into());
     }
     let address = match url.host() {

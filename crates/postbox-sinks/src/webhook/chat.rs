@@ -17,11 +17,11 @@ pub async fn say(url: &str, text: &str) -> Result<(), String> {
     let url = Url::parse(url).map_err(|error| error.to_string())?;
     let origin = Origin::of(&url);
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT).build();
-    let client = client.map_err(|error| origin.classify_transport_error(&error).error.message)?;
+    let client = client.map_err(|error| origin.classify_transport_error(&error).message)?;
     let body = serde_json::json!({ "text": text }).to_string();
     match client.post(url).header(CONTENT_TYPE, "application/json").body(body).send().await {
         Ok(response) if response.status().is_success() => Ok(()),
         Ok(response) => Err(format!("{origin} answered {}", response.status())),
-        Err(error) => Err(origin.classify_transport_error(&error).error.message),
+        Err(error) => Err(origin.classify_transport_error(&error).message),
     }
 }

@@ -1,6 +1,6 @@
 //! Builds, validates and diagnoses the webhook sink for the relay.
 
-use super::{WebhookConfig, WebhookSink};
+use super::{WebhookConfig, WebhookOptions, WebhookSink};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions, check_range};
 use crate::error::BuildError;
 use crate::units::show_duration;
@@ -9,6 +9,16 @@ use postbox_engine::Sink;
 use std::time::Duration;
 
 impl SinkOptions for WebhookConfig {
+    fn validate(&self, relay: &RelayContext) -> Result<(), InvalidOption> {
+        WebhookOptions::from(self.clone()).validate(relay)
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        WebhookOptions::from(self.clone()).build()
+    }
+}
+
+impl SinkOptions for WebhookOptions {
     fn validate(&self, relay: &RelayContext) -> Result<(), InvalidOption> {
         for (key, timeout) in [("timeout", self.timeout), ("connect_timeout", self.connect_timeout)] {
             check_range(key, timeout, Duration::from_millis(1)..=Duration::from_secs(3600), show_duration)?;
@@ -22,12 +32,16 @@ impl SinkOptions for WebhookConfig {
     }
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
-        Ok(Box::new(WebhookSink::new(self)?))
+        Ok(Box::new(WebhookSink::with_options(self)?))
     }
 }
 
 #[async_trait]
 impl Connector for WebhookSink {
+    fn set_concurrency(&mut self, requests: usize) {
+        self.concurrency = Some(requests.max(1));
+    }
+
     fn warning(&self) -> Option<&str> {
         WebhookSink::warning(self)
     }
@@ -37,7 +51,7 @@ impl Connector for WebhookSink {
     }
 
     fn validate_dead_letter_destination(&self, destination: &str) -> Result<(), String> {
-        self.dead_letter_target(destination).map(drop)
+        self.endpoints.credentials(&self.dead_letter_target(destination)?).map(drop)
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {

@@ -1,10 +1,7 @@
-//! Classifies an HTTP response or a transport error, without regard to earlier requests.
-//!
-//! Many failures could be caused by either the event or the receiver. They are flagged here and resolved by
-//! `attribution`. `docs/sinks/webhook.md` lists the resulting behaviour for each status.
+//! Classifies an HTTP response or a transport error, without regard to earlier requests. `verdict` then decides what
+//! the failure means for the event.
 
 use super::address::PrivateAddress;
-use postbox_engine::{SendError, SendErrorKind};
 use reqwest::Response;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use std::fmt;
@@ -14,32 +11,63 @@ use url::Url;
 /// A receiver's scheme, host and port, for error messages. Omits the path and query, which often contain secrets.
 pub(super) struct Origin(String);
 
-/// A failed request, with the facts needed to attribute it to the event or the receiver.
+/// A failed request.
 pub(super) struct Failure {
-    pub(super) error: SendError,
-    /// The receiver may be down: a 5xx status, a timeout or a broken connection.
-    pub(super) maybe_outage: bool,
-    /// The URL or the secret may be wrong.
-    pub(super) maybe_misconfigured: bool,
-    /// The receiver sent an HTTP response.
-    pub(super) has_response: bool,
+    pub(super) cause: Cause,
+    /// One line without text from the receiver, which is safe to log.
+    pub(super) message: String,
+    /// The start of the response body, which may quote the payload.
+    pub(super) body: String,
+    pub(super) retry_after: Option<Duration>,
+}
+
+/// The classes of failure that the sink treats differently.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Cause {
+    /// No connection could be made, so the request was not sent.
+    Unreachable,
+    /// The host has a private address.
+    Blocked,
+    /// 429, or 503 with `Retry-After`: the receiver explicitly asks for fewer requests.
+    RateLimited,
+    /// 503 without `Retry-After`. A gateway also sends this status when one event crashes the service behind it.
+    Busy,
+    /// 408, 502, 504, a timeout or a broken connection.
+    Unresponsive,
+    /// Any other 5xx status.
+    ServerError,
+    /// 3xx, 401, 403, 404, 405 or 407: the URL or the credentials may be wrong.
+    Misconfigured,
+    /// 410: the endpoint no longer exists.
+    Gone,
+    /// 413.
+    TooLarge,
+    /// Any other status, such as 400 or 422.
+    Refused,
 }
 
 impl Failure {
-    fn new(kind: SendErrorKind, message: String) -> Failure {
-        Failure {
-            error: SendError::new(kind, message),
-            maybe_outage: false,
-            maybe_misconfigured: false,
-            has_response: false,
+    pub(super) fn new(cause: Cause, message: String) -> Failure {
+        Failure { cause, message, body: String::new(), retry_after: None }
+    }
+
+    /// The error to store with the event. The body follows the first newline, and logs contain only the first line.
+    pub(super) fn text(&self) -> String {
+        let printable = self.body.trim().chars().map(|c| if c.is_control() { ' ' } else { c });
+        let excerpt: String = printable.take(EXCERPT_CHARS_MAX).collect();
+        match excerpt.trim() {
+            "" => self.message.clone(),
+            excerpt => format!("{}\n{excerpt}", self.message),
         }
     }
 }
 
 /// Caps `Retry-After`, so that a receiver cannot pause a stream indefinitely.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// The response body is read and discarded up to this size, so that the connection can be reused.
+/// The response body is read up to this size, so that the connection can be reused.
 const BODY_MAX: usize = 64 << 10;
+/// Enough for an API's error document, and short enough to fit into a dead letter's `dead-reason` header.
+const EXCERPT_CHARS_MAX: usize = 500;
 
 impl Origin {
     pub(super) fn of(url: &Url) -> Origin {
@@ -50,52 +78,60 @@ impl Origin {
     pub(super) async fn classify_response(&self, mut response: Response, bytes: usize) -> Result<(), Failure> {
         let status = response.status();
         let retry_after = retry_after(response.headers());
-        let mut read = 0;
-        while let Ok(Some(chunk)) = response.chunk().await {
-            read += chunk.len();
-            if read > BODY_MAX {
-                break;
-            }
+        let mut body = Vec::new();
+        while body.len() <= BODY_MAX
+            && let Ok(Some(chunk)) = response.chunk().await
+        {
+            body.extend_from_slice(&chunk);
         }
-        let too_large =
-            format!("; the body has {bytes} bytes; hint: raise the receiver's limit, or make the payload smaller");
-        let (kind, detail) = match status.as_u16() {
+        let too_large;
+        let (cause, detail) = match status.as_u16() {
             200..=299 => return Ok(()),
             300..=399 => {
-                (SendErrorKind::Failed, "; redirects are not followed; hint: set the URL to the redirect target")
+                (Cause::Misconfigured, "; redirects are not followed; hint: set the URL to the redirect target")
             }
-            401 | 403 => (SendErrorKind::Failed, "; hint: check the receiver's secret and clock"),
-            410 => (SendErrorKind::Rejected, "; the receiver no longer accepts events"),
-            413 => (SendErrorKind::Rejected, &*too_large),
-            429 | 503 => (SendErrorKind::Unavailable, ""),
-            _ => (SendErrorKind::Failed, ""),
+            401 | 403 => {
+                (Cause::Misconfigured, "; hint: check the receiver's secret and clock, and the sink's `headers`")
+            }
+            404 | 405 => (Cause::Misconfigured, ""),
+            407 => (Cause::Misconfigured, "; hint: check the user and password in `proxy`"),
+            410 => (
+                Cause::Gone,
+                "; the endpoint no longer accepts events; hint: restore it, change the route, or discard its events",
+            ),
+            413 => {
+                too_large = format!(
+                    "; the body has {bytes} bytes; hint: raise the receiver's limit, or make the payload smaller"
+                );
+                (Cause::TooLarge, &*too_large)
+            }
+            429 => (Cause::RateLimited, ""),
+            503 if retry_after.is_some() => (Cause::RateLimited, ""),
+            503 => (Cause::Busy, ""),
+            408 | 502 | 504 => (Cause::Unresponsive, ""),
+            500..=599 => (Cause::ServerError, ""),
+            _ => (Cause::Refused, ""),
         };
-        let mut failure = Failure::new(kind, format!("{self} answered {status}{detail}"));
-        failure.error.retry_after = retry_after;
-        failure.has_response = true;
-        failure.maybe_outage = status.is_server_error();
-        failure.maybe_misconfigured = matches!(status.as_u16(), 300..=399 | 401 | 403 | 404 | 405);
-        Err(failure)
+        let (message, body) =
+            (format!("{self} answered {status}{detail}"), String::from_utf8_lossy(&body).into_owned());
+        Err(Failure { cause, message, body, retry_after })
     }
 
     /// Classifies a request that got no response.
     pub(super) fn classify_transport_error(&self, error: &reqwest::Error) -> Failure {
         let cause = root_cause(error);
         if cause.downcast_ref::<PrivateAddress>().is_some() {
-            return Failure {
-                maybe_misconfigured: true,
-                ..Failure::new(SendErrorKind::Failed, format!("{self}: {cause}"))
-            };
+            return Failure::new(Cause::Blocked, format!("{self}: {cause}"));
         }
         if error.is_connect() {
-            return Failure::new(SendErrorKind::Unavailable, format!("{self} cannot be reached: {cause}"));
+            return Failure::new(Cause::Unreachable, format!("{self} cannot be reached: {cause}"));
         }
         let what = if error.is_timeout() {
             "did not answer in time; hint: check the receiver, or raise the sink's `timeout`".into()
         } else {
             format!("broke the connection: {cause}")
         };
-        Failure { maybe_outage: true, ..Failure::new(SendErrorKind::Failed, format!("{self} {what}")) }
+        Failure::new(Cause::Unresponsive, format!("{self} {what}"))
     }
 }
 

@@ -8,13 +8,18 @@ use secrecy::{ExposeSecret, SecretString};
 use sha2::Sha256;
 
 /// One initialized HMAC per configured key.
+#[derive(Clone)]
 pub(super) struct Signer(Vec<Hmac<Sha256>>);
 
 const HINT: &str = "hint: generate a secret with `echo whsec_$(head -c 32 /dev/urandom | base64)`";
 
 impl Signer {
+    /// A signer without keys, which sends only the id and the timestamp.
+    pub(super) const UNSIGNED: Signer = Signer(Vec::new());
+
     pub(super) fn new(secrets: Option<&SecretString>) -> Result<Signer, String> {
-        let secrets = secrets.ok_or_else(|| format!("neither `secret` nor `secret_file` is set; {HINT}"))?;
+        let missing = || format!("neither `secret` nor `secret_file` is set; {HINT}, or set sign = false");
+        let secrets = secrets.ok_or_else(missing)?;
         let key = |text: &str| {
             let bytes = text.strip_prefix("whsec_").and_then(|text| STANDARD.decode(text).ok());
             let bytes = bytes.filter(|bytes| (16..=64).contains(&bytes.len()));
@@ -29,7 +34,11 @@ impl Signer {
         Ok(Signer(keys))
     }
 
-    /// Adds the three `webhook-*` headers. `seconds` is the Unix time of this request.
+    pub(super) fn has_keys(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Adds the `webhook-*` headers. `seconds` is the Unix time of this request.
     pub(super) fn sign(&self, id: &str, seconds: u64, body: &[u8], into: &mut HeaderMap) {
         let mut signatures = String::new();
         for key in &self.0 {
@@ -45,7 +54,9 @@ impl Signer {
         let text = |text: &str| HeaderValue::from_str(text).expect("hex, digits and base64 are valid header values");
         into.insert("webhook-id", text(id));
         into.insert("webhook-timestamp", text(&seconds.to_string()));
-        into.insert("webhook-signature", text(&signatures));
+        if !signatures.is_empty() {
+            into.insert("webhook-signature", text(&signatures));
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod kafka_tls;
 mod kafka_wire;
 mod suite;
 mod webhook;
+mod webhook_options;
 
 use postbox_engine::{Envelope, Event, EventParts, Message, Route, Rule, SendError, SendErrorKind};
 use std::time::Duration;

@@ -34,22 +34,26 @@ pub(crate) const OK: Reply = Reply::Say("HTTP/1.1 204 No Content\r\n\r\n");
 /// Names in lower case.
 type Pairs = Vec<(String, Vec<u8>)>;
 
-struct Request {
-    line: String,
+pub(crate) struct Request {
+    pub(crate) line: String,
     headers: Pairs,
     body: Vec<u8>,
 }
 
 impl Request {
+    pub(crate) fn values(&self, name: &str) -> Vec<&str> {
+        let named = self.headers.iter().filter(|(n, _)| n == name);
+        named.map(|(_, value)| std::str::from_utf8(value).unwrap()).collect()
+    }
+
     fn header(&self, name: &str) -> &str {
-        let (_, value) = self.headers.iter().find(|(n, _)| n == name).unwrap_or_else(|| panic!("no header {name}"));
-        std::str::from_utf8(value).unwrap()
+        self.values(name).first().unwrap_or_else(|| panic!("no header {name}"))
     }
 }
 
 /// A receiver on a free port: one thread a connection, one reply a request, the last one for ever.
 pub(crate) struct Receiver {
-    port: u16,
+    pub(crate) port: u16,
     shared: Arc<Shared>,
 }
 
@@ -116,10 +120,10 @@ impl Receiver {
     pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}/hook?token=hunter2", self.port)
     }
-    fn requests(&self) -> MutexGuard<'_, Vec<Request>> {
+    pub(crate) fn requests(&self) -> MutexGuard<'_, Vec<Request>> {
         self.shared.requests.lock().unwrap()
     }
-    fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.requests().len()
     }
     /// Headers and body of each event.
@@ -197,10 +201,14 @@ async fn refusal(sink: &WebhookSink) -> SendError {
 
 /// As a receiver verifies it: the signature is over the very bytes of the body.
 fn signed(request: &Request) {
+    signed_with(&KEY, request);
+}
+
+pub(crate) fn signed_with(key: &[u8], request: &Request) {
     let timestamp = request.header("webhook-timestamp");
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     assert!(now - timestamp.parse::<u64>().unwrap() <= DEADLINE.as_secs());
-    let mut mac = Hmac::<sha2::Sha256>::new_from_slice(&KEY).unwrap();
+    let mut mac = Hmac::<sha2::Sha256>::new_from_slice(key).unwrap();
     mac.update(format!("{}.{timestamp}.", request.header("webhook-id")).as_bytes());
     mac.update(&request.body);
     assert_eq!(request.header("webhook-signature"), format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes())));
@@ -213,7 +221,10 @@ async fn case_k9_id_and_signature_over_attempts() {
     let error = refusal(&sink).await;
     assert_eq!(
         (error.kind, error.message),
-        (SendErrorKind::Doubtful, format!("http://127.0.0.1:{} answered 500 Internal Server Error", receiver.port))
+        (
+            SendErrorKind::Doubtful,
+            format!("http://127.0.0.1:{} answered 500 Internal Server Error\nOops", receiver.port)
+        )
     );
     post(&sink).await.unwrap();
     let requests = receiver.requests();
@@ -224,6 +235,7 @@ async fn case_k9_id_and_signature_over_attempts() {
         assert_eq!(request.header("webhook-id"), "00000000-0000-0000-0000-000000000007");
         assert_eq!(request.header("content-type"), "application/json");
         assert_eq!(request.header("event-type"), "order.placed");
+        assert_eq!(request.header("aggregate-id"), "42");
         signed(request);
     }
 }
@@ -268,12 +280,11 @@ async fn case_k9_what_each_answer_means() {
         ("503 Service Unavailable", Unavailable, None, "503"),
         ("500 Oops", Doubtful, None, "500"),
         ("502 Bad Gateway", Doubtful, None, "502"),
-        ("400 Bad Request", PlaceUnavailable, Some(5), "400"),
+        ("400 Bad Request", PlaceUnavailable, Some(1), "400"),
         ("401 Unauthorized", Doubtful, None, "check the receiver's secret"),
         ("404 Not Found", Doubtful, None, "404"),
-        ("410 Gone", Rejected, None, "no longer accepts events"),
         ("413 Too Large", Rejected, None, "the body has 13 bytes; hint: raise the receiver's limit"),
-        ("422 Unprocessable", PlaceUnavailable, Some(5), "422"),
+        ("422 Unprocessable", PlaceUnavailable, Some(1), "422"),
     ] {
         let text: &'static str = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n").leak();
         let receiver = Receiver::start(&[Reply::Say(text)]);
@@ -296,43 +307,68 @@ async fn case_k9_redirects_are_not_followed() {
     assert_eq!(target.count(), 0);
 }
 
-/// What may be the receiver's own trouble is this event's fault only where others get through.
+/// Sends event `n` to `url`, and returns the kind of its error.
+async fn kind_of(sink: &WebhookSink, url: &str, n: u32) -> Option<SendErrorKind> {
+    kinds(&within(sink.send(&[message(url, n, "k", b"1")])).await)[0]
+}
+
 #[tokio::test]
-async fn case_k9_errors_silence_and_broken_connections_are_an_events_fault_where_others_get_through() {
-    const OOPS: Reply = Reply::Say("HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n");
-    const DENIED: Reply = Reply::Say("HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n");
-    for (reply, says) in [
-        (OOPS, "500"),
-        (DENIED, "403"),
-        (Reply::Silence, "did not answer in time"),
-        (Reply::Hangup, "broke the connection"),
-    ] {
-        let receiver = Receiver::start(&[reply, OK, reply]);
-        let sink = sink_with(&receiver.url(), r#", "allow_private": true, "timeout": "300ms""#);
-        for kind in [Some(SendErrorKind::Doubtful), None, Some(SendErrorKind::Failed)] {
-            let answer = post(&sink).await;
-            assert_eq!(answer.as_ref().err().map(|error| error.kind), kind, "{says}");
-            assert!(answer.err().is_none_or(|error| error.message.contains(says)), "{says}");
+async fn case_k9_a_failure_uses_an_attempt_only_if_it_repeats_while_other_events_succeed() {
+    use SendErrorKind::{Failed, PlaceUnavailable};
+    let status = |status| Reply::Say(format!("HTTP/1.1 {status} No\r\ncontent-length: 0\r\n\r\n").leak());
+    for (reply, free_failures) in
+        [(status(500), 1), (status(403), 1), (status(422), 1), (status(503), 10), (Reply::Hangup, 10)]
+    {
+        let receiver = Receiver::start(&[[OK, reply].repeat(free_failures + 1), vec![reply]].concat());
+        let sink = sink(&receiver.url());
+        for expected in [vec![PlaceUnavailable; free_failures], vec![Failed]].concat() {
+            assert_eq!(kind_of(&sink, "orders", 1).await, None);
+            assert_eq!(kind_of(&sink, "orders", 2).await, Some(expected));
         }
-        assert_eq!(receiver.count(), 3);
+        assert_eq!(kind_of(&sink, "orders", 2).await, Some(PlaceUnavailable), "nothing was accepted since");
     }
 }
 
-/// A gateway says 503, too, when its service falls over one event: that has its attempts like any other.
 #[tokio::test]
-async fn an_event_that_alone_is_answered_503_holds_up_nobody_and_has_its_attempts() {
-    const AWAY: Reply = Reply::Say("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n");
-    let receiver = Receiver::start(&[AWAY, OK, AWAY, AWAY, OK, AWAY]);
+async fn case_k9_a_silent_receiver_pauses_the_stream() {
+    let receiver = Receiver::start(&[Reply::Silence]);
+    let error = refusal(&sink_with(&receiver.url(), r#", "allow_private": true, "timeout": "300ms""#)).await;
+    assert!(error.kind == SendErrorKind::Doubtful && error.message.contains("did not answer in time"), "{error:?}");
+}
+
+#[tokio::test]
+async fn case_k9_a_gone_endpoint_is_suspended_and_other_endpoints_continue() {
+    const GONE: Reply = Reply::Say("HTTP/1.1 410 Gone\r\nretry-after: 3600\r\ncontent-length: 2\r\n\r\nno");
+    for (gone, other) in [("hook", "other"), ("other", "hook")] {
+        let receiver = Receiver::start(&[GONE, OK]);
+        let (sink, url) = (sink(&receiver.url()), |path| receiver.url().replace("hook", path));
+        for n in 0..5 {
+            let error = within(sink.send(&[message(&url(gone), n, "k", b"1")])).await.remove(0).unwrap_err();
+            assert!(error.kind == SendErrorKind::PlaceUnavailable && error.message.contains("410 Gone"), "{error:?}");
+            assert_eq!(error.message.ends_with("\nno"), n == 0, "the body belongs to one event");
+        }
+        assert_eq!(receiver.count(), 1);
+        assert_eq!(kind_of(&sink, &url(other), 9).await, None);
+    }
+}
+
+#[tokio::test]
+async fn the_start_of_the_response_body_follows_the_first_line_of_the_error() {
+    let body = format!("{{\"error\":\n\"unknown currency\"}}{}", "é".repeat(5_000));
+    let response = format!("HTTP/1.1 422 No\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let error = refusal(&sink(&Receiver::start(&[Reply::Say(response.leak())]).url())).await;
+    let [first, excerpt] = error.message.lines().collect::<Vec<_>>()[..] else { panic!("{error}") };
+    assert!(first.ends_with("422 Unprocessable Entity"), "{first}");
+    assert!(excerpt.starts_with(r#"{"error": "unknown currency"}é"#) && excerpt.chars().count() == 500, "{excerpt}");
+}
+
+#[tokio::test]
+async fn an_empty_body_has_a_content_length() {
+    let receiver = Receiver::start(&[OK]);
     let sink = sink(&receiver.url());
-    for kind in [
-        Some(SendErrorKind::Unavailable),
-        None,
-        Some(SendErrorKind::Failed),
-        Some(SendErrorKind::PlaceUnavailable), // nobody got through since
-        None,
-        Some(SendErrorKind::Failed),
-    ] {
-        assert_eq!(post(&sink).await.err().map(|error| error.kind), kind);
+    for payload in [None, Some(&b""[..])] {
+        within(sink.send(&[routed("t", Envelope::Plain, &parts(1, "k", payload))])).await.remove(0).unwrap();
+        assert_eq!(receiver.requests().last().unwrap().values("content-length"), ["0"]);
     }
 }
 
@@ -348,7 +384,7 @@ async fn case_k9_a_silent_url_is_asked_by_one_event_at_a_time_while_others_of_it
         within(sink.send(&[named(n)])).await.remove(0).unwrap_err();
     }
     let asked = receiver.requests().iter().filter(|request| request.line.contains("/silent")).count();
-    assert!((17..=20).contains(&asked), "{asked} of 60 were sent");
+    assert!((16..=20).contains(&asked), "{asked} of 60 were sent");
     assert_eq!(receiver.count() - asked, 60);
 }
 
@@ -361,11 +397,9 @@ async fn an_event_that_a_silent_url_fails_again_holds_up_no_other_url_of_its_rec
         |n, url: &str| routed("t", Envelope::Plain, &EventParts { destination: Some(url), ..parts(n, "k", None) });
     let (works, silent) = (receiver.url(), receiver.url().replace("hook", "silent"));
     let send = async |n, url: &str| within(sink.send(&[named(n, url)])).await.remove(0).err().map(|error| error.kind);
-    for (n, again) in
-        [(1, SendErrorKind::Failed), (2, SendErrorKind::PlaceUnavailable), (3, SendErrorKind::PlaceUnavailable)]
-    {
+    for n in 1..=3 {
         assert_eq!(send(10 + n, &works).await, None);
-        assert_eq!(send(9, &silent).await, Some(again));
+        assert_eq!(send(9, &silent).await, Some(SendErrorKind::PlaceUnavailable));
     }
     assert_eq!(send(8, &works).await, None);
 }

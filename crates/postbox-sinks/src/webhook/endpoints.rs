@@ -1,0 +1,152 @@
+//! Chooses the signing keys and the configured headers for a URL.
+//!
+//! Anyone who can publish an event can choose its URL. Configured headers therefore go only to the URL that they were
+//! configured for, and to the paths below it.
+
+use super::response::Origin;
+use super::sign::Signer;
+use super::{EndpointOptions, WebhookOptions, address, headers};
+use crate::settings::read_secret;
+use postbox_engine::Headers;
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use secrecy::{ExposeSecret, SecretString};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
+use url::Url;
+
+pub(super) struct Endpoints {
+    /// The most specific URL comes first.
+    configured: Vec<(Url, Credentials)>,
+    /// For all other URLs. `None` if only the endpoints have signing keys.
+    fallback: Option<Credentials>,
+}
+
+pub(super) struct Credentials {
+    signer: Signer,
+    headers: HeaderMap,
+}
+
+/// Shorter words of a header value, such as `Bearer`, are not treated as secrets in a response body.
+const SECRET_BYTES_MIN: usize = 8;
+
+impl Endpoints {
+    /// Reads all secret files. `primary` is the sink's parsed `url`.
+    pub(super) fn new(options: &WebhookOptions, primary: Option<&Url>) -> Result<Endpoints, String> {
+        let secret = read_secret("secret", options.secret.as_ref(), options.secret_file.as_deref())?;
+        let only_endpoints_sign = secret.is_none() && options.sign && !options.endpoints.is_empty();
+        let default = if only_endpoints_sign { None } else { Some(signer(options.sign, secret.as_ref())?) };
+        let mut configured: Vec<(Url, Credentials)> = Vec::new();
+        let headers = header_map(&options.headers, &options.header_files)?;
+        if !headers.is_empty() {
+            let no_url = "`headers` and `header_files` apply to `url`, which is not set; \
+                          hint: set `url`, or move the headers to an entry of `endpoints`";
+            let signer = default.clone().map_or_else(|| Signer::new(None), Ok)?;
+            configured.push((primary.ok_or(no_url)?.clone(), Credentials { signer, headers }));
+        }
+        for (name, endpoint) in &options.endpoints {
+            let (url, credentials) = read_endpoint(endpoint, default.as_ref(), options.allow_private)
+                .map_err(|problem| format!("endpoints.{name}: {problem}"))?;
+            if configured.iter().any(|(known, _)| covers(known, &url) && covers(&url, known)) {
+                return Err(format!(
+                    "endpoints.{name}: its `url` already has credentials; hint: merge the two entries"
+                ));
+            }
+            configured.push((url, credentials));
+        }
+        configured.sort_by_key(|(url, _)| std::cmp::Reverse((base_path(url).len(), url.query().is_some())));
+        let fallback = default.map(|signer| Credentials { signer, headers: HeaderMap::new() });
+        let endpoints = Endpoints { configured, fallback };
+        primary.map(|url| endpoints.credentials(url)).transpose()?;
+        Ok(endpoints)
+    }
+
+    pub(super) fn credentials(&self, url: &Url) -> Result<&Credentials, String> {
+        let own = self.configured.iter().find(|(endpoint, _)| covers(endpoint, url));
+        own.map(|(_, credentials)| credentials).or(self.fallback.as_ref()).ok_or_else(|| {
+            let hint = "add the URL to `endpoints`, or set the sink's `secret`";
+            format!("no signing key is configured for this URL of {}; hint: {hint}", Origin::of(url))
+        })
+    }
+}
+
+impl Credentials {
+    /// Adds the `webhook-*` headers and the configured headers, which replace the event's headers of the same name.
+    pub(super) fn apply(&self, id: &str, body: &[u8], into: &mut HeaderMap) {
+        for (name, value) in &self.headers {
+            into.insert(name, value.clone());
+        }
+        let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        self.signer.sign(id, seconds, body, into);
+    }
+
+    /// Masks the configured header values in a response body, because some APIs quote a token that they refuse.
+    pub(super) fn redact(&self, body: &str) -> String {
+        let values = self.headers.values().filter_map(|value| std::str::from_utf8(value.as_bytes()).ok());
+        let secrets = values.flat_map(str::split_whitespace).filter(|word| word.len() >= SECRET_BYTES_MIN);
+        secrets.fold(body.to_owned(), |body, secret| body.replace(secret, "***"))
+    }
+}
+
+fn read_endpoint(
+    options: &EndpointOptions,
+    default: Option<&Signer>,
+    allow_private: bool,
+) -> Result<(Url, Credentials), String> {
+    let url = address::check_url(options.url.expose_secret(), allow_private).map_err(|e| format!("`url`: {e}"))?;
+    let secret = read_secret("secret", options.secret.as_ref(), options.secret_file.as_deref())?;
+    let signer = match (default, options.sign, &secret) {
+        (Some(default), None, None) => default.clone(),
+        (Some(default), Some(true), None) if default.has_keys() => default.clone(),
+        _ => signer(options.sign.unwrap_or(true), secret.as_ref())?,
+    };
+    Ok((url, Credentials { signer, headers: header_map(&options.headers, &options.header_files)? }))
+}
+
+fn signer(sign: bool, secret: Option<&SecretString>) -> Result<Signer, String> {
+    match (sign, secret) {
+        (true, _) => Signer::new(secret),
+        (false, None) => Ok(Signer::UNSIGNED),
+        (false, Some(_)) => Err("a signing key is set, but `sign` is false; hint: remove one of the two".into()),
+    }
+}
+
+fn header_map(inline: &BTreeMap<String, SecretString>, files: &BTreeMap<String, PathBuf>) -> Result<HeaderMap, String> {
+    let mut values: Vec<(&String, SecretString)> = inline.iter().map(|(name, value)| (name, value.clone())).collect();
+    for (name, file) in files {
+        let text = std::fs::read_to_string(file).map_err(|e| {
+            format!("cannot read {} for header {name:?}: {e}; hint: check `header_files`", file.display())
+        })?;
+        values.push((name, text.into()));
+    }
+    let mut map = HeaderMap::new();
+    for (name, value) in values {
+        // The name is not quoted here, because it may be a whole header line with its secret.
+        let invalid = "a header has an invalid name; hint: write headers = { Authorization = \"Bearer ..\" }";
+        let parsed = HeaderName::try_from(name).map_err(|_| invalid)?;
+        if Headers::is_own(name) || headers::is_reserved(parsed.as_str()) && parsed != USER_AGENT {
+            return Err(format!("header {name:?} is reserved in webhook requests; hint: rename or remove it"));
+        }
+        let text = value.expose_secret().trim_start_matches('\u{feff}').trim();
+        let mut value = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
+            format!("header {name:?} is empty or has an invalid HTTP value; hint: use one line of printable text")
+        })?;
+        value.set_sensitive(true);
+        if map.insert(parsed, value).is_some() {
+            return Err(format!("header {name:?} is set twice; hint: keep one entry in `headers` or `header_files`"));
+        }
+    }
+    Ok(map)
+}
+
+/// Whether `url` is the endpoint's URL or a path below it. An endpoint with a query covers only that query.
+fn covers(endpoint: &Url, url: &Url) -> bool {
+    let below = url.path().strip_prefix(base_path(endpoint));
+    endpoint.origin() == url.origin()
+        && below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        && endpoint.query().is_none_or(|query| url.query() == Some(query))
+}
+
+fn base_path(url: &Url) -> &str {
+    url.path().trim_end_matches('/')
+}

@@ -1,0 +1,165 @@
+//! Drives the gates in virtual time, with a model of the relay's queue and simulated receivers.
+
+use super::super::flow::Load;
+use super::*;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use tokio::time::sleep;
+
+const SECOND: Duration = Duration::from_secs(1);
+const OVERLOADED: Signal = Signal::Failed { load: Load::Refusing, extends_streak: false, suspension: None };
+
+#[derive(Debug, Default)]
+struct Run {
+    /// The destinations of the accepted events, in order.
+    delivered: Vec<&'static str>,
+    requests: usize,
+    held: usize,
+    concurrent_max: usize,
+}
+
+/// Offers the events as the relay does, until the last destination in `events` has accepted all of its events. `calls`
+/// exceeds the slots if there are several shards.
+async fn run(
+    concurrency: Option<usize>,
+    calls: usize,
+    events: &[(&'static str, usize)],
+    receiver: impl AsyncFn(&str, usize) -> Signal,
+) -> Run {
+    let (gates, run, concurrent) = (Gates::for_urls(None), RefCell::new(Run::default()), Cell::new(0));
+    let send = async |(n, destination): (usize, &'static str)| {
+        let (event, slots) = ((n as u128).to_be_bytes(), concurrency.unwrap_or(32));
+        let call = Call { event, is_dead_letter: false, slots, may_take_all: concurrency.is_some(), timeout: SECOND };
+        let permit = gates.enter(destination, &call).await.map_err(|error| ((n, destination), error.retry_after))?;
+        let (began, others) = (Instant::now(), concurrent.replace(concurrent.get() + 1));
+        let signal = receiver(destination, others).await;
+        concurrent.set(concurrent.get() - 1);
+        permit.report(began, &signal);
+        let mut run = run.borrow_mut();
+        (run.requests, run.concurrent_max) = (run.requests + 1, run.concurrent_max.max(others + 1));
+        matches!(signal, Signal::Accepted)
+            .then_some(destination)
+            .inspect(|to| run.delivered.push(to))
+            .ok_or(((n, destination), Some(SECOND)))
+    };
+    let mut queue: VecDeque<_> = events.iter().flat_map(|(to, count)| vec![*to; *count]).enumerate().collect();
+    let (mut sends, mut held) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let last = events[events.len() - 1].0;
+    let mut remaining = queue.iter().filter(|(_, to)| *to == last).count();
+    while remaining > 0 {
+        while sends.len() < calls
+            && let Some(event) = queue.pop_front()
+        {
+            sends.push(send(event));
+        }
+        tokio::select! {
+            biased; // the order only has to be repeatable
+            Some(result) = sends.next() => match result {
+                Ok(destination) => remaining -= usize::from(destination == last),
+                Err((event, None)) => queue.push_back(event),
+                Err((event, Some(backoff))) => {
+                    run.borrow_mut().held += 1;
+                    let jitter = 1.0 + (event.0 * 37 % 100) as f64 / 100.0;
+                    held.push(async move {
+                        sleep(backoff.mul_f64(jitter)).await;
+                        event
+                    });
+                }
+            },
+            Some(event) = held.next() => queue.push_back(event),
+        }
+    }
+    run.take()
+}
+
+async fn slow_or_fast(destination: &str, _others: usize) -> Signal {
+    sleep(if destination.starts_with("slow") { 10 * SECOND } else { SECOND / 100 }).await;
+    Signal::Accepted
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_backlog_does_not_delay_another_destination() {
+    for (concurrency, slow_before_max) in [(None, 0), (Some(8), 8)] {
+        let run = run(concurrency, concurrency.unwrap_or(32), &[("slow", 2_000), ("fast", 50)], slow_or_fast).await;
+        let last_fast = run.delivered.iter().rposition(|to| *to == "fast").unwrap();
+        assert!(last_fast < 50 + slow_before_max, "{concurrency:?}: {last_fast}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn several_slow_destinations_leave_slots_free() {
+    let events = [("slow 1", 100), ("slow 2", 100), ("slow 3", 100), ("fast", 1)];
+    assert_eq!(run(None, 32, &events, slow_or_fast).await.delivered[0], "fast");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_single_slow_destination_keeps_its_throughput_and_no_event_is_held() {
+    // With two shards, the last 32 events look like the events of one shard, and so take two rounds.
+    for (concurrency, calls, expected, rounds) in
+        [(None, 32, 16, 12), (None, 64, 32, 7), (Some(2), 2, 2, 96), (Some(64), 64, 64, 3)]
+    {
+        let began = Instant::now();
+        let run = run(concurrency, calls, &[("slow", 192)], slow_or_fast).await;
+        assert_eq!((run.concurrent_max, run.held), (expected, 0));
+        assert_eq!(began.elapsed().as_secs() / 10, rounds, "in virtual time");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_backlog_returns_at_about_the_rate_of_its_destination() {
+    let began = Instant::now();
+    let run = run(None, 32, &[("fast", 1), ("slow", 320)], slow_or_fast).await;
+    let rounds = began.elapsed().as_secs() / 10;
+    assert!((200..4 * 320).contains(&run.held) && rounds <= 2 * 20, "{} held, {rounds} rounds", run.held);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_destinations_are_not_held() {
+    assert_eq!(run(None, 32, &[("a", 1), ("b", 10_000), ("a", 1)], slow_or_fast).await.held, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_adapt_to_a_rate_limit() {
+    let (began, accepted) = (Instant::now(), Cell::new((0, 0)));
+    let ten_a_second = async |_: &str, _| {
+        sleep(SECOND / 500).await;
+        let (second, now) = (accepted.get(), began.elapsed().as_secs());
+        accepted.set((now, if second.0 == now { second.1 + 1 } else { 1 }));
+        if accepted.get().1 <= 10 { Signal::Accepted } else { OVERLOADED }
+    };
+    let run = run(None, 32, &[("a", 600)], ten_a_second).await;
+    assert!(run.requests < 1_100 && began.elapsed() < 90 * SECOND, "{} in {:?}", run.requests, began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrency_adapts_to_a_worker_pool_and_recovers() {
+    let (began, concurrent_later) = (Instant::now(), Cell::new(0));
+    let four_workers_at_first = async |_: &str, others| {
+        if began.elapsed() > 20 * SECOND {
+            concurrent_later.set(concurrent_later.get().max(others + 1));
+        } else if others >= 4 {
+            return OVERLOADED;
+        }
+        sleep(SECOND / 10).await;
+        Signal::Accepted
+    };
+    let run = run(None, 32, &[("a", 2_000)], four_workers_at_first).await;
+    assert!(run.requests < 2_200, "{}", run.requests);
+    assert_eq!(concurrent_later.get(), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_calls_free_their_slots_and_idle_gates_are_forgotten() {
+    let gates = Gates::for_urls(None);
+    let call = Call { event: [0; 16], is_dead_letter: false, slots: 2, may_take_all: false, timeout: SECOND };
+    let first = gates.enter("a", &call).await.unwrap();
+    assert!(tokio::time::timeout(SECOND, gates.enter("a", &call)).await.is_err());
+    drop(first);
+    assert!(futures_util::poll!(Box::pin(gates.enter("a", &call))).is_ready());
+    for n in 0..GATES_MAX * 2 {
+        gates.enter(&n.to_string(), &call).await.unwrap();
+    }
+    assert!(lock(&gates.table).gates.len() <= GATES_MAX);
+    assert_eq!((gates.calls.load(Relaxed), gates.permits.load(Relaxed)), (0, 0));
+}
