@@ -35,7 +35,7 @@ sinks! {
     "redis" => crate::redis::RedisConfig,
     "sns" => crate::sns::SnsConfig,
     "sqs" => crate::sqs::SqsConfig,
-    "webhook" => crate::webhook::WebhookConfig,
+    "webhook" => crate::webhook::WebhookOptions,
 }
 
 /// A registered sink, which this build may or may not contain. Deserializes from its name.
