@@ -50,7 +50,11 @@ impl Kafka {
 
     /// See [`Kafka::start`].
     pub fn start_with(options: &KafkaOptions) -> Result<Kafka> {
-        let ports: [u16; 4] = free_ports()?;
+        Kafka::start_on(options, free_ports()?)
+    }
+
+    /// Starts a single broker on three client ports and a controller port.
+    pub(super) fn start_on(options: &KafkaOptions, ports: [u16; 4]) -> Result<Kafka> {
         let controller = ports[3];
         let mut kafka = Kafka::prepare(options, 1, ports, &format!("1@127.0.0.1:{controller}"), 1)?;
         kafka.launch()?;

@@ -6,6 +6,9 @@
 pub(crate) mod cache;
 mod certificates;
 mod kafka;
+mod kafka_gateway;
+mod kafka_oauth;
+mod kafka_token_endpoint;
 mod mariadb;
 mod pgbouncer;
 mod postgres;
@@ -16,6 +19,9 @@ mod wire;
 
 pub use certificates::Certificates;
 pub use kafka::{Kafka, KafkaOptions};
+pub use kafka_gateway::Login;
+pub use kafka_oauth::OauthKafka;
+pub use kafka_token_endpoint::TokenEndpoint;
 pub use mariadb::MariaDb;
 pub use pgbouncer::PgBouncer;
 pub use postgres::{FILL_DISK, PgOptions, PgVersion, Postgres};
