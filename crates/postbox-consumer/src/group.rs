@@ -3,9 +3,9 @@
 
 use crate::key_queues::KeyQueues;
 use crate::offsets::{Offsets, TopicPartition};
-use crate::{Consumer, Counts, Delivery};
+use crate::{Consumer, Counts, Delivery, RunError};
 use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
+use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::message::Message;
@@ -300,21 +300,16 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(crate) fn join(consumer: &Consumer, shared: Arc<Shared>) -> KafkaResult<Group> {
-        let mut config = ClientConfig::new();
-        config.set("auto.offset.reset", "earliest").set("partition.assignment.strategy", "cooperative-sticky");
-        config.set("statistics.interval.ms", "5000").set("client.id", &consumer.group);
-        for (name, value) in &consumer.options {
-            config.set(name, value);
-        }
-        // Set last, because the delivery guarantee depends on these properties.
-        config.set("group.id", &consumer.group).set("enable.auto.commit", "false");
-        let reader: BaseConsumer<Context> = config.create_with_context(Context(shared.clone()))?;
+    pub(crate) fn join(consumer: &Consumer, shared: Arc<Shared>) -> Result<Group, RunError> {
+        let tokens = consumer.client.token_source()?;
+        let config = consumer.client.config(&consumer.group);
+        let reader: Arc<BaseConsumer<Context>> = Arc::new(config.create_with_context(Context(shared.clone()))?);
+        let subscription = tokens.map(|tokens| tokens.subscribe(reader.clone(), |reader| reader.client()));
         reader.subscribe(&consumer.topics.iter().map(|topic| &**topic).collect::<Vec<&str>>())?;
         let ((end, ended), reader_shared) = (oneshot::channel(), shared.clone());
         std::thread::spawn(move || {
             let failure = read(&reader, &reader_shared).err();
-            drop(reader); // leaves the consumer group
+            drop((subscription, reader)); // leaves the consumer group
             let _ = end.send(failure);
         });
         Ok(Group { shared, ended })

@@ -7,6 +7,7 @@
 //! A failed event is retried with exponential backoff, then stored as a dead letter in `postbox.inbox_dead`. It stays
 //! there until you call the SQL function `inbox_retry` or `inbox_discard`. Failures are logged with `tracing`.
 
+mod client;
 mod dead_letters;
 mod delivery;
 mod error;
@@ -18,9 +19,11 @@ mod worker;
 
 pub use delivery::Delivery;
 pub use error::{Error, Reject};
+pub use postbox_auth::kafka::{AuthError, ClientAuth, MskIamConfig, OidcConfig};
 #[doc(hidden)]
 pub use session::Session;
 
+use client::{ClientOptions, Tokens};
 use group::{Group, Shared};
 use postbox::Inbox;
 use sqlx::{PgPool, Postgres};
@@ -113,7 +116,7 @@ pub struct Consumer {
     group: String,
     topics: Vec<String>,
     inbox: Inbox,
-    options: Vec<(String, String)>,
+    client: ClientOptions,
     workers: usize,
     batch_max: usize,
     attempts_max: u32,
@@ -161,7 +164,7 @@ impl Consumer {
             group: group.into(),
             topics: topics.iter().map(|&topic| topic.into()).collect(),
             inbox: Inbox::new(group),
-            options: vec![("bootstrap.servers".into(), brokers.into())],
+            client: ClientOptions::new(brokers),
             workers: 8,
             batch_max: 100,
             attempts_max: 10,
@@ -177,7 +180,28 @@ impl Consumer {
     /// Sets a librdkafka property, such as `security.protocol`. `group.id` and `enable.auto.commit` cannot be
     /// overridden.
     pub fn option(mut self, name: &str, value: &str) -> Consumer {
-        self.options.push((name.into(), value.into()));
+        self.client.properties.push((name.into(), value.into()));
+        self
+    }
+
+    /// Authenticates with tokens from an OIDC provider, which are refreshed before they expire. Needs the `kafka-oidc`
+    /// feature. `security.protocol` then defaults to `sasl_ssl`.
+    ///
+    /// ```
+    /// use postbox_consumer::{Consumer, OidcConfig};
+    ///
+    /// let oidc = OidcConfig::new("https://login.example.com/token", "billing").client_secret_file("oidc.secret");
+    /// let consumer = Consumer::new("kafka.example.com:9092", "billing", &["order"]).oidc(oidc);
+    /// ```
+    pub fn oidc(mut self, config: OidcConfig) -> Consumer {
+        self.client.tokens = Some(Tokens::Oidc(Box::new(config)));
+        self
+    }
+
+    /// Authenticates to Amazon MSK with IAM, using the AWS SDK's default credentials. Needs the `kafka-msk-iam`
+    /// feature. `security.protocol` then defaults to `sasl_ssl`.
+    pub fn msk_iam(mut self, config: MskIamConfig) -> Consumer {
+        self.client.tokens = Some(Tokens::MskIam(config));
         self
     }
 
@@ -262,11 +286,12 @@ impl Consumer {
     }
 
     /// Consumes events until `stop` resolves. It then finishes the running transactions and leaves the group, so that
-    /// other members take over immediately. During a database or broker outage, it waits and retries.
+    /// other members take over immediately. During an outage of the database, the brokers or the token provider, it
+    /// waits and retries.
     ///
     /// # Errors
-    /// Fails at startup if librdkafka rejects a property or the inbox is unusable. Fails later only on a fatal Kafka
-    /// error, for example when another member uses the same `group.instance.id`.
+    /// Fails at startup if librdkafka rejects a property, the token options are invalid or the inbox is unusable. Fails
+    /// later only on a fatal Kafka error, for example when another member uses the same `group.instance.id`.
     pub async fn run(
         self,
         pool: PgPool,
@@ -319,4 +344,7 @@ pub enum RunError {
     /// The inbox is unusable, for example because tables or privileges are missing.
     #[error(transparent)]
     Database(#[from] postbox::DatabaseError),
+    /// The options of [`Consumer::oidc`] or [`Consumer::msk_iam`] are invalid, or the build lacks their feature.
+    #[error("Kafka authentication: {0}")]
+    Auth(#[from] AuthError),
 }

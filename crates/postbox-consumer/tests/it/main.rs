@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
 
+mod group_protocol;
 mod numbered;
+#[cfg(feature = "kafka-oidc")]
+mod oauth;
 mod scene;
 mod trouble;
 

@@ -54,9 +54,14 @@ impl Scene {
     }
 
     pub(crate) async fn with_topic_settings(settings: &[(&str, &str)]) -> Scene {
+        Scene::on(Kafka::shared(), Kafka::shared().bootstrap(), settings).await
+    }
+
+    /// A scene on another broker. `bootstrap` is a listener that needs no authentication.
+    pub(crate) async fn on(kafka: &Kafka, bootstrap: String, settings: &[(&str, &str)]) -> Scene {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let name = format!("consumer-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
-        Kafka::shared().create_topic(&name, 6, settings).unwrap();
+        kafka.create_topic(&name, 6, settings).unwrap();
         let url = Postgres::shared(PgVersion::V18).create_database();
         let pool = PgPool::connect(&url).await.unwrap();
         sqlx::raw_sql("CREATE SCHEMA postbox").execute(&pool).await.unwrap();
@@ -64,9 +69,8 @@ impl Scene {
             sqlx::raw_sql(sqlx::AssertSqlSafe(step.sql("postbox"))).execute(&pool).await.unwrap();
         }
         sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
-        let bootstrap = Kafka::shared().bootstrap();
         let mut producer = ClientConfig::new();
-        producer.set("bootstrap.servers", &bootstrap).set("linger.ms", "0");
+        producer.set("bootstrap.servers", bootstrap).set("linger.ms", "0");
         // Else what a new topic refuses at first comes behind what followed it.
         let producer = producer.set("enable.idempotence", "true").create().unwrap();
         Scene { pool, url, topic: name.clone(), group: name, producer }
