@@ -7,19 +7,23 @@
 //! `session` owns the producer and preserves per-key order across failures. `topics` caches topic state, `produce`
 //! enqueues messages, `batch` collects delivery reports, and `errors` classifies Kafka's error codes.
 
+mod auto_create;
 mod batch;
 mod config;
 mod connector;
 mod errors;
 mod produce;
 mod session;
+mod settings;
 mod topics;
 
 pub use config::{KafkaConfig, Mechanism, Security};
+pub use postbox_auth::kafka::{ClientAuth, MskIamConfig, OidcConfig};
+pub use settings::KafkaSettings;
 
 use crate::BuildError;
-use config::Batching;
-use errors::Cluster;
+use config::{Batching, Login};
+use errors::{Cluster, Principal};
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use rdkafka::ClientConfig;
 use rdkafka::metadata::Metadata;
@@ -66,12 +70,27 @@ impl KafkaSink {
     /// # Errors
     /// An option is invalid or needs the `kafka-tls` feature, or a file cannot be read.
     pub fn new(config: &KafkaConfig) -> Result<KafkaSink, BuildError> {
+        KafkaSink::with_settings(&config.clone().into())
+    }
+
+    /// Like [`KafkaSink::new`], and also supports OIDC and Amazon MSK IAM. Requests no token yet.
+    ///
+    /// # Errors
+    /// An option is invalid or needs a feature that this build lacks, or a file cannot be read.
+    pub fn with_settings(settings: &KafkaSettings) -> Result<KafkaSink, BuildError> {
+        let (config, tokens) = (&settings.config, settings.token_source()?);
+        let login = if tokens.is_some() { Login::Token } else { Login::Password };
+        let principal = match (&settings.oidc, &settings.msk_iam) {
+            (Some(_), _) => Principal::Acl("User:<subject of the token>".into()),
+            (None, Some(_)) => Principal::Iam,
+            (None, None) => Principal::Acl(config.principal()),
+        };
         let (_, last_turn) = oneshot::channel();
         let batching = Batching::Full { bytes: config.batch_bytes_max };
         Ok(KafkaSink {
-            client: config.client()?,
-            warning: config.warning(),
-            cluster: Cluster { brokers: config.brokers.clone(), principal: config.principal() },
+            client: config.client(login)?,
+            warning: config.warning(login),
+            cluster: Cluster { brokers: config.brokers.clone(), principal, tokens },
             topics: Arc::default(),
             state: Mutex::new(State { session: None, batching, last_turn }),
         })

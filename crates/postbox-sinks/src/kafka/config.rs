@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// Configuration of the Kafka sink.
+/// Configuration of the Kafka sink. [`KafkaSettings`](super::KafkaSettings) adds token authentication.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KafkaConfig {
@@ -88,16 +88,25 @@ pub enum Mechanism {
     ScramSha512,
 }
 
-fn default_client_id() -> String {
+pub(super) fn default_client_id() -> String {
     "postbox".into()
 }
 /// Leaves room for framing below the brokers' default limit of 1,048,588 bytes.
-fn default_bytes_max() -> usize {
+pub(super) fn default_bytes_max() -> usize {
     1_000_000
 }
 
 /// The range that librdkafka accepts for `message.max.bytes`.
 const BYTES_RANGE: RangeInclusive<usize> = 1_000..=1_000_000_000;
+
+/// What the client authenticates with if `security` uses SASL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Login {
+    /// `user` and `password`, with `mechanism`.
+    Password,
+    /// An OAUTHBEARER token, which is set on each client after its creation.
+    Token,
+}
 
 /// How a producer groups messages into Kafka batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +206,7 @@ impl KafkaConfig {
     }
 
     /// Validates the configuration and returns all librdkafka settings except those of [`Batching`].
-    pub(super) fn client(&self) -> Result<ClientConfig, BuildError> {
+    pub(super) fn client(&self, login: Login) -> Result<ClientConfig, BuildError> {
         if self.brokers.trim().is_empty() {
             return Err(KafkaConfig::error("`brokers` is empty; hint: use the form \"host:9092\""));
         }
@@ -250,7 +259,7 @@ impl KafkaConfig {
                 client.set(name, value);
             }
         }
-        self.apply_security(self.security()?, &mut client)?;
+        self.apply_security(self.security()?, login, &mut client)?;
         // Detect invalid settings at startup. The error omits the value, which may be a secret.
         let unknown = |e: rdkafka::error::KafkaError| match e {
             rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => KafkaConfig::error(format!("{name}: {why}")),
@@ -289,9 +298,10 @@ impl KafkaConfig {
     }
 
     /// Returns a warning if `security` sends plain text to remote brokers.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self, login: Login) -> Option<String> {
         let what = match (self.security?, self.mechanism) {
             (Security::Ssl | Security::SaslSsl, _) => return None,
+            (Security::SaslPlaintext, _) if login == Login::Token => "events and the token",
             (Security::SaslPlaintext, Mechanism::Plain) => "events and the password",
             (Security::Plaintext | Security::SaslPlaintext, _) => "events",
         };
@@ -303,7 +313,7 @@ impl KafkaConfig {
     }
 
     #[cfg(not(feature = "kafka-tls"))]
-    fn apply_security(&self, security: Security, _: &mut ClientConfig) -> Result<(), BuildError> {
+    fn apply_security(&self, security: Security, _: Login, _: &mut ClientConfig) -> Result<(), BuildError> {
         let needs_tls_build = security != Security::Plaintext
             || self.user.is_some()
             || self.options.keys().any(|name| name.starts_with("ssl.") || name.starts_with("sasl."));
@@ -317,7 +327,7 @@ impl KafkaConfig {
     }
 
     #[cfg(feature = "kafka-tls")]
-    fn apply_security(&self, security: Security, client: &mut ClientConfig) -> Result<(), BuildError> {
+    fn apply_security(&self, security: Security, login: Login, client: &mut ClientConfig) -> Result<(), BuildError> {
         let sasl = matches!(security, Security::SaslPlaintext | Security::SaslSsl);
         let protocol = match security {
             Security::Plaintext => "plaintext",
@@ -342,6 +352,10 @@ impl KafkaConfig {
                 .map_err(|e| KafkaConfig::error(format!("cannot read `{name}` {}: {e}", file.display())))?;
             client.set(setting, file.to_string_lossy());
         }
+        if login == Login::Token {
+            client.set("sasl.mechanism", "OAUTHBEARER");
+            return Ok(());
+        }
         match (&self.user, self.secret()?) {
             (Some(user), Some(password)) if sasl => {
                 let mechanism = match self.mechanism {
@@ -353,7 +367,12 @@ impl KafkaConfig {
                 client.set("sasl.username", user).set("sasl.password", secrecy::ExposeSecret::expose_secret(&password));
             }
             (None, None) if !sasl => {}
-            _ if sasl => return Err(KafkaConfig::error("SASL needs `user`, and `password` or `password_file`")),
+            _ if sasl => {
+                return Err(KafkaConfig::error(
+                    "SASL needs `user` and a password; hint: set `user` with `password` or `password_file`, \
+                     or set `oidc` or `msk_iam`",
+                ));
+            }
             _ => {
                 return Err(KafkaConfig::error(
                     "`user` and `password` require SASL; hint: set security = \"sasl_ssl\"",
@@ -415,12 +434,15 @@ mod tests {
         KafkaConfig { brokers: brokers.into(), security, ..config("").unwrap() }
     }
     fn refused(more: &str) -> String {
-        config(more).unwrap().client().unwrap_err().to_string()
+        config(more).unwrap().client(Login::Password).unwrap_err().to_string()
     }
 
     #[test]
     fn what_postbox_promises_cannot_be_switched_off() {
-        let client = config(r#", "options": {"compression.type": "lz4", "linger.ms": "1"}"#).unwrap().client().unwrap();
+        let client = config(r#", "options": {"compression.type": "lz4", "linger.ms": "1"}"#)
+            .unwrap()
+            .client(Login::Password)
+            .unwrap();
         let get = |name| client.get(name);
         assert_eq!(
             (get("acks"), get("enable.idempotence"), get("partitioner")),
@@ -449,7 +471,7 @@ mod tests {
             assert!(text.contains("cannot be set"), "{text}");
         }
         let allowed = r#", "options": {"topic.metadata.refresh.interval.ms": "9000", "topic.compression.type": "lz4"}"#;
-        assert!(config(allowed).unwrap().client().is_ok());
+        assert!(config(allowed).unwrap().client(Login::Password).is_ok());
     }
 
     #[test]
@@ -476,14 +498,14 @@ mod tests {
                 );
             }
             for bytes in ["1000", "1000000000"] {
-                config(&format!(r#", "{name}": {bytes}"#)).unwrap().client().unwrap();
+                config(&format!(r#", "{name}": {bytes}"#)).unwrap().client(Login::Password).unwrap();
             }
         }
     }
 
     #[test]
     fn brokers_are_hosts_with_ports() {
-        let client = |brokers: &str| at(brokers, Some(Security::Plaintext)).client();
+        let client = |brokers: &str| at(brokers, Some(Security::Plaintext)).client(Login::Password);
         for good in ["b", "b:9092, c:9093", "PLAINTEXT://b:1", "[::1]:9092", "10.0.0.1:65535"] {
             client(good).unwrap();
         }
@@ -496,24 +518,24 @@ mod tests {
     #[test]
     fn case_t1_plain_text_leaves_this_machine_only_where_that_is_stated() {
         for here in ["localhost", "localhost:9092, 127.3.2.1:1", "[::1]:9092", "PLAINTEXT://localhost:1"] {
-            at(here, None).client().unwrap();
-            assert_eq!(at(here, Some(Security::Plaintext)).warning(), None, "{here}");
+            at(here, None).client(Login::Password).unwrap();
+            assert_eq!(at(here, Some(Security::Plaintext)).warning(Login::Password), None, "{here}");
         }
         for remote in
             ["b", "10.0.0.1:1", "[2001:db8::1]:9092", "PLAINTEXT://b:1", "localhost.b:1", "127.0.0.1.b", "0.0.0.0:1"]
         {
             let brokers = format!("localhost:9092, {remote}");
-            let text = at(&brokers, None).client().unwrap_err().to_string();
+            let text = at(&brokers, None).client(Login::Password).unwrap_err().to_string();
             assert!(text.contains(&format!("({remote})")) && text.contains("security = \"plaintext\" if"), "{text}");
-            at(&brokers, Some(Security::Plaintext)).client().unwrap();
-            let warned = |security| at(&brokers, Some(security)).warning();
+            at(&brokers, Some(Security::Plaintext)).client(Login::Password).unwrap();
+            let warned = |security| at(&brokers, Some(security)).warning(Login::Password);
             let text = warned(Security::Plaintext).unwrap();
             assert!(text.starts_with(&format!("events go to {remote} in plain text")), "{text}");
             assert_eq!(warned(Security::SaslPlaintext), Some(text));
             assert_eq!((warned(Security::Ssl), warned(Security::SaslSsl)), (None, None));
         }
         let login = KafkaConfig { mechanism: Mechanism::Plain, ..at("b", Some(Security::SaslPlaintext)) };
-        assert!(login.warning().unwrap().starts_with("events and the password go to b in"));
+        assert!(login.warning(Login::Password).unwrap().starts_with("events and the password go to b in"));
     }
 
     #[cfg(not(feature = "kafka-tls"))]

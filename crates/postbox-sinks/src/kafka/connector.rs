@@ -1,6 +1,6 @@
 //! Builds, validates and diagnoses the Kafka sink for the relay.
 
-use super::{KafkaConfig, KafkaSink};
+use super::{KafkaConfig, KafkaSettings, KafkaSink};
 use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
 use async_trait::async_trait;
@@ -13,6 +13,16 @@ impl SinkOptions for KafkaConfig {
 
     fn message_bytes_max(&self) -> Option<usize> {
         Some(self.message_bytes_max)
+    }
+}
+
+impl SinkOptions for KafkaSettings {
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(KafkaSink::with_settings(self)?))
+    }
+
+    fn message_bytes_max(&self) -> Option<usize> {
+        Some(self.config.message_bytes_max)
     }
 }
 
@@ -42,6 +52,7 @@ impl Connector for KafkaSink {
         if topics.has_templates {
             results.push(Diagnosis::passed("topics with {..} depend on the event, and are checked on first use"));
         }
+        results.extend(self.diagnose_auto_creation().await);
         results
     }
 }

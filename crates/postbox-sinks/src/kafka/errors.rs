@@ -3,6 +3,7 @@
 //! The session uses this mapping for metadata responses, enqueue failures and delivery reports. `docs/sinks/kafka.md`
 //! lists the resulting behaviour.
 
+use postbox_auth::kafka::{AuthError, TokenSource};
 use postbox_engine::{SendError, SendErrorKind};
 use rdkafka::types::RDKafkaErrorCode as Code;
 use std::time::Duration;
@@ -14,8 +15,18 @@ const TOPIC_BACKOFF: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(super) struct Cluster {
     pub(super) brokers: String,
-    /// This client's principal, in ACL syntax.
-    pub(super) principal: String,
+    pub(super) principal: Principal,
+    /// Present with OAUTHBEARER. All clients of the sink share it.
+    pub(super) tokens: Option<TokenSource>,
+}
+
+/// The identity that needs permissions on topics.
+#[derive(Clone)]
+pub(super) enum Principal {
+    /// A principal in ACL syntax.
+    Acl(String),
+    /// An IAM identity, for which Amazon MSK ignores ACLs.
+    Iam,
 }
 
 /// What the session must do besides reporting the error.
@@ -116,18 +127,32 @@ impl Cluster {
     }
     /// Brokers list only the topics that the user may describe, so an unlisted topic may also lack an ACL.
     pub(super) fn not_listed(&self, topic: &str) -> String {
-        format!("{}, or, if the topic exists, grant access with `{}`", self.missing(topic), self.grant_command(topic))
+        format!("{}, or, if the topic exists, {}", self.missing(topic), self.grant_hint(topic, "grant access with"))
     }
     pub(super) fn forbidden(&self, topic: &str) -> String {
-        format!("permission denied to write to topic {topic}; hint: run `{}`", self.grant_command(topic))
+        format!("permission denied to write to topic {topic}; hint: {}", self.grant_hint(topic, "run"))
     }
-    fn grant_command(&self, topic: &str) -> String {
-        format!(
-            "kafka-acls --bootstrap-server {} --add --allow-principal '{}' --producer --topic {topic}",
-            self.brokers, self.principal
-        )
+    /// Explains how to grant write access. `verb` introduces the command, if there is one.
+    fn grant_hint(&self, topic: &str, verb: &str) -> String {
+        match &self.principal {
+            Principal::Acl(principal) => format!(
+                "{verb} `kafka-acls --bootstrap-server {} --add --allow-principal '{principal}' --producer \
+                 --topic {topic}`",
+                self.brokers
+            ),
+            Principal::Iam => {
+                format!("allow kafka-cluster:DescribeTopic and kafka-cluster:WriteData on {topic} in the IAM policy")
+            }
+        }
+    }
+    pub(super) fn no_token(&self, error: &AuthError) -> String {
+        format!("cannot authenticate to Kafka at {}: {error}", self.brokers)
     }
     pub(super) fn unreachable(&self, last: &str) -> String {
+        // Without a valid token, connection errors are only a symptom.
+        if let Some(error) = self.tokens.as_ref().and_then(TokenSource::failure) {
+            return self.no_token(&error);
+        }
         let last = if last.is_empty() { "no broker responded" } else { last };
         format!(
             "Kafka at {} cannot be reached: {last}; \
@@ -142,9 +167,13 @@ mod tests {
     use super::*;
     use SendErrorKind::{Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
 
+    fn cluster() -> Cluster {
+        Cluster { brokers: "b:9092".into(), principal: Principal::Acl("User:app".into()), tokens: None }
+    }
+
     #[test]
     fn the_table() {
-        let cluster = Cluster { brokers: "b:9092".into(), principal: "User:app".into() };
+        let cluster = cluster();
         let kind = |code, alone| {
             let (error, follow_up) = cluster.classify(code, "shop", alone, Some("why"));
             assert!(
@@ -179,7 +208,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_with_one_topic_never_stops_the_others() {
-        let cluster = Cluster { brokers: "b:9092".into(), principal: "User:app".into() };
+        let cluster = cluster();
         for code in [Code::InvalidReplicationFactor, Code::Unknown, Code::UnknownTopicOrPartition] {
             assert!(matches!(cluster.classify_metadata_error(code, "shop").kind, Failed | Rejected), "{code:?}");
         }
@@ -190,8 +219,10 @@ mod tests {
 
     #[test]
     fn what_an_operator_can_mend_names_the_command() {
-        let cluster = Cluster { brokers: "b:9092".into(), principal: "User:app".into() };
+        let cluster = cluster();
         assert!(cluster.missing("shop").contains("kafka-topics --bootstrap-server b:9092 --create --topic shop"));
         assert!(cluster.forbidden("shop").contains("--allow-principal 'User:app' --producer --topic shop"));
+        let iam = Cluster { principal: Principal::Iam, ..cluster };
+        assert!(iam.forbidden("shop").ends_with("kafka-cluster:WriteData on shop in the IAM policy"));
     }
 }

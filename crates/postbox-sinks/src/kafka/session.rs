@@ -19,6 +19,7 @@ use super::errors::{Cluster, FollowUp};
 use super::produce;
 use super::topics::{self, Degraded, TopicCache, TopicStatus};
 use first_message::FirstMessageGate;
+use postbox_auth::kafka::Subscription;
 use postbox_engine::{Message, SendError, SendErrorKind};
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
@@ -54,8 +55,9 @@ const BATCH_BYTES_MIN: usize = 16 << 10;
 type Client = ThreadedProducer<Context>;
 
 pub(super) struct Session {
-    // Declared before `flusher`, so that the flusher thread drops the last reference. Destroying a producer blocks.
+    // Both precede `flusher`, so that the flusher thread drops the last reference. Destroying a producer blocks.
     producer: Arc<Client>,
+    _subscription: Option<Subscription>,
     flusher: SyncSender<()>,
     shared: Arc<Shared>,
     batching: Batching,
@@ -139,6 +141,7 @@ impl Session {
         let gate = Arc::<FirstMessageGate>::default();
         let context = Context { shared: shared.clone(), batching, gate: gate.clone() };
         let producer: Arc<Client> = Arc::new(config.create_with_context(context)?);
+        let subscription = shared.supply_tokens(&producer);
         let (flusher, flush_requests) = sync_channel(1);
         let flushed = producer.clone();
         std::thread::spawn(move || {
@@ -150,6 +153,7 @@ impl Session {
         let (users, calls, refused, enqueued, new_topics) = Default::default();
         Ok(Session {
             producer,
+            _subscription: subscription,
             flusher,
             shared,
             batching,
@@ -355,6 +359,14 @@ impl Session {
         &self,
         request: impl FnOnce(&Client, Duration) -> KafkaResult<T> + Send + 'static,
     ) -> Result<T, SendError> {
+        // Without a token librdkafka does not connect, and the request would time out with no cause to report.
+        if let Some(tokens) = &self.shared.cluster.tokens
+            && let Err(error) = tokens.ready().await
+        {
+            let why = self.shared.cluster.no_token(&error);
+            self.abort(&why);
+            return Err(SendError::new(SendErrorKind::Unavailable, why));
+        }
         let (producer, began) = (self.producer.clone(), Instant::now());
         let timeout = self.shared.topics.metadata_timeout.timeout();
         // Use a detached thread, because runtime shutdown would wait for a blocking task.
@@ -475,6 +487,11 @@ impl Ended {
 }
 
 impl Shared {
+    /// With OAUTHBEARER, supplies the producer with tokens until the subscription is dropped.
+    fn supply_tokens(&self, producer: &Arc<Client>) -> Option<Subscription> {
+        self.cluster.tokens.as_ref().map(|tokens| tokens.subscribe(producer.clone(), |producer| producer.client()))
+    }
+
     fn end(&self, why: &str) {
         let mut ended = lock(&self.ended);
         if ended.is_none() {

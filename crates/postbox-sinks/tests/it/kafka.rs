@@ -4,6 +4,7 @@ use crate::consumer::{check_order, plaintext, read_all, wait_for_topic};
 use crate::{DEADLINE, kinds, message, parts, routed, within};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use postbox_engine::{Envelope, Message, SendErrorKind, Sink};
+use postbox_sinks::connector::{Connector, Destinations};
 use postbox_sinks::kafka::{KafkaConfig, KafkaSink};
 use postbox_testkit::services::{Kafka, KafkaOptions, free_port};
 use std::collections::{BTreeSet, VecDeque};
@@ -302,7 +303,7 @@ async fn without_a_leader(topic: &str, partition: i32) {
     }
 }
 
-/// Where brokers make topics by themselves, the first event costs no attempt.
+/// Where brokers create topics automatically, the first event costs no attempt, and `postbox check` warns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_may_make_the_topic_when_it_is_named_first() {
     let extra = vec![("auto.create.topics.enable".into(), "true".into())];
@@ -311,6 +312,16 @@ async fn a_broker_may_make_the_topic_when_it_is_named_first() {
     let batch = [message("made", 0, "k", b"1"), message("made-too", 1, "k", b"1")];
     assert_eq!(kinds(&within(sink.send(&batch)).await), [None, None]);
     assert_eq!(read_all(&plaintext(&kafka.bootstrap()), "made", 3).len(), 1);
+
+    let diagnose = async |sink: KafkaSink| within(sink.diagnose(&Destinations::new(vec![], false))).await;
+    let found = diagnose(sink).await;
+    assert!(found.iter().all(|line| line.ok), "{found:?}");
+    assert!(found.last().unwrap().message.starts_with("warning: the brokers auto-create topics"), "{found:?}");
+    let opted_out = sink_with(&kafka.bootstrap(), r#", "options": {"allow.auto.create.topics": "false"}"#);
+    for quiet in [opted_out, sink_with(&Kafka::shared().bootstrap(), "")] {
+        let found = diagnose(quiet).await;
+        assert_eq!(found.len(), 1, "{found:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,9 @@
 //! Tests TLS and SASL against a real broker with a private CA, SCRAM and ACLs.
 
+#[cfg(feature = "kafka-oidc")]
+#[path = "kafka_oauth.rs"]
+mod oauth;
+
 use crate::{message, within};
 use postbox_engine::{SendError, SendErrorKind, Sink};
 use postbox_sinks::kafka::{KafkaConfig, KafkaSink};

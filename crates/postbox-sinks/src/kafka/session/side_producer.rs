@@ -6,6 +6,7 @@
 use super::first_message::FirstMessageGate;
 use super::{Batching, Client, Context, Shared, lock};
 use crate::kafka::produce::Topic;
+use postbox_auth::kafka::Subscription;
 use postbox_engine::{Message, SendError, SendErrorKind};
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{Producer, PurgeConfig};
@@ -16,7 +17,7 @@ use std::sync::{Arc, Mutex};
 pub(super) struct SideProducer {
     config: ClientConfig,
     /// Created on first use.
-    producer: Mutex<Option<Arc<Client>>>,
+    producer: Mutex<Option<(Arc<Client>, Option<Subscription>)>>,
     /// The keys of each call in progress. A message sent here must not overtake another message with the same key.
     keys_in_flight: Mutex<HashMap<u64, Vec<u64>>>,
     gate: Arc<FirstMessageGate>,
@@ -73,19 +74,21 @@ impl SideProducer {
 
     fn producer(&self, shared: &Arc<Shared>) -> rdkafka::error::KafkaResult<Arc<Client>> {
         let mut producer = lock(&self.producer);
-        if let Some(producer) = &*producer {
+        if let Some((producer, _)) = &*producer {
             return Ok(producer.clone());
         }
-        let created = self.config.create_with_context(Context {
+        let created: Client = self.config.create_with_context(Context {
             shared: shared.clone(),
             batching: Batching::Side,
             gate: self.gate.clone(),
         })?;
-        Ok(producer.insert(Arc::new(created)).clone())
+        let created = Arc::new(created);
+        *producer = Some((created.clone(), shared.supply_tokens(&created)));
+        Ok(created)
     }
 
     pub(super) fn purge(&self) {
-        if let Some(producer) = &*lock(&self.producer) {
+        if let Some((producer, _)) = &*lock(&self.producer) {
             producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
         }
     }
