@@ -28,7 +28,7 @@ macro_rules! sinks {
 
 sinks! {
     "eventbridge" => crate::eventbridge::EventBridgeConfig,
-    "kafka" => crate::kafka::KafkaConfig,
+    "kafka" => crate::kafka::KafkaSettings,
     "nats" => crate::nats::NatsConfig,
     "postgres" => crate::postgres::PostgresConfig,
     "rabbitmq" => crate::rabbitmq::RabbitMqConfig,
