@@ -1,5 +1,9 @@
 //! PostgreSQL to a real Kafka broker, with a real consumer at the end.
 
+#[cfg(all(feature = "kafka-oidc", feature = "kafka-msk-iam"))]
+#[path = "kafka_oauth.rs"]
+mod oauth;
+
 use crate::harness::{DEADLINE, Folder, until};
 use crate::outbox::{Outbox, on_both_databases};
 use crate::postgres::{execute, migrated};
