@@ -57,6 +57,23 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
     ),
 ];
 
+/// Checks that the feature `full`, which the README installs, contains every sink.
+pub(crate) fn check_full() -> Result<()> {
+    let (binary, folder) = (shell::build_full_release()?, tempfile::tempdir()?);
+    let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
+    let sinks = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
+    let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && *table != "retry"));
+    ensure!(sinks.contains(&"sqs"), "cannot find the sinks in the default configuration:\n{default}");
+    for sink in sinks {
+        // Only a build that contains the sink reads its table, and so notices an unknown key.
+        let config = format!("[stream.main]\nsink = '{sink}'\n{sink} = {{ no_such_key = 1 }}\n");
+        std::fs::write(folder.path().join("postbox.toml"), config)?;
+        let (ended, printed) = run_command(&binary, folder.path(), &["config", "print"])?;
+        ensure!(ended == Some(2) && printed.contains("no_such_key"), "the full build lacks {sink}:\n{printed}");
+    }
+    Ok(())
+}
+
 /// Runs each build against its unsupported configurations.
 ///
 /// # Errors
@@ -71,7 +88,7 @@ pub(crate) fn check() -> Result<()> {
         for Unsupported { config, lacks, feature } in cases {
             std::fs::write(folder.path().join("postbox.toml"), config)?;
             for command in ["relay", "check"] {
-                let (ended, printed) = run_command(&binary, folder.path(), command)?;
+                let (ended, printed) = run_command(&binary, folder.path(), &[command])?;
                 ensure!(
                     ended == Some(2) && printed.contains(lacks) && printed.contains(feature),
                     "`postbox {command}`, {build:?}, must exit with code 2 and print {lacks:?} and \
@@ -84,8 +101,8 @@ pub(crate) fn check() -> Result<()> {
 }
 
 /// Runs a command and returns its exit code and combined output.
-fn run_command(binary: &Path, folder: &Path, command: &str) -> Result<(Option<i32>, String)> {
-    let output = Command::new(binary).arg(command).current_dir(folder).env_clear().output()?;
+fn run_command(binary: &Path, folder: &Path, command: &[&str]) -> Result<(Option<i32>, String)> {
+    let output = Command::new(binary).args(command).current_dir(folder).env_clear().output()?;
     let printed = [output.stdout, output.stderr].concat();
     Ok((output.status.code(), String::from_utf8_lossy(&printed).into_owned()))
 }

@@ -74,6 +74,7 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
             step(line, &mut || shell::run(shell::command(&xtask, &Vec::from_iter(line.split(' ')))));
         }
         step("lean builds", &mut lean::check);
+        step("full build", &mut lean::check_full);
         step("API documentation", &mut documentation);
     }
     let error = (!errors.is_empty()).then(|| errors.join("; "));

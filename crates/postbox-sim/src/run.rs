@@ -1,9 +1,6 @@
 //! Runs one seed: starts the writers, relays and operator, injects process faults during the fault phase, then waits
 //! for all events to settle and stops the relays.
 
-#[cfg(test)]
-mod hot_keys;
-
 use crate::check::Violation;
 use crate::group::SimGroup;
 use crate::plan::{Plan, between, chance};
@@ -414,3 +411,6 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, recovery: bo
     drop(world);
     shared.progress.notify_waiters();
 }
+
+#[cfg(test)]
+mod hot_keys;

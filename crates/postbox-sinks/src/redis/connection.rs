@@ -25,13 +25,20 @@ impl Endpoint for Server {
     async fn connect(&self) -> Result<MultiplexedConnection, String> {
         // The link and the relay have their own timeouts. The client's are shorter than a slow batch.
         let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-        let connection = self.client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
-            let hint = match error.kind() {
-                ErrorKind::AuthenticationFailed => "check the user and the password",
-                _ => "check `url`, the TLS options and that the server is running",
-            };
-            format!("{error}; hint: {hint}")
-        })?;
+        let mut connection =
+            self.client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
+                let hint = match error.kind() {
+                    ErrorKind::AuthenticationFailed => "check the user and the password",
+                    _ => "check `url`, the TLS options and that the server is running",
+                };
+                format!("{error}; hint: {hint}")
+            })?;
+        // Before a login, the server answers a long command with a protocol error that hides the cause.
+        if let Err(error) = redis::cmd("PING").exec_async(&mut connection).await
+            && error.code() != Some("NOPERM")
+        {
+            return Err(format!("{error}; hint: check `url`, the password and the TLS options"));
+        }
         // If the server cannot confirm a sync, each retry would append its whole batch again. So try without a write.
         self.write(&connection, Pipeline::new()).await?;
         Ok(connection)

@@ -69,11 +69,12 @@ pub(crate) fn tls_options() -> (String, String) {
 /// Sends one event twice and then its dead letter, which has a replay number. The destination must drop only the second.
 pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) {
     let first = message(&target.topic(), 1);
-    let replay = Message { event: first.event.letter(), ..first.clone() };
-    for (message, total) in [(first.clone(), 1), (first, 1), (replay, 2)] {
+    let replay = Message { event: first.event.letter(), body: Some("again".into()), ..first.clone() };
+    for message in [first.clone(), first, replay] {
         assert_eq!(sink.send(&[message]).await, [Ok(())]);
-        assert_eq!(target.received().await.unwrap().len(), total);
     }
+    let bodies = target.received().await.unwrap().into_iter().map(|received| received.body.unwrap());
+    assert_eq!(Vec::from_iter(bodies), [&b"x"[..], b"again"]);
 }
 
 /// The sink must use a new connection after a send on a half-open one was abandoned.
