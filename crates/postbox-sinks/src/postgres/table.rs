@@ -111,12 +111,13 @@ impl Table {
         match code.get(..2).unwrap_or_default() {
             // Invalid data, or a value beyond a limit.
             "22" | "54" => rejected(about_row),
-            // A constraint, or an exception from a trigger.
-            "23" | "P0" => failed(about_row),
             "42" if code == "42501" => outage("grant INSERT and SELECT on the table, and USAGE on its schema"),
             "42" | "3F" => outage(SHAPE_HINT),
             "25" => outage("point `url` to the primary"),
-            _ => outage("see the server's log"),
+            // The connection, a deadlock, a lock, a shutdown, or the server's resources.
+            "08" | "0A" | "28" | "3D" | "40" | "53" | "55" | "57" | "58" | "XX" => outage("see the server's log"),
+            // A constraint, or an exception from a trigger, which can choose its own code.
+            _ => failed(about_row),
         }
     }
 }

@@ -76,6 +76,20 @@ fn a_refused_row_holds_only_the_rest_of_its_aggregate() {
 }
 
 #[test]
+fn a_triggers_own_error_code_does_not_stop_the_stream() {
+    run_rule(async {
+        let table = table_with(
+            "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE 'AB123'; END $$;
+             CREATE TRIGGER refuse BEFORE INSERT ON received_events FOR EACH ROW WHEN (NEW.topic = 'bad')
+             EXECUTE FUNCTION refuse()",
+        )
+        .await;
+        let outcomes = sink(&table.url, "").send(&["bad", "good"].map(|topic| message(topic, 1))).await;
+        assert_eq!(kinds(&outcomes), [Some(Failed), None]);
+    });
+}
+
+#[test]
 fn an_unfit_table_is_an_outage_and_fails_the_check() {
     run_rule(async {
         for (change, problem) in [
