@@ -15,6 +15,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 const CLEAR: &str = "\r\x1b[2K";
+/// The sinks report their clients' errors with a hint. The clients' own log lines repeat them, and can sound final.
+const DEFAULT_FILTER: &str = "info,async_nats=off,aws_config=off,lapin=off";
 
 /// Holds the current live line, or an empty string. Writing a log line clears the live line and then redraws it.
 #[derive(Clone, Default)]
@@ -75,7 +77,7 @@ pub(crate) fn log_filter() -> Result<Targets, ConfigError> {
         what: format!("environment variable RUST_LOG: {why}"),
         remedy: "RUST_LOG=info".into(),
     };
-    let text = std::env::var_os("RUST_LOG").filter(|text| !text.is_empty()).unwrap_or_else(|| "info".into());
+    let text = std::env::var_os("RUST_LOG").filter(|text| !text.is_empty()).unwrap_or_else(|| DEFAULT_FILTER.into());
     let text = text.into_string().map_err(|_| invalid("the value is not UTF-8".into()))?;
     if text.contains('[') {
         return Err(invalid(format!(

@@ -183,6 +183,7 @@ impl<S: Service> Connector for AwsSink<S> {
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
         let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
+        results.extend(destinations.unchecked());
         for destination in &destinations.fixed {
             let failure = |fault: Fault| Diagnosis::failed(fault.into_error(S::NAME, destination));
             if let Err(problem) = S::validate(destination) {

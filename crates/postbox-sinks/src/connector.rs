@@ -148,6 +148,16 @@ impl<'a> Destinations<'a> {
     pub fn new(fixed: Vec<&'a str>, has_templates: bool) -> Destinations<'a> {
         Destinations { fixed, has_templates }
     }
+
+    /// For a sink that checks its destinations: a warning if the list cannot be complete.
+    pub fn unchecked(&self) -> Option<Diagnosis> {
+        self.has_templates.then(|| {
+            Diagnosis::passed(
+                "warning: a topic with a placeholder is not checked until an event uses it; hint: publish an event, \
+                 and run `postbox check` again before you start the relay",
+            )
+        })
+    }
 }
 
 /// One line of `postbox check`.

@@ -75,7 +75,7 @@ impl<E: Endpoint> Link<E> {
         };
         let timed_out = |_| Err("no response; hint: check the address and the network".to_owned());
         let connected = tokio::time::timeout(TIMEOUT, connecting).await.unwrap_or_else(timed_out);
-        connected.map_err(|cause| unavailable(format!("cannot connect to {}: {cause}", self.endpoint.name())))
+        connected.map_err(|cause| unavailable(format!("{} is unavailable: {cause}", self.endpoint.name())))
     }
 
     /// Awaits a query of a check, which must finish even if the server stops responding.

@@ -12,7 +12,7 @@ impl Lanes {
         !self.pipelined && self.events > self.by_key.len()
     }
 
-    /// Starts a new round. Returns the keys with an event that has waited behind its lane's head for the whole last round.
+    /// Starts a new round. Returns the keys with an event that waited behind its lane's head for the whole last round.
     pub(crate) fn slow_keys(&mut self) -> Vec<u64> {
         let round = self.round;
         self.round = round.wrapping_add(1);

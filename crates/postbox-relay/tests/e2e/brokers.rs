@@ -14,7 +14,9 @@ fn delivers_and_replays(sink: &str) {
     ));
     outbox.folder = target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
     let folder = &outbox.folder;
-    folder.ok(&["check"]);
+    assert!(!folder.ok(&["check"]).stdout.contains("placeholder"));
+    let templated = folder.shell(r#"POSTBOX__STREAM__MAIN__ROUTES='[{ topic = "{aggregate_type}" }]' postbox check"#);
+    assert_eq!(templated.stdout.contains("placeholder is not checked"), sink != "postgres", "{templated:?}");
 
     let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
     folder.ok(&["publish", "order", "1", "order.placed", "{}", "--header", "postbox_headers=reserved"]);

@@ -30,7 +30,8 @@ impl Service for EventBridge {
     /// EventBridge acknowledges and drops events for a bus that does not exist. This time bounds the loss after a bus is
     /// deleted.
     const ADDRESS_TTL: Duration = Duration::from_secs(5);
-    const SIZE_HINT: &'static str = "set `include_data = false`, or publish a reference instead of the payload";
+    const SIZE_HINT: &'static str =
+        "publish a reference instead of the payload; for JSON, `include_data = false` halves the size";
 
     fn client(config: &aws_config::SdkConfig) -> Client {
         Client::new(config)

@@ -36,6 +36,7 @@ impl Connector for NatsSink {
             Err(error) => return vec![Diagnosis::failed(error)],
         };
         let mut results = vec![Diagnosis::connection(Ok(()))];
+        results.extend(destinations.unchecked());
         for subject in &destinations.fixed {
             let found = diagnose_subject(&connection, subject).await.unwrap_or_else(|error| match error.kind {
                 SendErrorKind::PlaceUnavailable => vec![Diagnosis::passed(format!("streams are not checked: {error}"))],

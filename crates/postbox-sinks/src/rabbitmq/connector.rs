@@ -46,6 +46,7 @@ impl Connector for RabbitMqSink {
             return results;
         }
         if self.exchange.as_str().is_empty() {
+            results.extend(destinations.unchecked());
             for queue in &destinations.fixed {
                 results.extend(self.check_queue(queue).await.err().map(Diagnosis::failed));
             }

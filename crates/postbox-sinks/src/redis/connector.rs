@@ -37,6 +37,7 @@ impl Connector for RedisSink {
         if !results[0].ok {
             return results;
         }
+        results.extend(destinations.unchecked());
         for key in &destinations.fixed {
             results.extend(self.check_stream(key).await.err().map(Diagnosis::failed));
         }

@@ -135,7 +135,7 @@ fn a_credentials_file_works_over_mutual_tls() {
         let with = |options: [&str; 3]| sink(&format!("tls://127.0.0.1:{}", server.port), &options.concat());
         send_one(&with([&ca, &client, &login]), &stream.topic()).await.unwrap();
         for lacking in [["", &client, &login], [&ca, "", &login], [&ca, &client, ""]] {
-            assert_error(&send_one(&with(lacking), &stream.topic()).await, Unavailable, "cannot connect");
+            assert_error(&send_one(&with(lacking), &stream.topic()).await, Unavailable, "is unavailable");
         }
         assert_eq!(arrived(&stream).await.len(), 1);
     });

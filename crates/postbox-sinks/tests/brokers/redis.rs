@@ -96,7 +96,7 @@ fn tls_verifies_both_sides() {
         let with = |options: &str| sink(&url, &format!("password = {PASSWORD:?}\n{options}"));
         send_one(&with(&format!("{ca}{client}")), &stream.topic()).await.unwrap();
         assert_error(&send_one(&with(&client), &stream.topic()).await, Unavailable, "certificate");
-        assert_error(&send_one(&with(&ca), &stream.topic()).await, Unavailable, "cannot connect");
+        assert_error(&send_one(&with(&ca), &stream.topic()).await, Unavailable, "is unavailable");
         assert_eq!(arrived(&stream).await.len(), 1);
     });
 }
