@@ -14,7 +14,12 @@ const AGGREGATES: u64 = 1_000;
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let binary = if scale.small { shell::build_with_failpoints()? } else { shell::build_full_release()? };
     for sink in SINKS {
-        let events = if is_emulated(sink) { scale.events(100_000).div_ceil(100) } else { scale.events(100_000) };
+        let events = match sink {
+            "sqs" => scale.events(100_000).div_ceil(20),
+            // moto's time to read a queue grows with the square of its length.
+            _ if is_emulated(sink) => scale.events(100_000).div_ceil(250),
+            _ => scale.events(100_000),
+        };
         let (mut bare, mut relayed, mut rss_mb) = (Vec::new(), Vec::new(), 0.0_f64);
         for _ in 0..scale.rounds(3) {
             bare.push(bare_rate(sink, events, scale.size).await.with_context(|| format!("bare {sink} client"))?);

@@ -24,6 +24,9 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
         tokio::time::sleep(Duration::from_micros(random.below(20_000))).await;
         relay.kill()?;
         mid_drain += u64::from(world.published().await? < world.written);
+        if is_emulated(sink) {
+            world.target.received().await?; // moto's time to read a queue grows with the square of its length
+        }
     }
     let mut relay = world.relay()?;
     world.write(1, events_max / 4, 200).await?; // the last relay must have started before it is stopped
