@@ -241,8 +241,8 @@ impl Inbox {
 
     pub(crate) fn add_context(&self, error: DatabaseError) -> DatabaseError {
         error.context(
-            format_args!("the inbox of {} in {}", self.consumer, self.schema),
-            "cannot update the inbox of consumer {} in schema {}",
+            format_args!("cannot update the inbox of consumer {} in schema {}", self.consumer, self.schema),
+            "inbox",
         )
     }
 }

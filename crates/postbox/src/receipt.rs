@@ -108,8 +108,8 @@ impl Receipt {
             Some("PB006") => ReceiptError::Reused,
             Some("55P03") => ReceiptError::Running,
             _ => ReceiptError::Database(error.context(
-                format_args!("the receipt of {} in {}", self.operation, self.schema),
-                "cannot record request {} in schema {}",
+                format_args!("cannot record request {} in schema {}", self.operation, self.schema),
+                "requests",
             )),
         }
     }
