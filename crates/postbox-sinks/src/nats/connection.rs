@@ -69,8 +69,10 @@ impl Endpoint for Servers {
     async fn connect(&self) -> Result<Connection, String> {
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let sender = events.clone();
-        // The link reconnects instead of the client, which would buffer messages meanwhile. Zero would mean no limit.
-        let mut options = self.login.options()?.name("postbox").max_reconnects(1).event_callback(move |event| {
+        // The link reconnects instead of the client, which would buffer messages meanwhile. This limit cannot be zero,
+        // and also counts each server that the first connection tries.
+        let attempts = self.addresses.len();
+        let mut options = self.login.options()?.name("postbox").max_reconnects(attempts).event_callback(move |event| {
             _ = sender.send(event); // fails only if no request is waiting
             std::future::ready(())
         });

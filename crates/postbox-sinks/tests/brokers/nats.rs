@@ -112,7 +112,10 @@ fn a_token_and_a_list_of_servers_work() {
     run_rule(async {
         let server = Nats::start("authorization { token: s3cret }").unwrap();
         let (down, up) = (free_port().unwrap(), server.port);
-        sink(&format!("nats://s3cret@127.0.0.1:{down}, 127.0.0.1:{up}"), "").check().await.unwrap();
+        // The client shuffles the list, so each of these sinks may start with either server.
+        for _ in 0..20 {
+            sink(&format!("nats://s3cret@127.0.0.1:{down}, 127.0.0.1:{up}"), "").check().await.unwrap();
+        }
         sink(&format!("127.0.0.1:{up}"), "token = 's3cret'").check().await.unwrap();
         assert_error(&sink(&format!("127.0.0.1:{up}"), "").check().await, Unavailable, "credentials");
         // A server without TLS must not be used when the URL asks for it.
