@@ -1,7 +1,7 @@
 //! A hot aggregate and a stream's throttle, through the binary, against a receiver that takes 20 ms per request.
 
 use crate::harness::until;
-use crate::outbox::{Outbox, on_both_databases};
+use crate::outbox::Outbox;
 use crate::webhook::request;
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
@@ -55,7 +55,10 @@ fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
     ));
 }
 
-fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
+fn a_hot_aggregate_holds_up_no_other(mut outbox: Outbox) {
+    // On a busy machine, a short lease can expire. The event in flight would then arrive twice.
+    outbox.folder = outbox.folder.env("POSTBOX__RELAY__LEASE", "2m");
+    let outbox = &outbox;
     let requests = receiver(outbox, "");
     insert(outbox, 20_000, "'hot'");
     outbox.publish("order.placed");
@@ -65,13 +68,22 @@ fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let position = payloads().iter().position(|payload| *payload == 0).unwrap();
     assert!(position < 2_000, "the other event arrived after {position} hot ones");
     until("the hot aggregate gets a second share of its held rows", || payloads().len() > position + 300);
+    let log = relay.stderr.text();
     relay.stop();
     let hot: Vec<i64> = payloads().into_iter().filter(|payload| *payload != 0).collect();
-    assert_eq!(hot, Vec::from_iter(1..=hot.len() as i64));
+    assert_eq!(hot, Vec::from_iter(1..=hot.len() as i64), "{log}");
     outbox.wait_for("waiting", 20_000 - hot.len() as u64);
 }
 
-on_both_databases!(a_hot_aggregate_holds_up_no_other);
+#[test]
+fn a_hot_aggregate_on_postgres() {
+    a_hot_aggregate_holds_up_no_other(Outbox::postgres());
+}
+
+#[test]
+fn a_hot_aggregate_on_sqlite() {
+    a_hot_aggregate_holds_up_no_other(Outbox::sqlite());
+}
 
 #[test]
 fn concurrency_limits_open_requests() {

@@ -195,7 +195,11 @@ fn case_l2_a_paused_relay_finds_its_lease_lost() {
         let pid = process.child.id().to_string();
         assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
     };
+    // A process that is paused in the middle of a write would keep the file locked for everyone.
+    let lock = file.connect();
+    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
     signal("-STOP", &paused);
+    drop(lock);
     sent.extend(paused.lines.try_iter());
     while writer.line().is_some() {}
     let relay = Process::start(&file, &["relay", "two"]);
