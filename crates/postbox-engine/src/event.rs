@@ -99,12 +99,13 @@ struct Record {
     event_id: [u8; 16],
 }
 
-const TEXTS: usize = 6;
+const TEXTS: usize = 7;
 const HAS_PAYLOAD: u8 = 1;
 const HAS_DESTINATION: u8 = 2;
 const HAS_SEQ: u8 = 4;
 /// The headers field holds the reason why the row is unreadable.
 const UNREADABLE: u8 = 8;
+const HAS_ORIGIN: u8 = 16;
 
 impl Event {
     /// Creates an event with its own buffer. Sources that read pages use [`PageBuilder`].
@@ -142,7 +143,8 @@ impl Event {
     }
     /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
     pub fn letter(&self) -> Event {
-        Event::new(&EventParts {
+        let mut page = PageBuilder::default();
+        page.push(&EventParts {
             id: self.id(),
             event_id: self.event_id(),
             aggregate_type: self.aggregate_type(),
@@ -157,7 +159,11 @@ impl Event {
             created_at: self.created_at(),
             unreadable: self.unreadable(),
             replay: -1 - self.replay(),
-        })
+        });
+        if let Some(origin) = self.origin() {
+            page.set_last_origin(origin);
+        }
+        page.finish().pop().expect("a page of one event holds one event")
     }
     /// For a dead letter, the id of the dead event's held row. `None` for any other event.
     pub fn dead_id(&self) -> Option<HeldId> {
@@ -198,6 +204,11 @@ impl Event {
     }
     pub fn destination(&self) -> Option<&str> {
         (self.record().flags & HAS_DESTINATION != 0).then(|| self.text(5))
+    }
+    /// The key of the event's row, if that row is in a table that postbox did not define. See
+    /// [`PageBuilder::set_last_origin`].
+    pub fn origin(&self) -> Option<&str> {
+        (self.record().flags & HAS_ORIGIN != 0).then(|| self.text(6))
     }
     /// `None` is a tombstone.
     pub fn payload(&self) -> Option<&[u8]> {
@@ -260,7 +271,7 @@ impl PageBuilder {
         let length = |bytes: usize| u32::try_from(bytes).expect("an event is smaller than 4 GiB");
         let (texts_start, payload_start) = (texts.len(), payloads.len());
         let (headers, destination) = (e.unreadable.unwrap_or(e.headers), e.destination.unwrap_or_default());
-        let fields = [e.aggregate_type, e.aggregate_id, e.event_type, e.content_type, headers, destination];
+        let fields = [e.aggregate_type, e.aggregate_id, e.event_type, e.content_type, headers, destination, ""];
         let mut ends = [0; TEXTS];
         for (end, field) in ends.iter_mut().zip(fields) {
             texts.push_str(field);
@@ -297,6 +308,20 @@ impl PageBuilder {
     pub fn set_last_key(&mut self, key: u64) {
         if let Some(event) = self.0.events.last_mut() {
             event.key = key;
+        }
+    }
+
+    /// Marks the last event as a row of a table that postbox did not define, and attaches that row's key.
+    ///
+    /// The writers of such a table do not know postbox's rules for headers. Their values may therefore be any JSON, and
+    /// a header with a reserved name replaces the envelope's header of that name.
+    pub fn set_last_origin(&mut self, row_key: &str) {
+        if let Some(event) = self.0.events.last_mut() {
+            self.0.texts.truncate(event.texts + event.ends[TEXTS - 2] as usize);
+            self.0.texts.push_str(row_key);
+            let end = self.0.texts.len() - event.texts;
+            event.ends[TEXTS - 1] = u32::try_from(end).expect("an event is smaller than 4 GiB");
+            event.flags |= HAS_ORIGIN;
         }
     }
 

@@ -115,6 +115,15 @@ impl Headers {
             self.0.extend_from_slice(part);
         }
     }
+    /// Appends a header, and removes earlier headers with exactly this name.
+    pub(crate) fn replace(&mut self, name: &str, value: &[u8]) {
+        if self.raw().any(|(other, _)| other == name.as_bytes()) {
+            let mut rest = Headers::with_capacity(self.0.capacity());
+            self.iter().filter(|(other, _)| *other != name).for_each(|(other, value)| rest.push(other, value));
+            *self = rest;
+        }
+        self.push(name, value);
+    }
     /// Iterates over names and values in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let text = |name| std::str::from_utf8(name).expect("names are made from str");

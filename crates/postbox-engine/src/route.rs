@@ -4,12 +4,13 @@
 //! Only a configured check and the structured CloudEvents envelope may parse a payload.
 
 mod envelope;
+mod row_headers;
 
 use crate::dead_reason::DeadCode;
 use crate::{Event, Headers, Letter, Message};
 use bytes::Bytes;
 use envelope::Texts;
-pub(crate) use envelope::correlation_id;
+pub(crate) use row_headers::correlation_id;
 use serde::Deserialize;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -3,13 +3,11 @@
 //! An event's headers share one buffer. The payload is copied only for structured CloudEvents, which embeds it in the
 //! document without reformatting.
 
-use super::RouteError;
+use super::{RouteError, row_headers};
 use crate::message::uuid_text;
 use crate::{Event, Headers};
 use bytes::Bytes;
-use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, Visitor};
-use std::borrow::Cow;
-use std::fmt::{self, Write as _};
+use std::fmt::Write as _;
 
 const JSON: &str = "application/json";
 
@@ -65,14 +63,18 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
     if replay {
         headers.push("replay", b"true");
     }
-    push_row_headers(texts.headers, &mut headers)?;
+    row_headers::push(event, &mut headers)?;
     Ok(headers)
 }
 
 /// The `plain` headers plus the event id in `id`, where Debezium's outbox event router puts it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = plain_with_capacity(event, texts, replay, 48)?;
-    if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
+    let own = headers.iter().map(|(name, _)| name).find(|name| name.eq_ignore_ascii_case("id")).map(str::to_owned);
+    if let Some(own) = own {
+        if event.origin().is_some() {
+            return Ok(headers);
+        }
         return Err(RouteError::BadHeaders(format!("the name {own:?} is reserved with envelope = \"debezium\"")));
     }
     headers.push("id", &uuid_text(event.event_id()));
@@ -100,7 +102,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
         headers.push("ce_replay", b"true");
     }
     headers.push("content-type", texts.media_type.as_bytes());
-    push_row_headers(texts.headers, &mut headers)?;
+    row_headers::push(event, &mut headers)?;
     Ok(headers)
 }
 
@@ -108,7 +110,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
 pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<(Headers, Option<Bytes>)> {
     let mut headers = texts.buffer(64);
     headers.push("content-type", b"application/cloudevents+json");
-    push_row_headers(texts.headers, &mut headers)?;
+    row_headers::push(event, &mut headers)?;
 
     let payload = event.payload().unwrap_or_default();
     let mut out = String::with_capacity(payload.len() * 4 / 3 + 256 + event.aggregate_id().len());
@@ -160,87 +162,6 @@ fn embeddable<'a>(media_type: &str, payload: &'a [u8]) -> Option<&'a str> {
     let is_json = media.eq_ignore_ascii_case(JSON) || media.to_ascii_lowercase().ends_with("+json");
     let text = is_json.then(|| std::str::from_utf8(payload).ok())??;
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok().map(|_| text)
-}
-
-/// The correlation id from the event's headers, if any. Used in log lines.
-pub(crate) fn correlation_id(event: &Event) -> Option<String> {
-    let mut headers = Headers::default();
-    push_row_headers(event.headers(), &mut headers).ok()?;
-    let id = headers.get("correlation_id").or_else(|| headers.get("correlation-id"))?;
-    Some(String::from_utf8_lossy(id).into_owned())
-}
-
-/// Appends the headers from the outbox row, in order.
-fn push_row_headers(text: &str, into: &mut Headers) -> Built<()> {
-    if text.is_empty() || text == "{}" {
-        return Ok(());
-    }
-    let mut json = serde_json::Deserializer::from_str(text);
-    let parsed = Pairs(into).deserialize(&mut json).and_then(|()| json.end());
-    parsed.map_err(|e| RouteError::BadHeaders(e.to_string()))
-}
-
-/// Reads a JSON object of strings straight into the headers.
-struct Pairs<'a>(&'a mut Headers);
-
-impl<'de> DeserializeSeed<'de> for Pairs<'_> {
-    type Value = ();
-    fn deserialize<D: Deserializer<'de>>(self, d: D) -> Result<(), D::Error> {
-        // The default error would quote the value, which may be secret.
-        struct Object<'a>(&'a mut Headers);
-        impl<'de> Visitor<'de> for Object<'_> {
-            type Value = ();
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a JSON object of strings")
-            }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-                while let Some(name) = map.next_key_seed(Text)? {
-                    check_name(&name).map_err(A::Error::custom)?;
-                    let value = map.next_value_seed(Text);
-                    let value =
-                        value.map_err(|_| A::Error::custom(format_args!("the value of {name:?} is not a string")))?;
-                    self.0.push(&name, value.as_bytes());
-                }
-                Ok(())
-            }
-        }
-        d.deserialize_map(Object(self.0))
-    }
-}
-
-/// A string, borrowed where it holds no escapes.
-struct Text;
-
-impl<'de> DeserializeSeed<'de> for Text {
-    type Value = Cow<'de, str>;
-    fn deserialize<D: Deserializer<'de>>(self, d: D) -> Result<Self::Value, D::Error> {
-        d.deserialize_str(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Text {
-    type Value = Cow<'de, str>;
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-    fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Self::Value, E> {
-        Ok(Cow::Borrowed(text))
-    }
-    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
-        Ok(Cow::Owned(text.to_owned()))
-    }
-}
-
-/// Rejects reserved names, and requires an RFC 9110 token, which HTTP and every broker accept.
-fn check_name(name: &str) -> Result<(), String> {
-    if Headers::is_own(name) {
-        return Err(format!("the name {name:?} is reserved by postbox"));
-    }
-    let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-    if name.is_empty() || !name.bytes().all(token) {
-        return Err(format!("{name:?} is not a valid name (allowed: ASCII letters, digits, and !#$%&'*+-.^_`|~)"));
-    }
-    Ok(())
 }
 
 /// The CloudEvents `source` attribute: a relative URI reference such as `/order`.
