@@ -14,6 +14,7 @@ mod error;
 mod ledger;
 mod location;
 pub mod memory;
+#[allow(dead_code, unused_imports)]
 pub mod mysql;
 mod orphans;
 #[cfg(feature = "postgres")]

@@ -374,6 +374,16 @@ pub enum EventError {
     /// The delivery time is outside the range that databases support.
     #[error("the event is delayed by thousands of years; hint: check the unit of available_at or available_after")]
     AvailableTooLate,
+    /// MySQL and MariaDB only: a text field does not fit its column.
+    #[error("the event's {field} has {chars} characters, over the limit of {chars_max}; hint: shorten it")]
+    TextTooLong {
+        /// The field's name, such as `aggregate id`.
+        field: &'static str,
+        /// The length of the text.
+        chars: usize,
+        /// The limit.
+        chars_max: usize,
+    },
 }
 
 /// Returns the W3C Trace Context header of the current `tracing` span, if an OpenTelemetry layer records the span.

@@ -6,7 +6,8 @@
 //! - [`Receipt`] makes a request idempotent: a retry gets the stored response.
 //!
 //! Create the tables with `postbox migrate` and enable the Cargo feature of your driver (see [`Transaction`]). The
-//! types above work on PostgreSQL. For SQLite, use the `rusqlite` feature and module.
+//! types above work on PostgreSQL. For SQLite, use the `rusqlite` feature and module. For MySQL and MariaDB, use
+//! the `sqlx-mysql` feature and the `mysql` module.
 
 // Without a PostgreSQL driver, the helpers that those drivers share are unused.
 #![cfg_attr(
@@ -26,6 +27,9 @@ pub mod axum;
 pub mod diesel;
 mod event;
 mod inbox;
+// The relay uses this module with its own driver, so it is compiled without the feature too.
+#[cfg_attr(not(feature = "sqlx-mysql"), doc(hidden))]
+pub mod mysql;
 mod outbox;
 mod receipt;
 #[cfg(feature = "rusqlite")]

@@ -79,9 +79,12 @@ pub const SQLITE: &[Part] = &[
     part!("audit", 1 => "sqlite/0001_audit.sql"),
 ];
 
-/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox and idempotent requests. There is no outbox yet.
-pub const MYSQL: &[Part] =
-    &[part!("inbox", 1 => "mysql/0001_inbox.sql"), part!("requests", 1 => "mysql/0001_requests.sql")];
+/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests and outbox.
+pub const MYSQL: &[Part] = &[
+    part!("inbox", 1 => "mysql/0001_inbox.sql"),
+    part!("requests", 1 => "mysql/0001_requests.sql"),
+    part!("outbox", 1 => "mysql/0001_outbox.sql"),
+];
 
 /// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.
 ///

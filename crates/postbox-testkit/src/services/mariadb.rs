@@ -4,14 +4,17 @@ use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port};
 use anyhow::{Result, anyhow, ensure};
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 const INSTALL_HINT: &str = "if MariaDB is not installed, run `apt-get install mariadb-server`";
 
 /// A running server with the binary log enabled, as is usual in production. Dropping it kills the server and removes
 /// its directory.
 pub struct MariaDb {
-    _server: Supervisor,
+    server: Supervisor,
     port: u16,
 }
 
@@ -21,6 +24,14 @@ impl MariaDb {
     /// # Errors
     /// Fails if the server is not installed or does not start.
     pub fn start() -> Result<MariaDb> {
+        MariaDb::start_with(&[])
+    }
+
+    /// Like [`MariaDb::start`], with more server options, such as `--binlog-format=STATEMENT`.
+    ///
+    /// # Errors
+    /// Fails if the server is not installed or does not start.
+    pub fn start_with(options: &[&str]) -> Result<MariaDb> {
         let mysql = std::env::var("TEST_MYSQL").ok().map(|home| format!("{home}/bin/mysqld"));
         let (folder, port) = (cache::server_folder()?, free_port()?);
         // Each server needs its own tmpdir, because a starting server deletes the temporary files that it finds there.
@@ -41,10 +52,41 @@ impl MariaDb {
         let (port_is, socket) = (format!("--port={port}"), format!("--socket={}", folder.join("s").display()));
         let rest = ["--user=root", "--bind-address=127.0.0.1", "--server-id=1", "--log-bin=b"];
         let command = [program, "--no-defaults", &data, &tmp, &port_is, &socket].into_iter().chain(rest);
-        let command = command.chain(own.iter().copied()).map(ToString::to_string).collect();
+        let command = command.chain(own.iter().chain(options).copied()).map(ToString::to_string).collect();
         let mut server = Supervisor::new(ServerSpec { name: "MariaDB".into(), command, folder, env: Vec::new() })?;
         server.start(|| run(port, "root", "SELECT 1").is_ok())?;
-        Ok(MariaDb { _server: server, port })
+        Ok(MariaDb { server, port })
+    }
+
+    /// Returns the server that all tests in the process share. Each test should create its own database. The
+    /// supervisor kills the server when the process exits.
+    ///
+    /// # Panics
+    /// If the server does not start.
+    pub fn shared() -> &'static MariaDb {
+        static SHARED: OnceLock<MariaDb> = OnceLock::new();
+        SHARED.get_or_init(|| MariaDb::start().expect("cannot start MariaDB or MySQL"))
+    }
+
+    /// Creates an empty database with a unique name, and returns the name.
+    ///
+    /// # Panics
+    /// If the server refuses.
+    pub fn create_database(&self) -> String {
+        static NEXT: AtomicU32 = AtomicU32::new(1);
+        let name = format!("test{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        self.run("root", &format!("CREATE DATABASE {name} CHARACTER SET utf8mb4")).expect("cannot create a database");
+        name
+    }
+
+    /// The URL of a database, as `root`.
+    pub fn url(&self, database: &str) -> String {
+        format!("mysql://root@127.0.0.1:{}/{database}", self.port)
+    }
+
+    /// The path of the server's Unix socket.
+    pub fn socket(&self) -> PathBuf {
+        self.server.folder().join("s")
     }
 
     /// The server's port. The user `root` needs no password.

@@ -1,0 +1,103 @@
+//! Converts the driver's errors into `SourceError`s, whose kind tells the engine whether an operator is needed.
+//!
+//! A message contains the failed action, the server's message, the error number and a hint. It never contains row data
+//! or a password.
+
+use mysql_async::{DriverError, Error, IoError, ServerError};
+use postbox_engine::SourceError;
+use postbox_engine::SourceErrorKind::{self, Refused, Unavailable};
+
+pub(super) const UNKNOWN_DATABASE: u16 = 1049;
+pub(super) const UNKNOWN_COLUMN: u16 = 1054;
+pub(super) const UNKNOWN_TABLE: u16 = 1146;
+
+/// Classifies a driver error and adds a hint. `action` completes "MySQL: could not ...".
+pub(crate) fn failed(action: &str, error: Error) -> SourceError {
+    let (problem, (kind, hint)) = match &error {
+        Error::Server(server) => (format!("{} (error {})", message(server), server.code), classify(server.code)),
+        Error::Io(IoError::Io(io)) => (io.to_string(), classify_io(io)),
+        Error::Io(IoError::Tls(tls)) => (
+            format!("invalid TLS settings: {tls}"),
+            (Refused, "check that ssl-ca, ssl-cert and ssl-key name PEM files, and that the key fits the certificate"),
+        ),
+        // The driver's own text would quote the row.
+        Error::Driver(DriverError::FromRow { .. } | DriverError::FromValue { .. }) => {
+            ("a column has an unexpected type".into(), (Refused, "check the table's definition"))
+        }
+        Error::Driver(driver) => (driver.to_string(), classify_driver(driver)),
+        other => (other.to_string(), (Unavailable, "")),
+    };
+    let hint = if hint.is_empty() { String::new() } else { format!("; hint: {hint}") };
+    SourceError::new(kind, format!("MySQL: could not {action}: {problem}{hint}")).caused_by(error)
+}
+
+/// The server's error number, if the server reported the error.
+pub(super) fn number(error: &Error) -> Option<u16> {
+    match error {
+        Error::Server(server) => Some(server.code),
+        _ => None,
+    }
+}
+
+/// The server's message, unless it quotes a value that may be part of a payload.
+fn message(server: &ServerError) -> &str {
+    match server.code {
+        1292 | 1300 | 1366 | 1411 | 3854 => "a value is not valid for its type or character set",
+        3140 | 3141 => "a value is not valid JSON",
+        _ => &server.message,
+    }
+}
+
+fn classify(number: u16) -> (SourceErrorKind, &'static str) {
+    match number {
+        1045 | 1130 | 1698 => {
+            (Refused, "check the user, the password, the hosts that the account allows, and whether it requires TLS")
+        }
+        1820 | 1862 | 3118 | 4151 => (Refused, "unlock the account or renew its password with ALTER USER"),
+        1044 | 1142 | 1143 | 1227 | 1370 => (Refused, "grant the missing privilege; SHOW GRANTS lists the user's"),
+        1419 => (Refused, "migrate as a user with SUPER, or set log_bin_trust_function_creators = 1 on the server"),
+        UNKNOWN_DATABASE => (Refused, "check the database in the URL and source.schema, then run `postbox migrate`"),
+        UNKNOWN_TABLE => (Refused, "check the table's name, or run `postbox migrate` if the table is postbox's"),
+        UNKNOWN_COLUMN => (Refused, "check that the table has the configured columns and was not altered"),
+        1059 | 1102 | 1103 => (Refused, "use a name of 1 to 64 characters that does not end with a space"),
+        1665 => (Refused, "set binlog_format = ROW or MIXED on the server"),
+        3159 => (Refused, "the server requires TLS, so set ssl-mode=REQUIRED or stricter in the URL"),
+        1040 | 1203 | 1226 => {
+            (Unavailable, "close other connections, or raise max_connections or the account's resource limits")
+        }
+        1021 | 1114 => (Unavailable, "free some space on the server's disk"),
+        1129 => (Unavailable, "unblock this host with `mysqladmin flush-hosts`"),
+        1153 => (Unavailable, "raise the server's max_allowed_packet"),
+        1205 => (Unavailable, "look for a long transaction in information_schema.innodb_trx"),
+        // These errors also occur during a failover.
+        1290 | 1792 | 1836 => (Unavailable, "if the server is a read-only replica, connect to the primary"),
+        _ => (Unavailable, ""),
+    }
+}
+
+fn classify_io(error: &std::io::Error) -> (SourceErrorKind, &'static str) {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(_)) => (
+            Refused,
+            "set ssl-ca=FILE to the CA certificate, and use the host name in the server's certificate \
+             (ssl-mode=VERIFY_CA skips the host name check, ssl-mode=REQUIRED skips all checks)",
+        ),
+        Some(_) => (Unavailable, "check the server's TLS settings, and ssl-cert and ssl-key if they are set"),
+        None => (Unavailable, "check that the server is running and reachable"),
+    }
+}
+
+fn classify_driver(error: &DriverError) -> (SourceErrorKind, &'static str) {
+    match error {
+        DriverError::NoClientSslFlagFromServer => {
+            (Refused, "enable TLS on the server, or set ssl-mode=PREFERRED to allow an unencrypted connection")
+        }
+        DriverError::NoKeyFound => (Refused, "set ssl-key to an unencrypted private key in PEM format"),
+        DriverError::UnknownAuthPlugin { .. }
+        | DriverError::CleartextPluginDisabled
+        | DriverError::MysqlOldPasswordDisabled => {
+            (Refused, "use an account with caching_sha2_password or mysql_native_password")
+        }
+        _ => (Unavailable, ""),
+    }
+}

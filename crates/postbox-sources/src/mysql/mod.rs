@@ -1,0 +1,27 @@
+//! MySQL and MariaDB: connections, migrations and writing to the outbox. Without the Cargo feature `mysql`, only the
+//! migration [`script`] for the server's command-line client is available.
+
+#[cfg(feature = "mysql")]
+mod error;
+#[cfg(feature = "mysql")]
+mod migrate;
+#[cfg(feature = "mysql")]
+mod options;
+#[cfg(feature = "mysql")]
+mod publish;
+mod scheme;
+mod script;
+#[cfg(feature = "mysql")]
+mod statements;
+#[cfg(feature = "mysql")]
+mod target;
+
+pub(crate) use scheme::is_url;
+pub use script::script;
+#[cfg(feature = "mysql")]
+pub(crate) use {
+    error::failed,
+    migrate::{installed, migrate},
+    publish::publish,
+    target::Target,
+};

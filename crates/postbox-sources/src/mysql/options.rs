@@ -1,0 +1,130 @@
+//! Parses a MySQL URL into connection options. Errors never quote a value, because a malformed URL can put the password
+//! anywhere.
+
+use super::scheme::after_scheme;
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::path::PathBuf;
+
+const URL_HINT: &str = "use mysql://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode special characters";
+
+/// Options of other drivers that do not affect where or how securely postbox connects. They are ignored, so that the
+/// relay can share the application's URL. The names are in lower case, without `-` and `_`.
+const IGNORED: &str = "allowmultiqueries allownativepasswords allowpublickeyretrieval autocommit autoreconnect \
+    cacheprepstmts characterencoding charset collation connectioncollation connectionlimit connectiontimezone \
+    connecttimeout encoding interpolateparams loc multistatements parsetime pool pooltimeout prepstmtcachesize \
+    prepstmtcachesqllimit readtimeout reconnect rewritebatchedstatements servertimezone serverversion sockettimeout \
+    statementcachecapacity timeout timezone tinyint1isbit uselegacydatetimecode useserverprepstmts useunicode \
+    writetimeout zerodatetimebehavior";
+
+/// The values of `ssl-mode`, with the meaning that they have in the `mysql` client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SslMode {
+    Disabled,
+    Preferred,
+    Required,
+    VerifyCa,
+    VerifyIdentity,
+}
+
+/// The contents of a URL. It does not implement `Debug`, because it holds the password.
+#[derive(Clone, Default)]
+pub(super) struct Options {
+    pub(super) host: String,
+    pub(super) port: u16,
+    pub(super) socket: Option<String>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+    pub(super) database: Option<String>,
+    ssl_mode: Option<SslMode>,
+    pub(super) ssl_ca: Option<PathBuf>,
+    pub(super) ssl_cert: Option<PathBuf>,
+    pub(super) ssl_key: Option<PathBuf>,
+}
+
+impl Options {
+    pub(super) fn parse(url: &str) -> Result<Options, SourceError> {
+        let rest = after_scheme(url).ok_or_else(|| invalid("the scheme is not mysql:// or mariadb://"))?;
+        // The URL parser refuses credentials without a host, which is how a URL with a socket is often written.
+        let rest = match rest.split_once('/') {
+            Some((credentials, path)) if credentials.ends_with('@') => format!("{credentials}localhost/{path}"),
+            _ => rest.to_owned(),
+        };
+        let url = url::Url::parse(&format!("mysql://{rest}")).map_err(|error| invalid(&error.to_string()))?;
+        // An unencoded `#`, `/` or `?` in a password moves the rest of the password into a later part of the URL.
+        let mut names = url.query().unwrap_or_default().split('&').filter_map(|pair| pair.split('=').next());
+        if url.fragment().is_some() || url.path().contains('@') || names.any(|name| name.contains('@')) {
+            return Err(invalid("it has an unencoded special character"));
+        }
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let mut options = Options {
+            host: decode(host)?.unwrap_or_else(|| "localhost".into()),
+            port: url.port().unwrap_or(3306),
+            user: decode(url.username())?,
+            password: decode(url.password().unwrap_or_default())?,
+            database: decode(url.path().trim_start_matches('/'))?,
+            ..Options::default()
+        };
+        // `Url::query_pairs` would turn a `+` in a password into a space.
+        for pair in url.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            options.set(name, decode(value)?)?;
+        }
+        if options.ssl_cert.is_some() != options.ssl_key.is_some() {
+            return Err(refused("the MySQL URL has only one of ssl-cert and ssl-key; hint: set both, or neither"));
+        }
+        Ok(options)
+    }
+
+    /// As in the `mysql` client, `ssl-ca` without `ssl-mode` turns verification on.
+    pub(super) fn ssl_mode(&self) -> SslMode {
+        self.ssl_mode.unwrap_or(if self.ssl_ca.is_some() { SslMode::VerifyCa } else { SslMode::Preferred })
+    }
+
+    fn set(&mut self, name: &str, value: Option<String>) -> Result<(), SourceError> {
+        match &*normalize(name) {
+            "sslmode" => self.ssl_mode = Some(ssl_mode(&value.unwrap_or_default())?),
+            "sslca" => self.ssl_ca = value.map(Into::into),
+            "sslcert" => self.ssl_cert = value.map(Into::into),
+            "sslkey" => self.ssl_key = value.map(Into::into),
+            "socket" | "unixsocket" => self.socket = value,
+            "user" => self.user = value,
+            "password" => self.password = value,
+            other if IGNORED.split(' ').any(|ignored| ignored == other) => {}
+            _ => {
+                return Err(refused(format!(
+                    "unknown parameter {name} in the MySQL URL; hint: remove it, or use ssl-mode, ssl-ca, ssl-cert, \
+                     ssl-key, socket, user or password"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn ssl_mode(value: &str) -> Result<SslMode, SourceError> {
+    match &*normalize(value) {
+        "disabled" | "disable" => Ok(SslMode::Disabled),
+        "preferred" | "prefer" => Ok(SslMode::Preferred),
+        "required" | "require" => Ok(SslMode::Required),
+        "verifyca" => Ok(SslMode::VerifyCa),
+        "verifyidentity" | "verifyfull" => Ok(SslMode::VerifyIdentity),
+        _ => Err(refused(
+            "unknown ssl-mode in the MySQL URL; hint: use DISABLED, PREFERRED, REQUIRED, VERIFY_CA or VERIFY_IDENTITY",
+        )),
+    }
+}
+
+fn normalize(name: &str) -> String {
+    name.to_ascii_lowercase().replace(['-', '_'], "")
+}
+
+/// Percent-decodes a part of the URL. Returns `None` if the part is empty.
+fn decode(text: &str) -> Result<Option<String>, SourceError> {
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8().map_err(|_| invalid("it is not UTF-8"))?;
+    Ok(Some(decoded.into_owned()).filter(|text| !text.is_empty()))
+}
+
+fn invalid(problem: &str) -> SourceError {
+    refused(format!("invalid MySQL URL: {problem}; hint: {URL_HINT}"))
+}

@@ -1,0 +1,55 @@
+//! The migration scripts for MySQL and MariaDB, which the server's own command-line client runs.
+
+use postbox::schema::{Migration, Part};
+use postbox_engine::key_of;
+
+/// Brings a part in `database` from version `installed` (0: not installed) to the newest, and records every version in
+/// the table `migration`. Versions up to `installed` are recorded without being run.
+///
+/// ```
+/// let script = postbox_sources::mysql::script("postbox", &postbox::schema::MYSQL[0], 1);
+/// assert!(script.contains("`postbox`.migration") && !script.contains("CREATE FUNCTION"));
+/// ```
+pub fn script(database: &str, part: &Part, installed: i32) -> String {
+    let schema = quote(database);
+    let step = |step: &Migration| {
+        let statements = if step.version > installed { step.mysql(database) } else { probe(step, &schema) };
+        format!("{statements}\n{};\n{};\nCOMMIT;\n", create_ledger(&schema), record(&schema, part, step))
+    };
+    part.steps.iter().map(step).collect()
+}
+
+pub(super) fn quote(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+pub(super) fn checksum(step: &Migration) -> String {
+    format!("{:016x}", key_of("mysql", step.template))
+}
+
+/// The statement that creates the table `migration`. `schema` is quoted.
+pub(super) fn create_ledger(schema: &str) -> String {
+    format!(
+        "CREATE TABLE IF NOT EXISTS {schema}.migration (part varchar(32), version int, checksum char(16) NOT NULL,\n  \
+         compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB"
+    )
+}
+
+/// The statement that records a step in the table `migration`. `schema` is quoted.
+pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
+    format!(
+        "INSERT INTO {schema}.migration (part, version, checksum, compatible_from, applied_at)\n  \
+         VALUES ('{}', {}, '{}', {}, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version",
+        part.name,
+        step.version,
+        checksum(step),
+        step.compatible_from(),
+    )
+}
+
+/// Fails unless the step's tables exist, so that a step that never ran is not recorded.
+fn probe(step: &Migration, schema: &str) -> String {
+    let tables =
+        step.template.lines().filter_map(|line| line.strip_prefix("CREATE TABLE {schema}.")?.split(' ').next());
+    tables.map(|table| format!("SELECT 1 FROM {schema}.{table} LIMIT 0;\n")).collect()
+}

@@ -1,0 +1,142 @@
+//! Runs the outbox's statements in a sqlx transaction, and converts the server's errors.
+
+use super::Outbox;
+use super::statements::{KEY, Parameter, aggregate};
+use crate::transaction::migrate_hint;
+use crate::{DatabaseError, Event, EventId, PublishError};
+use ::sqlx::mysql::{MySqlDatabaseError, MySqlQueryResult};
+use ::sqlx::{AssertSqlSafe, Connection, MySql, Transaction};
+
+/// Publishes an event to the outbox in the default database, `postbox`, and returns the event id. The event is
+/// delivered if and only if the transaction commits.
+///
+/// ```
+/// async fn place(pool: &sqlx::MySqlPool) -> Result<(), Box<dyn std::error::Error>> {
+///     let mut tx = pool.begin().await?;
+///     sqlx::query("UPDATE orders SET placed = true WHERE id = 42").execute(&mut *tx).await?;
+///     let event = postbox::Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#);
+///     postbox::mysql::publish(&mut tx, &event).await?;
+///     Ok(tx.commit().await?)
+/// }
+/// ```
+/// A pool or a connection is not a transaction, so this does not compile:
+/// ```compile_fail,E0308
+/// async fn place(connection: &mut sqlx::MySqlConnection, event: &postbox::Event) {
+///     let _ = postbox::mysql::publish(connection, event).await;
+/// }
+/// ```
+///
+/// # Errors
+/// See [`Outbox::publish`].
+pub async fn publish(tx: &mut Transaction<'_, MySql>, event: &Event) -> Result<EventId, PublishError> {
+    Outbox::default().publish(tx, event).await
+}
+
+/// Allocates the aggregate's next sequence number in the default database, `postbox`.
+///
+/// # Errors
+/// See [`Outbox::next_seq`].
+pub async fn next_seq(
+    tx: &mut Transaction<'_, MySql>,
+    aggregate_type: &str,
+    aggregate_id: &str,
+) -> Result<i64, DatabaseError> {
+    Outbox::default().next_seq(tx, aggregate_type, aggregate_id).await
+}
+
+impl Outbox {
+    /// Like [`publish`], for this outbox. Call it once for each event of the transaction.
+    ///
+    /// An event with [`Event::ordered`] or [`Event::aggregate_seq`] first locks its aggregate's row in the table
+    /// `outbox_sequence` until the transaction ends.
+    ///
+    /// # Errors
+    /// - [`PublishError::Event`] if the event is invalid, or has a name longer than
+    ///   [`TEXT_CHARS_MAX`](super::TEXT_CHARS_MAX). The transaction is still usable.
+    /// - [`PublishError::Database`] if a statement fails. Roll the transaction back: unlike PostgreSQL, MySQL would
+    ///   let you commit your data without the event. SQLSTATE 23000 means a repeated event id or sequence number, and
+    ///   40001 means a deadlock.
+    pub async fn publish(&self, tx: &mut Transaction<'_, MySql>, event: &Event) -> Result<EventId, PublishError> {
+        const ACTION: &str = "cannot publish the event";
+        for statement in self.statements(event)? {
+            let result = execute(tx, statement.sql, &statement.parameters).await.map_err(|e| self.error(ACTION, e))?;
+            if let Some(problem) = statement.unchanged_error.filter(|_| result.rows_affected() == 0) {
+                let message = format!("{ACTION} in database {}: {problem}", self.database);
+                return Err(DatabaseError::new(Some("23000".into()), message, problem).into());
+            }
+        }
+        Ok(event.id)
+    }
+
+    /// Allocates the aggregate's next sequence number, for [`Event::aggregate_seq`].
+    ///
+    /// The numbers are 1, 2, 3, ... without gaps, provided that you publish each one. Other callers for the same
+    /// aggregate wait until this transaction ends.
+    ///
+    /// # Errors
+    /// Returns the database error if a statement fails. Roll the transaction back.
+    pub async fn next_seq(
+        &self,
+        tx: &mut Transaction<'_, MySql>,
+        aggregate_type: &str,
+        aggregate_id: &str,
+    ) -> Result<i64, DatabaseError> {
+        let failed = |error| self.error("cannot allocate a sequence number", error);
+        let table = format!("{}.outbox_sequence", self.database);
+        let draw = format!(
+            "INSERT INTO {table} (aggregate_key, drawn) VALUES ({KEY}, 1) \
+             ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1"
+        );
+        let key = [aggregate(aggregate_type, aggregate_id)];
+        execute(tx, draw, &key).await.map_err(failed)?;
+        let read = format!("SELECT drawn FROM {table} WHERE aggregate_key = {KEY} FOR UPDATE");
+        let row = query(tx, read, &key).fetch_one(&mut **tx).await.map_err(failed)?;
+        ::sqlx::Row::try_get(&row, 0).map_err(failed)
+    }
+
+    fn error(&self, action: &str, error: ::sqlx::Error) -> DatabaseError {
+        let context = format!("{action} in database {}", self.database);
+        let Some(server) = error.as_database_error().and_then(|e| e.try_downcast_ref::<MySqlDatabaseError>()) else {
+            return DatabaseError::new(None, format!("{context}: {error}"), error);
+        };
+        let hint = match server.number() {
+            // No such database, column or table.
+            1049 | 1054 | 1146 => migrate_hint("outbox"),
+            // A missing privilege. The server reports a missing table in the same way to a user without privileges.
+            1044 | 1142 | 1143 => format!(
+                "; hint: run `postbox migrate`, then grant INSERT ON {0}.outbox and SELECT, INSERT, UPDATE ON \
+                 {0}.outbox_sequence",
+                self.database
+            ),
+            1153 => "; hint: raise the server's max_allowed_packet".into(),
+            _ => String::new(),
+        };
+        let message = format!("{context}: {} (error {}){hint}", server.message(), server.number());
+        DatabaseError::new(server.code().map(str::to_owned), message, error)
+    }
+}
+
+async fn execute(
+    tx: &mut Transaction<'_, MySql>,
+    sql: String,
+    parameters: &[Parameter<'_>],
+) -> Result<MySqlQueryResult, ::sqlx::Error> {
+    query(tx, sql, parameters).execute(&mut **tx).await
+}
+
+fn query(
+    tx: &Transaction<'_, MySql>,
+    sql: String,
+    parameters: &[Parameter<'_>],
+) -> ::sqlx::query::Query<'static, MySql, ::sqlx::mysql::MySqlArguments> {
+    // `AssertSqlSafe` holds because the only interpolated value is the quoted database name.
+    let mut query = ::sqlx::query(AssertSqlSafe(sql));
+    for parameter in parameters {
+        query = match parameter {
+            Parameter::Bytes(bytes) => query.bind(bytes.as_deref()),
+            Parameter::Integer(number) => query.bind(*number),
+        };
+    }
+    // Cache the statement only if the application caches its own, as on PostgreSQL.
+    query.persistent(tx.cached_statements_size() > 0)
+}
