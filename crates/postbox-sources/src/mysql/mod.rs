@@ -15,6 +15,9 @@ mod script;
 mod statements;
 #[cfg(feature = "mysql")]
 mod target;
+#[cfg(test)]
+#[cfg(feature = "mysql")]
+mod tests;
 
 pub(crate) use scheme::is_url;
 pub use script::script;

@@ -52,8 +52,9 @@ impl Options {
         };
         let url = url::Url::parse(&format!("mysql://{rest}")).map_err(|error| invalid(&error.to_string()))?;
         // An unencoded `#`, `/` or `?` in a password moves the rest of the password into a later part of the URL.
-        let mut names = url.query().unwrap_or_default().split('&').filter_map(|pair| pair.split('=').next());
-        if url.fragment().is_some() || url.path().contains('@') || names.any(|name| name.contains('@')) {
+        let stray_at = |pair: &str| pair.contains('@') && !pair.starts_with("user=") && !pair.starts_with("password=");
+        let in_query = url.username().is_empty() && url.query().unwrap_or_default().split('&').any(stray_at);
+        if url.fragment().is_some() || url.path().contains('@') || in_query {
             return Err(invalid("it has an unencoded special character"));
         }
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);

@@ -10,6 +10,7 @@ mod http;
 mod inbox;
 mod looking;
 mod mysql;
+mod mysql_outbox;
 mod payload;
 mod receipts;
 mod reference;

@@ -49,12 +49,12 @@ fn migrations(parts: &[Part]) -> String {
     parts.iter().flat_map(|part| part.steps).map(|step| step.template).collect()
 }
 
-/// Returns the tables and views documented for a database. `postbox migrate` creates `migration` outside the
-/// migrations, so it is left out.
+/// Returns the tables and views documented for a database. `postbox migrate` creates `migration` and
+/// `migration_progress` outside the migrations, so they are left out.
 fn documented_tables(database: &str) -> Set {
     let rows = cells(section(TABLES, "All tables and views"), &[0, 2]);
     let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
-    names.filter(|name| *name != "migration").map(String::from).collect()
+    names.filter(|name| !name.starts_with("migration")).map(String::from).collect()
 }
 
 #[track_caller]
