@@ -7,6 +7,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaError;
 use rdkafka::message::{BorrowedMessage, Headers};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Acquire, Ordering::Relaxed, Ordering::Release};
 use std::thread::JoinHandle;
@@ -33,8 +34,9 @@ pub(crate) struct Audit {
     pub(crate) duplicated: u64,
     /// First deliveries that arrived after a later event of the same key.
     pub(crate) reordered: u64,
-    /// Deliveries that reuse a key and sequence number with another event id. One of the two events never committed.
-    phantom: u64,
+    /// Deliveries that reuse a key and sequence number with another event id. Either one of the two events never
+    /// committed, or a repeated event changed its id.
+    pub(crate) id_conflicts: u64,
 }
 
 impl Audit {
@@ -52,7 +54,7 @@ impl Audit {
         if ids[at] != 0 {
             let same = ids[at] == seen.event_id;
             self.duplicated += u64::from(same);
-            self.phantom += u64::from(!same);
+            self.id_conflicts += u64::from(!same);
             return false;
         }
         ids[at] = seen.event_id;
@@ -67,6 +69,12 @@ impl Audit {
         self.keys.get(key as usize).and_then(|(ids, _)| ids.get(seq as usize)).copied().unwrap_or(0)
     }
 
+    /// Counts the events whose id also belongs to another event. A deduplicating consumer would drop them.
+    pub(crate) fn ids_reused(&self) -> u64 {
+        let ids: HashSet<_> = self.keys.iter().flat_map(|(ids, _)| ids).filter(|id| **id != 0).collect();
+        self.delivered.saturating_sub(ids.len() as u64)
+    }
+
     /// Compares the deliveries with `truth`, the committed events. An event id of 0 in `truth` matches any id.
     pub(crate) fn against(&self, truth: impl Iterator<Item = Seen>) -> Mismatch {
         let (mut lost, mut arrived) = (0, 0);
@@ -75,7 +83,7 @@ impl Audit {
             let came = id != 0 && (event.event_id == 0 || id == event.event_id);
             *(if came { &mut arrived } else { &mut lost }) += 1;
         }
-        Mismatch { lost, phantom: self.phantom + self.delivered - arrived }
+        Mismatch { lost, phantom: self.id_conflicts + self.delivered - arrived }
     }
 }
 
@@ -130,8 +138,17 @@ impl StallWatch<'_> {
 
 impl Listener {
     /// Starts consuming. Calls `first` on the first delivery of each event.
-    pub(crate) fn start(bootstrap: &str, mut first: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
-        let consumer = consumer(bootstrap, TOPIC)?;
+    pub(crate) fn start(bootstrap: &str, first: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
+        Listener::start_on(bootstrap, TOPIC, first)
+    }
+
+    /// Like `start`, for another topic.
+    pub(crate) fn start_on(
+        bootstrap: &str,
+        topic: &str,
+        mut first: impl FnMut(Seen) + Send + 'static,
+    ) -> Result<Listener> {
+        let (consumer, topic) = (consumer(bootstrap, topic)?, topic.to_owned());
         let finish = Arc::new(AtomicBool::new(false));
         let (delivered, received) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
         let (silence_ms, newest_ms, begun) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default(), Instant::now());
@@ -142,7 +159,7 @@ impl Listener {
                 let (mut audit, mut end) = (Audit::default(), None);
                 loop {
                     if end.is_none() && finish.load(Relaxed) {
-                        end = Some(messages(&consumer, TOPIC)?);
+                        end = Some(messages(&consumer, &topic)?);
                     }
                     if end.is_some_and(|end| audit.deliveries >= end) {
                         return Ok(audit);
@@ -228,6 +245,8 @@ pub(crate) fn client(bootstrap: &str) -> Result<BaseConsumer> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", bootstrap).set("enable.auto.commit", "false");
     config.set("group.id", "harness"); // required by the client, although no offsets are committed
+    // By default, a full queue pauses fetching for a second, which would dominate the audit of a large topic.
+    config.set("fetch.queue.backoff.ms", "10");
     Ok(config.set("queued.max.messages.kbytes", "65536").create()?)
 }
 
@@ -255,7 +274,8 @@ fn consumer(bootstrap: &str, topic: &str) -> Result<BaseConsumer> {
 
 fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     let text = |bytes: Option<&[u8]>| bytes.and_then(|b| std::str::from_utf8(b).ok()).map(str::to_owned);
-    let key = message.key().and_then(|k| std::str::from_utf8(k).ok()).and_then(|k| k.parse().ok());
+    // The key is a decimal number, or a UUID whose last group is one.
+    let key = message.key().and_then(|k| std::str::from_utf8(k).ok()?.rsplit('-').next()?.parse().ok());
     let payload = message.payload().unwrap_or_default();
     let digits = payload.strip_prefix(b"{\"seq\"").map(|rest| {
         let start = rest.iter().position(u8::is_ascii_digit).unwrap_or(rest.len());
@@ -289,7 +309,7 @@ mod tests {
     #[test]
     fn a_clean_run_counts_nothing() {
         let audit = audit(&[(1, 1), (2, 1), (1, 2), (1, 3)]);
-        assert_eq!((audit.delivered, audit.duplicated, audit.reordered, audit.phantom), (4, 0, 0, 0));
+        assert_eq!((audit.delivered, audit.duplicated, audit.reordered, audit.id_conflicts), (4, 0, 0, 0));
         assert_eq!(audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)])), Mismatch { lost: 0, phantom: 0 });
     }
 
@@ -316,7 +336,7 @@ mod tests {
     fn an_event_that_was_rolled_back_is_foreign() {
         let mut audit = audit(&[(1, 1)]);
         audit.take(Seen { key: 1, seq: 1, event_id: 7 });
-        assert_eq!((audit.duplicated, audit.phantom), (0, 1));
+        assert_eq!((audit.duplicated, audit.id_conflicts), (0, 1));
         let committed = || [Seen { key: 1, seq: 1, event_id: 7 }].into_iter();
         assert_eq!(audit.against(committed()).lost, 1, "the committed event never arrived");
         let mut last = Audit::default();

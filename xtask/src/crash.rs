@@ -8,12 +8,14 @@ mod matrix;
 mod relays;
 mod servers;
 mod sinks;
+mod sources;
 
 use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::world::{World, connect};
 use crate::{Reported, load};
 use anyhow::{Result, bail};
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 use postbox_engine::Rng;
 use serde_json::json;
 use servers::Server;
@@ -48,6 +50,11 @@ pub(crate) struct Options {
     /// Deliver to this sink instead of Kafka
     #[arg(long, value_name = "NAME", group = "servers", value_parser = crate::sink_world::SINKS)]
     sink: Option<String>,
+    /// Read from these sources instead of postbox's PostgreSQL outbox. TEST_MYSQL selects MySQL instead of MariaDB, and
+    /// TEST_RELAY names a relay binary to use instead of building one
+    #[arg(long, value_name = "NAMES", group = "servers", value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(sources::names()))]
+    source: Vec<String>,
     /// Kill one of three Kafka brokers instead of a relay
     #[arg(long, group = "servers")]
     broker: bool,
@@ -81,6 +88,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
         match (server, &options.sink) {
             (Some(server), _) => servers::run(kills, seed, server).await,
             (None, Some(sink)) => sinks::run(sink, kills, seed).await,
+            (None, None) if !options.source.is_empty() => sources::run(&options.source, kills, seed).await,
             (None, None) => relays::run(kills, seed, options.shards).await,
         }
     })

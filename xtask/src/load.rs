@@ -86,9 +86,9 @@ pub(crate) async fn write_for(world: &World, written: &Written, size: usize, tim
 }
 
 /// Writes `events` at `rate` per second from `begin`, on a schedule that ignores response times (an open loop). Calls
-/// `committed` with the number of each committed event.
+/// `committed` with the number of each committed event. `insert` takes the same parameters as [`INSERT`].
 pub(crate) fn write_steadily(
-    world: &World,
+    (url, insert): (&str, &'static str),
     writers: u64,
     events: Range<u64>,
     rate: u64,
@@ -99,10 +99,10 @@ pub(crate) fn write_steadily(
     assert!(KEYS.is_multiple_of(writers), "each aggregate must have a single writer");
     let mut tasks = JoinSet::new();
     for writer in 0..writers {
-        let (url, committed, events) = (world.url().to_owned(), committed.clone(), events.clone());
+        let (url, committed, events) = (url.to_owned(), committed.clone(), events.clone());
         tasks.spawn(async move {
             let client = connect(&url).await?;
-            let insert = client.prepare(INSERT).await?;
+            let insert = client.prepare(insert).await?;
             for n in (events.start + writer..events.end).step_by(writers as usize) {
                 let due = begin + Duration::from_nanos((n - events.start) * 1_000_000_000 / rate);
                 tokio::time::sleep_until(due.into()).await;

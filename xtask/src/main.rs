@@ -16,6 +16,7 @@ mod relay;
 mod shell;
 mod sink_world;
 mod soak;
+mod source_world;
 mod tidy;
 mod tiers;
 mod world;
@@ -40,6 +41,7 @@ const EXAMPLES: &str = "Examples:
   cargo x sim --seed 4711                   Replay one schedule
   cargo x crash --kills 50                  Kill one of two relays 50 times, with real PostgreSQL and Kafka
   cargo x crash --broker                    Kill Kafka brokers instead (--database or --failover for PostgreSQL)
+  cargo x crash --kills 20 --source all     Kill relays that read existing tables, an event store and MySQL
   cargo x crash --matrix                    Crash at every failpoint on each source, and around a send on each sink
   cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
   cargo x mutate                            Remove each safety mechanism in turn and check that its test fails
@@ -47,6 +49,7 @@ const EXAMPLES: &str = "Examples:
   cargo x soak --minutes 30                 Track memory, backlog and recovery through a 10-minute broker outage
   cargo x bench s4                          Drain a backlog of 2 million events into Kafka
   cargo x bench s1 s4 s2 --small            Smoke-test three benchmarks in about a minute
+  cargo x bench table                       Compare the relay on an existing table with the textbook polling loop
   cargo x guide                             Build the guide as HTML in target/guide
   cargo x services                          Run PostgreSQL and Kafka until Ctrl-C
   cargo x ci                                Run the checks required before a merge";
@@ -87,6 +90,9 @@ enum Task {
         #[command(flatten)]
         scale: bench::Scale,
     },
+    /// Run the textbook polling loop without a separate build, for `bench table --small`
+    #[command(hide = true)]
+    Textbook { args: Vec<String> },
     /// Build the guide as HTML with mdBook
     Guide,
     /// Run PostgreSQL 15 and Kafka on free ports until Ctrl-C
@@ -100,7 +106,7 @@ enum Task {
 impl Task {
     /// Whether the subcommand must end with a line of JSON, even when it fails.
     fn prints_json(&self) -> bool {
-        !matches!(self, Task::Services | Task::Guide | Task::Ci)
+        !matches!(self, Task::Services | Task::Guide | Task::Ci | Task::Textbook { .. })
     }
 }
 
@@ -147,6 +153,7 @@ fn run(task: Task) -> Result<()> {
         Task::Mutate { filter } => mutate::run(&filter),
         Task::Soak(options) => soak::run(options),
         Task::Bench { scenarios, scale } => bench::run(scenarios, scale),
+        Task::Textbook { args } => xtask_textbook::run(&args),
         Task::Services => checks::services(),
         Task::Guide => guide::guide(),
         Task::Tidy => checks::tidy(),

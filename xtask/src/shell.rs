@@ -82,6 +82,14 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
+/// Builds the product's release binary, optionally with MySQL, and the textbook loop. Returns their paths.
+pub(crate) fn build_postbox_and_textbook(mysql: bool) -> Result<(PathBuf, PathBuf)> {
+    let mut build = cargo(&["build", "--release", "-p", "postbox-relay", "-p", "xtask-textbook"]);
+    build.args(mysql.then_some("--features=postbox-relay/mysql"));
+    run(build)?;
+    Ok((target().join("release/postbox"), target().join("release/textbook")))
+}
+
 /// Builds the release binary with all sinks, and returns its path. It also builds xtask, which shares their clients.
 pub(crate) fn build_full_release() -> Result<PathBuf> {
     run(cargo(&["build", "--release", "-p", "postbox-relay", "-p", "xtask", "--features", "postbox-relay/full"]))?;

@@ -83,8 +83,9 @@ async fn soak(options: Options, time: Duration, outage: Duration) -> Result<()> 
     let written = Arc::new(AtomicU64::new(backlog));
     let mut run =
         Run { relay: world.relay("soak")?, listener, client, written, begin: Instant::now(), samples: vec![] };
+    let outbox = (world.url(), load::INSERT);
     let writers =
-        load::write_steadily(&world, WRITERS, events.clone(), options.rate, options.size as usize, run.begin, {
+        load::write_steadily(outbox, WRITERS, events.clone(), options.rate, options.size as usize, run.begin, {
             let (written, latencies) = (run.written.clone(), latencies.clone());
             move |n| {
                 latencies.committed(n);

@@ -48,7 +48,9 @@ const LONG_RUNS: &[&str] = &[
     "crash --kills 5 --sink nats",
     "crash --kills 5 --sink redis",
     "crash --kills 5 --sink postgres",
+    "crash --kills 3 --source all",
     "bench sinks --small",
+    "bench table --small",
 ];
 
 /// Most tests spend most of their time waiting for servers, leases and timeouts.
@@ -96,7 +98,8 @@ fn cargo_test(full: bool, extra: &[String]) -> Command {
     cargo
 }
 
-/// Runs the MariaDB tests against MySQL, installed from conda-forge because Debian does not package it.
+/// Runs the MariaDB tests against MySQL, installed from conda-forge because Debian does not package it. The
+/// filter selects every unit, integration and end-to-end test in the workspace whose path contains `mysql`.
 fn on_mysql() -> Result<Command> {
     let home = std::env::var_os("TEST_MYSQL").map_or_else(|| shell::target().join("services/mysql"), Into::into);
     if !home.join("bin/mysqld").exists() {

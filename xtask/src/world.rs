@@ -51,18 +51,7 @@ impl World {
     pub(crate) fn start(setup: Setup) -> Result<World> {
         let binary = shell::build_postbox()?;
         eprintln!("starting PostgreSQL 15 (fsync on) and Kafka");
-        let mut extra = vec![];
-        if setup.bench {
-            // Restore PostgreSQL's default. Test servers allow prepared transactions, and then writers do not wake an
-            // idle relay.
-            extra.push(("max_prepared_transactions", "0"));
-            extra.extend([("shared_buffers", "512MB"), ("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
-        }
-        if setup.statements {
-            extra.push(("shared_preload_libraries", "pg_stat_statements"));
-        }
-        let extra = extra.into_iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-        let postgres = Postgres::start_with(PgVersion::V15, &PgOptions { fsync: true, extra })?;
+        let postgres = start_postgres(setup)?;
         let kafka = match setup.cluster {
             true => Vec::from(Kafka::cluster()?),
             false => vec![Kafka::start_with(&KafkaOptions { bench_jit: setup.bench, ..KafkaOptions::default() })?],
@@ -140,6 +129,22 @@ impl World {
     pub(crate) fn url(&self) -> &str {
         &self.url
     }
+}
+
+/// Starts PostgreSQL 15 with fsync on.
+pub(crate) fn start_postgres(setup: Setup) -> Result<Postgres> {
+    let mut extra = vec![];
+    if setup.bench {
+        // Restore PostgreSQL's default. Test servers allow prepared transactions, and then writers do not wake an
+        // idle relay.
+        extra.push(("max_prepared_transactions", "0"));
+        extra.extend([("shared_buffers", "512MB"), ("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
+    }
+    if setup.statements {
+        extra.push(("shared_preload_libraries", "pg_stat_statements"));
+    }
+    let extra = extra.into_iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
+    Postgres::start_with(PgVersion::V15, &PgOptions { fsync: true, extra })
 }
 
 /// A `postbox` command that uses the configuration in `folder`.

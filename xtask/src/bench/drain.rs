@@ -42,10 +42,11 @@ pub(super) async fn s4(scale: Scale) -> Result<()> {
         world.run_postbox(&["reshard", "main", &shards.to_string()])?;
         load::fill(&world, Spread::Even, before, before + events, size).await?;
     }
-    let drained = drain_into(&world, TOPIC, before, events, || {
+    let drained = drain_into(&world.bootstrap(), TOPIC, before, events, || {
         (0..relays).map(|n| world.relay(&format!("bench-{n}"))).collect::<Result<Vec<_>>>()
     })?;
-    let memory = drain_into(&world, MEMORY_TOPIC, events, events, || Ok(vec![world.relay_from_memory(events)?]))?;
+    let memory =
+        drain_into(&world.bootstrap(), MEMORY_TOPIC, events, events, || Ok(vec![world.relay_from_memory(events)?]))?;
     let audit = Listener::start(&world.bootstrap(), |_| {})?.finish()?;
     let figures = vec![
         ("events", events.into()),
@@ -134,22 +135,23 @@ pub(super) async fn prepare(world: &World, size: usize, retained: u64) -> Result
 /// Warms up the broker with in-memory events on another topic. A new broker spends a sixth of the machine's CPU on JIT
 /// compilation.
 pub(super) fn warm(world: &World, events: u64) -> Result<()> {
-    drain_into(world, MEMORY_TOPIC, 0, events, || Ok(vec![world.relay_from_memory(events)?])).map(drop)
+    drain_into(&world.bootstrap(), MEMORY_TOPIC, 0, events, || Ok(vec![world.relay_from_memory(events)?])).map(drop)
 }
 
 /// Measures a relay draining a backlog of `events`. The topic already contains `before` messages.
 pub(super) fn drain(world: &World, before: u64, events: u64) -> Result<Drained> {
-    drain_into(world, TOPIC, before, events, || Ok(vec![world.relay("bench")?]))
+    drain_into(&world.bootstrap(), TOPIC, before, events, || Ok(vec![world.relay("bench")?]))
 }
 
-fn drain_into(
-    world: &World,
+/// Starts `relays`, measures them until `events` more messages are in `topic`, and stops them.
+pub(super) fn drain_into(
+    bootstrap: &str,
     topic: &str,
     before: u64,
     events: u64,
     relays: impl FnOnce() -> Result<Vec<Relay>>,
 ) -> Result<Drained> {
-    let client = audit::client(&world.bootstrap())?;
+    let client = audit::client(bootstrap)?;
     let (start, watch) = (Instant::now(), CpuMonitor::start()?);
     let mut relays = relays()?;
     let (mut samples, mut first) = (vec![(0.0, 0)], None);

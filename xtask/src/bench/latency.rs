@@ -35,7 +35,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     interference::begin(&world, scale).await?;
     let begin = Instant::now() + Duration::from_secs(1);
     let watch = CpuMonitor::start()?;
-    let writers = load::write_steadily(&world, WRITERS, 0..events, rate, size, begin, {
+    let writers = load::write_steadily((world.url(), load::INSERT), WRITERS, 0..events, rate, size, begin, {
         let latencies = latencies.clone();
         move |n| latencies.committed(n)
     });

@@ -10,6 +10,7 @@ mod interference;
 mod latency;
 mod sinks;
 mod sustained;
+mod table;
 mod writers;
 
 pub(crate) use cost::{spent, tables};
@@ -49,6 +50,8 @@ pub(crate) enum Scenario {
     C2,
     /// Drain rate into each broker other than Kafka, compared with its bare client
     Sinks,
+    /// An existing outbox table: drain rate, latency and memory, compared with the textbook polling loop
+    Table,
     /// Latency: from the return of COMMIT to the consumer, at a steady rate
     S2,
 }
@@ -62,8 +65,8 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2, sinks: number of events [default: 2000000 for s5 and for s4 with one shard and relay,
-    /// 100000 for sinks (a hundredth on emulators), otherwise 1000000]
+    /// s3, s4, s5, s7, s12, c2, sinks, table: number of events [default: 2000000 for s5 and for s4 with one shard and
+    /// relay, 100000 for sinks (a hundredth on emulators), 200000 for table, otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
     /// s4: number of already published events in the outbox before the backlog is written
@@ -78,18 +81,30 @@ pub(crate) struct Scale {
     /// s1, s9: number of writers
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// s2: events per second
+    /// s2, table: events per second
     #[arg(long, default_value_t = 1_000)]
     rate: u64,
     /// s2: background workload to add to the measured events
     #[arg(long, value_enum)]
     beside: Option<Beside>,
-    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5]
+    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table 15]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3, table 3]
     #[arg(long)]
     rounds: Option<usize>,
+    /// table: the database that holds the table
+    #[arg(long, value_enum, default_value_t = TableDatabase::Postgres)]
+    source: TableDatabase,
+}
+
+/// The database for the `table` scenario.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+pub(crate) enum TableDatabase {
+    /// PostgreSQL
+    Postgres,
+    /// MariaDB, or MySQL with TEST_MYSQL. Measures only the relay's drain rates and memory
+    Mysql,
 }
 
 /// A background workload for S2.
@@ -127,7 +142,9 @@ impl Scale {
 
 /// Runs each scenario once, in the enum's order. A failure does not stop later scenarios.
 pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
-    if !scale.small && shell::rerun_in_release()? {
+    // `table` measures only other processes, so it skips the long release build of xtask and every broker client.
+    let needs_release = !scale.small && scenarios.iter().any(|scenario| *scenario != Scenario::Table);
+    if needs_release && shell::rerun_in_release()? {
         return Ok(());
     }
     scenarios.sort();
@@ -163,6 +180,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S11 => idle::run(scale).await,
         Scenario::S12 => due::run(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
+        Scenario::Table => table::run(scale).await,
         Scenario::C1 => consumer::c1(scale).await,
         Scenario::C2 => consumer::c2(scale).await,
     }

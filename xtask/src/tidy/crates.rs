@@ -15,6 +15,7 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("postbox-sim", &["postbox-engine"], &[]),
     ("xtask", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),
     ("xtask-launcher", &[], &[]),
+    ("xtask-textbook", &[], &[]),
     ("embedded", &["postbox", "postbox-relay"], &[]),
 ];
 
