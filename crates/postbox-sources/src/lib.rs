@@ -1,7 +1,7 @@
 //! The databases that the relay reads events from. The scheme of a [`Location`]'s URL selects one.
 //!
 //! [`Databases::open`] creates the source of a stream. [`open_admin`] creates the [`admin::Admin`] interface, which
-//! serves commands and monitoring.
+//! serves commands and monitoring. `table` describes a table that postbox did not define.
 
 pub mod acts;
 pub mod admin;
@@ -14,7 +14,6 @@ mod error;
 mod ledger;
 mod location;
 pub mod memory;
-#[allow(dead_code, unused_imports)]
 pub mod mysql;
 mod orphans;
 #[cfg(feature = "postgres")]
@@ -24,10 +23,14 @@ mod released;
 mod size_limit;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
+#[cfg(feature = "postgres")]
+pub mod table;
 
 pub use boxed::{BoxGroup, BoxSource};
 pub use config::{SourceConfig, Told};
 pub use location::{Location, Password};
+#[cfg(feature = "postgres")]
+pub use registry::open_table_admin;
 pub use registry::{Databases, open_admin};
 pub use released::admin::{AnyAdmin, Hidden, Watcher, admin};
 pub use released::source::{AnyGroup, AnySource, SizeLimited};

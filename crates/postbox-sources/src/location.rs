@@ -7,13 +7,13 @@ use std::path::PathBuf;
 /// The database and schema of an outbox.
 #[derive(Clone)]
 pub struct Location {
-    /// `sqlite:FILE`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to benchmark without a database.
+    /// `sqlite:FILE`, `mysql://..`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to benchmark without a database.
     pub url: String,
     /// PostgreSQL only: a separate URL for the `LISTEN` connection, for example to bypass a pooler.
     pub listen_url: Option<String>,
-    /// PostgreSQL only: a password that overrides the one in the URL.
+    /// A password that overrides the one in the URL.
     pub password: Option<Password>,
-    /// The schema on PostgreSQL, or the table name prefix on SQLite.
+    /// The schema on PostgreSQL, the database on MySQL, or the table name prefix on SQLite.
     pub schema: String,
 }
 
@@ -31,6 +31,7 @@ pub(crate) enum Database {
     Memory { events: u64 },
     Sqlite(PathBuf),
     Postgres(String),
+    MySql,
 }
 
 impl Location {
@@ -42,6 +43,11 @@ impl Location {
         }
     }
 
+    /// Whether the URL names a MySQL or MariaDB server.
+    pub fn is_mysql(&self) -> bool {
+        crate::mysql::is_url(self.url.trim())
+    }
+
     /// Whether both locations refer to the same outbox, as far as can be determined without connecting.
     pub fn is_same(&self, other: &Location) -> bool {
         let address = |location: &Location| match location.database().ok()? {
@@ -51,6 +57,10 @@ impl Location {
             Database::Postgres(url) => Some(crate::postgres::database_address(&url)?.into()),
             #[cfg(not(feature = "postgres"))]
             Database::Postgres(_) => None,
+            #[cfg(feature = "mysql")]
+            Database::MySql => Some(crate::mysql::Target::new(location).ok()?.address().into()),
+            #[cfg(not(feature = "mysql"))]
+            Database::MySql => None,
         };
         self.schema == other.schema && address(self).is_some_and(|here| address(other) == Some(here))
     }
@@ -76,6 +86,9 @@ impl Location {
             })?;
             return Ok(Database::Memory { events });
         }
+        if crate::mysql::is_url(url) {
+            return Ok(Database::MySql);
+        }
         let keywords =
             !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|k| url.contains(k));
         if url.starts_with("postgres://") || url.starts_with("postgresql://") || keywords {
@@ -87,7 +100,7 @@ impl Location {
         } else {
             format!("unsupported database URL scheme {scheme}://")
         };
-        Err(refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE or sqlite:FILE")))
+        Err(refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.. or sqlite:FILE")))
     }
 
     #[cfg(feature = "postgres")]
@@ -137,6 +150,7 @@ impl Database {
             Database::Memory { .. } => ("memory", "default"),
             Database::Sqlite(_) => ("SQLite", "sqlite"),
             Database::Postgres(_) => ("PostgreSQL", "postgres"),
+            Database::MySql => ("MySQL", "mysql"),
         };
         refused(format!("this build lacks {name} support; hint: rebuild with `cargo build --features {feature}`"))
     }
@@ -161,7 +175,7 @@ mod tests {
         for (url, path) in [("sqlite:a.db", "a.db"), ("sqlite://a/b.db", "a/b.db"), ("sqlite:///a/b.db", "/a/b.db")] {
             assert_eq!(location(url, None).sqlite_path(), Some(path.into()));
         }
-        for url in ["mysql://u:p@h/d", "", "nonsense", "sqlite:", "sqlite::memory:", "sqlite:a.db?mode=ro"] {
+        for url in ["oracle://u:p@h/d", "", "nonsense", "sqlite:", "sqlite::memory:", "sqlite:a.db?mode=ro"] {
             let error = location(url, None).database().err().unwrap();
             assert!(error.kind == SourceErrorKind::Refused && error.message.contains("sqlite:"), "{error}");
             assert!(!error.message.contains("u:p"), "{error}");

@@ -1,4 +1,4 @@
-//! The two places where the relay gets a source: [`Databases::open`] for a stream, and [`open_admin`] for commands.
+//! The places where the relay gets a source: [`Databases::open`] for a stream, and [`open_admin`] for commands.
 //! Both return type-erased values, so a new source needs only one branch in each.
 
 use crate::admin::Admin;
@@ -9,6 +9,8 @@ use crate::location::{Database, Location};
 #[cfg(feature = "postgres")]
 use crate::postgres;
 use crate::released::source::AnyGroup;
+#[cfg(feature = "postgres")]
+use crate::table::{Table, TableAdmin, TableGroup};
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,17 @@ use std::time::Duration;
 /// # Errors
 /// The location is invalid, or names a database that this build lacks.
 pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Admin>, SourceError> {
+    #[cfg(feature = "postgres")]
+    if location.is_mysql() {
+        return Ok(open_table_admin(&Table::own(location, retention)?));
+    }
     Ok(crate::released::admin::admin(location, retention)?.open())
+}
+
+/// Creates the admin interface of an existing outbox table or event store, without connecting.
+#[cfg(feature = "postgres")]
+pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
+    Arc::new(TableAdmin::new(table))
 }
 
 /// Creates the sources of one process. Streams on the same database share connections.
@@ -36,7 +48,25 @@ impl Databases {
     /// # Errors
     /// See [`Databases::stream`].
     pub fn open(&mut self, config: &SourceConfig, event_bytes_max: usize) -> Result<BoxGroup, SourceError> {
+        #[cfg(feature = "postgres")]
+        if config.location.is_mysql() {
+            return self.open_table(&Table::own(&config.location, config.retention)?, config, event_bytes_max);
+        }
         Ok(BoxGroup::new(self.stream(config)?.with_event_bytes_max(event_bytes_max)))
+    }
+
+    /// Like [`Databases::open`], for an existing outbox table or event store. `config.location` is not used.
+    ///
+    /// # Errors
+    /// The stream needs something that a table cannot do, such as several shards or an archive.
+    #[cfg(feature = "postgres")]
+    pub fn open_table(
+        &mut self,
+        table: &Table,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        Ok(BoxGroup::new(TableGroup::new(table, config, event_bytes_max, self.in_flight.clone())?))
     }
 
     /// Creates this process's member of a stream's relay group. It connects on first use.
@@ -70,6 +100,7 @@ impl Databases {
             database @ Database::Postgres(_) => Err(database.not_built_error()),
             #[cfg(not(feature = "sqlite"))]
             database @ Database::Sqlite(_) => Err(database.not_built_error()),
+            Database::MySql => Err(refused("`AnyGroup` does not support MySQL; hint: use `Databases::open`")),
             _ if config.shards.is_some_and(|shards| shards != 1) => Err(refused(format!(
                 "stream.{}.shards: SQLite has one writer and supports only one shard; hint: remove the key, or \
                  use PostgreSQL",

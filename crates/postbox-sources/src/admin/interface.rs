@@ -1,6 +1,6 @@
 //! The one interface through which commands and monitoring reach any source.
 
-use super::types::{Finding, Migrated, Roles, RoutingSample, StreamStatus, Trace};
+use super::types::{Finding, Migrated, Preview, Roles, RoutingSample, StreamStatus, Trace};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
 use async_trait::async_trait;
@@ -70,6 +70,16 @@ pub trait Admin: Send + Sync {
     /// The distinct routing attributes of the stream's failed events, followed by those of the newest events.
     async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
         Ok(Vec::new())
+    }
+
+    /// The stream's next event, if the source maps a table whose layout the operator should check.
+    async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
+        Ok(None)
+    }
+
+    /// The UUID of the event whose row has this id, whether or not the row exists. `None` if the source's ids are UUIDs.
+    async fn event_uuid(&self, original_id: &str) -> Result<Option<uuid::Uuid>, SourceError> {
+        Ok(None)
     }
 
     /// A warning to show before the first migration.

@@ -140,3 +140,13 @@ pub struct RoutingSample {
     /// The event's own destination, if it has one.
     pub destination: Option<String>,
 }
+
+/// An event that shows how a table is mapped.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Preview {
+    /// The event as a relay would read it.
+    pub event: postbox_engine::Event,
+    /// True for the oldest pending row. If no row is pending, the event is the newest row.
+    pub is_pending: bool,
+}

@@ -22,7 +22,7 @@ const LOCK_TIMEOUT_SECONDS: u32 = 300;
 const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
-pub(crate) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
+pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
     let sql = format!(
         "SELECT version, checksum, compatible_from FROM {}.migration WHERE part = ? ORDER BY 1",
         quote(database)

@@ -23,7 +23,7 @@ pub(super) fn quote(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
-pub(super) fn checksum(step: &Migration) -> String {
+pub(crate) fn checksum(step: &Migration) -> String {
     format!("{:016x}", key_of("mysql", step.template))
 }
 

@@ -18,6 +18,8 @@ mod state;
 
 pub(crate) use admin::PostgresAdmin;
 pub use connection::address::{Address, Connection};
+pub(crate) use connection::error::{failed, sqlstate};
+pub(crate) use connection::session::{Role, Session, connect};
 pub(crate) use connection::target::database_address;
 pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};

@@ -60,6 +60,8 @@ pub fn admin(location: &Location, retention: Duration) -> Result<AnyAdmin, Sourc
         }
         #[cfg(feature = "sqlite")]
         Database::Sqlite(path) => Ok(AnyAdmin::Sqlite { path, schema: location.schema.clone() }),
+        #[cfg(feature = "mysql")]
+        Database::MySql => Err(refused("`AnyAdmin` does not support MySQL; hint: use `open_admin`")),
         #[allow(unreachable_patterns)] // reachable only when a database feature is disabled
         database => Err(database.not_built_error()),
     }

@@ -1,8 +1,9 @@
 //! Migrations on a real server: repeated, concurrent, interrupted, and mixed with the script.
 
 use super::{assert_refused, root, sql, target};
+use crate::mysql::migrate::installed;
 use crate::mysql::statements::split;
-use crate::mysql::{Target, installed, migrate, script};
+use crate::mysql::{Target, migrate, script};
 use postbox::schema::{MYSQL, Migration, Part};
 use postbox_testkit::services::MariaDb;
 use std::task::Poll;

@@ -51,6 +51,8 @@ pub(crate) enum Role {
     Admin,
     /// Inserts events for the PostgreSQL sink.
     Sink,
+    /// Reads and marks the rows of an existing table.
+    Table,
 }
 
 impl Role {
@@ -65,6 +67,7 @@ impl Role {
             Role::Listener => "postbox listener",
             Role::Admin => "postbox admin",
             Role::Sink => "postbox sink",
+            Role::Table => "postbox table",
         }
     }
 }
@@ -347,7 +350,7 @@ fn settings(role: Role) -> &'static str {
         //
         // A stalled command (on a suspended laptop, for example) must release its locks, because relays and writers
         // wait for them. A hung relay must release its snapshot, and only tcp_user_timeout aborts an unread response.
-        Role::Reader | Role::Admin => {
+        Role::Reader | Role::Admin | Role::Table => {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET idle_in_transaction_session_timeout = '10s'; SET tcp_user_timeout = '20s'; \
              SET statement_timeout = '60s'; SET lock_timeout = '10s'; SET bytea_output = hex; SET default_transaction_isolation = 'read committed'"

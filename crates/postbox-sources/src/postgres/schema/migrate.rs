@@ -187,7 +187,7 @@ pub(crate) fn record_step_sql(part: &Part, step: &Migration, schema: &str) -> St
 }
 
 /// Hashes the template, so that the checksum does not depend on the schema name.
-fn checksum(step: &Migration) -> String {
+pub(crate) fn checksum(step: &Migration) -> String {
     format!("{:016x}", xxh3_64(step.template.as_bytes()))
 }
 

@@ -1,0 +1,255 @@
+//! `postbox check` for a table: shows how the table is mapped, which order it guarantees and which index it lacks, and
+//! tests the relay's privileges. It changes no row.
+
+use crate::admin::Finding;
+use crate::table::definition::Table;
+use crate::table::mapping::{Guarantee, Mapping, Marker, Progress};
+use crate::table::read::checkpoint::Checkpoint;
+use crate::table::read::{pending, positions};
+use crate::table::rows::{Detail, Fetcher};
+use crate::table::sql::{ColumnKind, Connection, Dialect, Purpose, join};
+use crate::table::state::{lease, record, schema};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Err(error) = run(table, &mut findings).await {
+        findings.push(failed(&error));
+    }
+    findings
+}
+
+async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let connection = table.connect(Purpose::Relay).await?;
+    findings.push(server(&connection, table.dialect()).await?);
+    // The mapping is worth seeing before anything is installed.
+    let namespace = match schema::require(&connection, table).await {
+        Err(error) if table.is_own => return Err(error),
+        namespace => namespace,
+    };
+    findings.push(match &namespace {
+        Ok(_) => passed(format!("schema {}: postbox's tables are installed", table.location.schema)),
+        Err(error) => failed(error),
+    });
+    let mapping = Arc::new(Mapping::load(&connection, table, namespace.as_deref().unwrap_or_default()).await?);
+    if !table.is_own {
+        findings.extend(describe(&mapping));
+        findings.push(order(&mapping));
+    }
+    Fetcher::new(mapping.clone(), Detail::Full, 0).check(&connection).await?;
+    match &mapping.progress {
+        Progress::Marker(marker) => {
+            findings.push(index(&mapping, marker));
+            findings.extend(other_statuses(&connection, &mapping, marker).await?);
+            record::rehearse(&connection, &mapping, &[]).await?;
+        }
+        Progress::Position(sequence) => {
+            positions::verify_sequence(&connection, sequence, &Checkpoint::parse(None)?).await?
+        }
+    }
+    if namespace.is_ok() {
+        for stored in lease::streams(&connection, &mapping).await? {
+            stored.verify(&mapping)?;
+            if let Progress::Position(sequence) = &mapping.progress {
+                positions::verify_sequence(&connection, sequence, &Checkpoint::parse(stored.checkpoint.as_deref())?)
+                    .await?;
+            }
+        }
+        check_privileges(&connection, &mapping).await?;
+        findings.push(passed("privileges: the relay can read events and record their delivery".into()));
+    }
+    Ok(())
+}
+
+fn passed(what: String) -> Finding {
+    Finding { ok: true, what, remedy: None }
+}
+
+fn warning(what: &str, remedy: String) -> Finding {
+    Finding { ok: true, what: format!("warning: {what}"), remedy: Some(remedy) }
+}
+
+fn failed(error: &SourceError) -> Finding {
+    let (what, remedy) =
+        error.message.split_once("; hint: ").map_or((&*error.message, None), |(what, hint)| (what, Some(hint)));
+    Finding { ok: false, what: what.into(), remedy: remedy.map(Into::into) }
+}
+
+async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {
+    const ACTION: &str = "read the server's settings";
+    if dialect == Dialect::Postgres {
+        return Ok(passed(format!(
+            "PostgreSQL {}",
+            connection.query_one(ACTION, "SHOW server_version".into()).await?.text(0)
+        )));
+    }
+    let sql = "SHOW VARIABLES WHERE variable_name IN ('version', 'read_only', 'log_bin', 'binlog_format')";
+    let settings = connection.query(ACTION, sql.into()).await?;
+    let setting =
+        |name: &str| settings.iter().find(|row| row.text(0) == name).map(|row| row.text(1)).unwrap_or_default();
+    let problem = |what: &str, remedy: &str| Finding { ok: false, what: what.into(), remedy: Some(remedy.into()) };
+    Ok(match setting("version") {
+        _ if setting("read_only") != "OFF" => problem("the server is read-only", "connect to the primary"),
+        _ if setting("log_bin") == "ON" && setting("binlog_format") == "STATEMENT" => problem(
+            "binlog_format is STATEMENT, which cannot log the relay's READ COMMITTED transactions",
+            "set binlog_format to ROW or MIXED",
+        ),
+        version if version.contains("MariaDB") => passed(format!("MariaDB {version}")),
+        version => passed(format!("MySQL {version}")),
+    })
+}
+
+fn describe(mapping: &Mapping) -> Vec<Finding> {
+    let (fields, options, name) = (&mapping.fields, &mapping.table.options, &mapping.description.name);
+    let key = if mapping.marker().is_some() { "key" } else { "position" };
+    let mut lines = vec![format!("table {}: {key} = {}", mapping.description.label(), mapping.key.label)];
+    let id = mapping.id_field();
+    let header = options.id_header.as_deref().unwrap_or("outbox_id");
+    lines.push(match id.kind {
+        ColumnKind::Uuid | ColumnKind::BinaryUuid if options.id_header.is_none() => {
+            format!("mapping: event_id = {}", id.label)
+        }
+        ColumnKind::Integer => {
+            format!("mapping: event_id = a UUID derived from {}; the header {header} has the original", id.label)
+        }
+        _ => {
+            format!("mapping: event_id = {}, or a UUID derived from it; the header {header} has the original", id.label)
+        }
+    });
+    for (key, field) in fields.all().into_iter().skip(1) {
+        let value = match (key, field) {
+            (_, Some(field)) => field.label.clone(),
+            ("aggregate_id", None) => "the event's id, because the table has no such column".into(),
+            ("event_type", None) if fields.destination.is_some() => {
+                "the destination, because the table has no such column".into()
+            }
+            ("aggregate_type" | "event_type", None) => format!("{name:?}, because the table has no such column"),
+            _ => continue,
+        };
+        lines.push(format!("mapping: {key} = {value}"));
+    }
+    let marker = mapping.marker().and_then(|marker| marker.field.as_ref());
+    let used = fields.all().map(|(_, field)| field).into_iter().chain([
+        Some(&mapping.key),
+        marker,
+        mapping.order.leading.as_ref(),
+    ]);
+    let used: Vec<&str> = used.flatten().map(|field| &*field.label).collect();
+    let unused =
+        join(mapping.description.columns.iter().map(|column| &*column.name).filter(|name| !used.contains(name)), ", ");
+    lines.extend((!unused.is_empty()).then(|| format!("mapping: other columns: {unused}")));
+    let one_line = |sql: &str| sql.replace('\n', "");
+    match mapping.marker() {
+        None => lines.push("progress: a checkpoint in postbox's own table; the event store is never written".into()),
+        Some(Marker { pending, assignments: None, .. }) => {
+            lines.push(format!("progress: rows WHERE {} are sent, and then deleted", one_line(pending)))
+        }
+        Some(Marker { pending, assignments: Some(set), .. }) => {
+            lines.push(format!(
+                "progress: rows WHERE {} are sent, and then marked with SET {}",
+                one_line(pending),
+                one_line(set)
+            ));
+            lines.push(match options.delete_after {
+                Some(_) => "retention: published rows are deleted after delete_after".into(),
+                None => "retention: off; postbox deletes no rows unless delete_after is set".into(),
+            });
+        }
+    }
+    let mut findings: Vec<Finding> = lines.into_iter().map(passed).collect();
+    if fields.created_at.is_none() && fields.available_at.is_none() {
+        let remedy = format!("set created_at in {}, or alert on the number of pending events", mapping.table.section());
+        findings.push(warning("the table has no creation time, so the age of pending events is not measured", remedy));
+    }
+    findings
+}
+
+fn order(mapping: &Mapping) -> Finding {
+    let by = &mapping.order.label;
+    match mapping.order.guarantee {
+        _ if mapping.fields.aggregate_id.is_none() => warning(
+            "order: none, because each row is its own aggregate",
+            format!("if events must stay in order, set aggregate_id in {}", mapping.table.section()),
+        ),
+        Guarantee::Serial | Guarantee::Sequence => {
+            passed(format!("order: exact per aggregate, by {by}, provided that the writers of an aggregate take turns"))
+        }
+        Guarantee::Configured => {
+            passed(format!("order: by {by}, as configured; exact if that rises with each commit of an aggregate"))
+        }
+        Guarantee::Approximate => warning(
+            &format!("order: approximate, by {by}; events of one aggregate that are written close together can swap"),
+            "for an exact order, add an auto-incrementing column (on PostgreSQL with CACHE 1), or set aggregate_seq"
+                .into(),
+        ),
+    }
+}
+
+fn index(mapping: &Mapping, marker: &Marker) -> Finding {
+    if let Some(index) = pending::pending_index(mapping, marker) {
+        return passed(format!("index {}: finds the oldest pending rows", index.name));
+    }
+    let leading = mapping.order.leading.as_ref().filter(|field| field.column.is_some()).unwrap_or(&mapping.key);
+    let name = mapping.dialect.identifier(&format!("{}_postbox_pending", mapping.description.name));
+    let table = &mapping.name;
+    let statement = match (mapping.dialect, &marker.field) {
+        (Dialect::Postgres, _) => {
+            format!(
+                "CREATE INDEX CONCURRENTLY {name} ON {table} ({}) WHERE {}",
+                leading.sql,
+                marker.pending.replace('\n', "")
+            )
+        }
+        (Dialect::MySql, Some(done)) => format!("CREATE INDEX {name} ON {table} ({}, {})", done.sql, leading.sql),
+        (Dialect::MySql, None) => format!("CREATE INDEX {name} ON {table} ({})", leading.sql),
+    };
+    warning("no index finds the pending rows in order, so each poll may scan or sort the table", statement)
+}
+
+/// Reports rows that a previous relay left in a status such as `processing` or `failed`.
+async fn other_statuses(
+    connection: &Connection,
+    mapping: &Mapping,
+    marker: &Marker,
+) -> Result<Option<Finding>, SourceError> {
+    let (Some(field), Some(published)) = (&marker.field, &marker.published) else { return Ok(None) };
+    if mapping.table.options.done_value.is_none() && field.kind != ColumnKind::Integer {
+        return Ok(None);
+    }
+    let sql = format!(
+        "SELECT status, count(*) FROM (SELECT {} AS status FROM {} WHERE ({} OR {published}) IS NOT TRUE LIMIT 100000) others
+         GROUP BY status ORDER BY 2 DESC LIMIT 10",
+        mapping.text(Some(field)),
+        mapping.name,
+        marker.pending
+    );
+    let rows = connection.query("count the rows by status", sql).await?;
+    let counts = join(
+        rows.iter().map(|row| format!("{} ({})", row.optional_text(0).unwrap_or("NULL".into()), row.int(1))),
+        ", ",
+    );
+    Ok((!rows.is_empty()).then(|| {
+        let what = format!(
+            "rows with another {} are neither pending nor published, and will not be sent: {counts}",
+            field.label
+        );
+        warning(&what, "to send them, add their values to pending_values in [source.table]".into())
+    }))
+}
+
+/// Runs each kind of write on no rows.
+async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
+    let mut statements = Vec::new();
+    for name in &schema::TABLES[1..] {
+        let table = mapping.table.side_table(name);
+        statements.push(format!("INSERT INTO {table} SELECT * FROM {table} WHERE false"));
+        if *name != "operation" {
+            statements.push(format!("UPDATE {table} SET stream = stream WHERE false; DELETE FROM {table} WHERE false"));
+        }
+    }
+    if mapping.table.options.delete_after.is_some() {
+        statements.push(format!("DELETE FROM {} WHERE false", mapping.name));
+    }
+    connection.batch("test the relay's privileges", statements).await.map(drop)
+}

@@ -1,0 +1,190 @@
+//! Implements [`Admin`] for a table. Each call maps the table again, so it sees the same schema as a relay would.
+
+mod check;
+mod events;
+mod filter;
+mod operations;
+mod status;
+mod streams;
+
+use super::definition::Table;
+use super::mapping::Mapping;
+use super::sql::{Connection, Purpose};
+use super::state::lease::{self, Stored};
+use super::state::schema;
+use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::{Admin, Finding, Migrated, Preview, Progress, Roles, RoutingSample, StreamStatus, Trace};
+use crate::error::refused;
+use async_trait::async_trait;
+use postbox_engine::SourceError;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The most original ids that are remembered.
+const KNOWN_IDS_MAX: usize = 10_000;
+
+pub(crate) struct TableAdmin {
+    table: Arc<Table>,
+    /// A call takes the connection, and returns it only after success. A cancelled call thereby ends its transaction.
+    idle: Mutex<Option<Connection>>,
+    /// The ids that `event_uuid` has converted. Finding a text id by its UUID alone would scan the table.
+    known_ids: Mutex<HashMap<Uuid, String>>,
+}
+
+/// What one call works with.
+struct Session {
+    connection: Connection,
+    mapping: Arc<Mapping>,
+    /// The streams that read the table.
+    streams: Vec<Stored>,
+    known_ids: HashMap<Uuid, String>,
+}
+
+impl TableAdmin {
+    pub(crate) fn new(table: &Table) -> TableAdmin {
+        TableAdmin { table: Arc::new(table.clone()), idle: Mutex::default(), known_ids: Mutex::default() }
+    }
+
+    async fn open(&self) -> Result<Session, SourceError> {
+        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let connection = match idle {
+            Some(connection) if connection.now().await.is_ok() => connection,
+            _ => self.table.connect(Purpose::Admin).await?,
+        };
+        let mapping = schema::open(&connection, &self.table).await?;
+        let streams = lease::streams(&connection, &mapping).await?;
+        let known_ids = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Ok(Session { connection, mapping, streams, known_ids })
+    }
+
+    fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
+        if result.is_ok() {
+            *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.connection);
+        }
+        result
+    }
+}
+
+/// Runs a method of a new [`Session`].
+macro_rules! in_session {
+    ($admin:ident.$method:ident($($argument:expr),*)) => {{
+        let session = $admin.open().await?;
+        $admin.finish(Box::pin(session.$method($($argument),*)).await, session)
+    }};
+}
+
+#[async_trait]
+impl Admin for TableAdmin {
+    fn name(&self) -> &'static str {
+        match self.table.kind {
+            _ if self.table.is_own => "MySQL",
+            super::TableKind::Outbox => "type = \"table\"",
+            super::TableKind::EventStore => "type = \"event_store\"",
+        }
+    }
+
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        in_session!(self.status())
+    }
+
+    async fn check(&self) -> Vec<Finding> {
+        Box::pin(check::check(&self.table)).await
+    }
+
+    async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
+        if self.table.is_own { Ok(None) } else { in_session!(self.preview(stream)) }
+    }
+
+    async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        in_session!(self.routing_samples(stream))
+    }
+
+    async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
+        if self.table.is_own {
+            return Ok(None);
+        }
+        let session = self.open().await?;
+        let uuid = session.mapping.ids.uuid(original_id);
+        let mut known = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= KNOWN_IDS_MAX {
+            known.clear();
+        }
+        known.insert(uuid, original_id.into());
+        self.finish(Ok(Some(uuid)), session)
+    }
+
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        in_session!(self.trace(event_id))
+    }
+
+    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        in_session!(self.list(selection, limit))
+    }
+
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        in_session!(self.show(event_id))
+    }
+
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        in_session!(self.records(limit))
+    }
+
+    async fn count(&self, act: &Act, _: Progress<'_>) -> Result<Counts, SourceError> {
+        in_session!(self.count(act))
+    }
+
+    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+        in_session!(self.apply(act, progress))
+    }
+
+    #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has an outbox of postbox's own"))]
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        match &self.table.server {
+            #[cfg(feature = "mysql")]
+            super::sql::Server::MySql(target) if self.table.is_own => {
+                Box::pin(crate::mysql::publish(target, &self.table.location.schema, event)).await
+            }
+            _ => Err(refused(format!(
+                "postbox never inserts into your table {}; hint: write the event as your application does",
+                self.table.options.name
+            ))),
+        }
+    }
+
+    async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+        in_session!(self.latencies(event_id))
+    }
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        Box::pin(schema::migrate(&self.table, part)).await
+    }
+
+    fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
+        schema::script(&self.table, part)
+    }
+
+    fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
+        schema::grants(&self.table, part, roles)
+    }
+
+    async fn repair(&self) -> Result<Vec<String>, SourceError> {
+        // It changes nothing, but its error says how to recover from a dropped side table.
+        let session = self.open().await?;
+        self.finish(Ok(Vec::new()), session)
+    }
+
+    async fn rebase(&self) -> Result<Option<u64>, SourceError> {
+        in_session!(self.rebase())
+    }
+
+    async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
+        in_session!(self.retire(stream))
+    }
+}
+
+/// A time in RFC 3339 format.
+fn rfc3339(micros: i64) -> String {
+    jiff::Timestamp::from_microsecond(micros).map(|time| format!("{time:.6}")).unwrap_or_default()
+}

@@ -1,0 +1,189 @@
+//! Finds a table by the name that a user gave it, and describes its columns and indexes from the server's catalog.
+
+mod mysql;
+mod postgres;
+
+pub(super) use postgres::named_sequence;
+
+use super::sql::{ColumnKind, Connection, Dialect, Row, join};
+use crate::error::refused;
+use postbox_engine::SourceError;
+
+const ACTION: &str = "describe the table";
+
+pub(super) struct Description {
+    pub(super) schema: String,
+    pub(super) name: String,
+    pub(super) columns: Vec<Column>,
+    pub(super) indexes: Vec<Index>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Column {
+    pub(super) name: String,
+    pub(super) type_name: String,
+    pub(super) kind: ColumnKind,
+    pub(super) nullable: bool,
+    /// The default value, if it is a constant.
+    pub(super) default: Option<String>,
+    pub(super) chars_max: Option<usize>,
+    /// Set for a serial, identity or auto-increment column.
+    pub(super) sequence: Option<Sequence>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Sequence {
+    /// Quoted for SQL. Empty on MySQL.
+    pub(super) name: String,
+    pub(super) cache: i64,
+    pub(super) increment: i64,
+}
+
+impl Sequence {
+    /// Whether a number that is drawn later is always greater. A cache or a larger increment hands out blocks.
+    pub(super) fn is_monotonic(&self) -> bool {
+        self.cache == 1 && self.increment == 1
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Index {
+    pub(super) name: String,
+    pub(super) is_primary: bool,
+    pub(super) is_unique: bool,
+    /// An expression has an empty name.
+    pub(super) columns: Vec<String>,
+    /// The condition of a partial index.
+    pub(super) condition: Option<String>,
+}
+
+impl Description {
+    /// The name for messages.
+    pub(super) fn label(&self) -> String {
+        format!("{}.{}", self.schema, self.name)
+    }
+
+    /// The column with this name, preferring the same case.
+    pub(super) fn column(&self, name: &str) -> Option<&Column> {
+        let name = unquote(name.trim());
+        let exact = self.columns.iter().find(|column| column.name == name);
+        exact.or_else(|| self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(&name)))
+    }
+
+    pub(super) fn primary_key(&self) -> Option<&Index> {
+        self.indexes.iter().find(|index| index.is_primary)
+    }
+
+    /// An index that makes this column unique on its own.
+    pub(super) fn unique_index(&self, column: &Column) -> Option<&Index> {
+        self.indexes
+            .iter()
+            .find(|index| index.is_unique && index.condition.is_none() && index.columns == [&*column.name])
+    }
+}
+
+/// Describes the table `name`, which may be qualified and quoted, and whose case need not match.
+pub(super) async fn describe(
+    connection: &Connection,
+    dialect: Dialect,
+    name: &str,
+) -> Result<Description, SourceError> {
+    let (schema, table) = split(name.trim());
+    let sql = match dialect {
+        Dialect::Postgres => postgres::tables_sql(&table),
+        Dialect::MySql => mysql::tables_sql(&table),
+    };
+    let tables = connection.query(ACTION, sql).await?;
+    let found = choose(&tables, schema.as_deref(), &table).ok_or_else(|| {
+        let similar = join(tables.iter().take(10).map(|row| format!("{}.{}", row.text(0), row.text(1))), ", ");
+        let hint = match &*similar {
+            "" => "check the name, the database in the URL and the user's privileges".into(),
+            _ => format!("tables with a similar name: {similar}"),
+        };
+        refused(format!("table {name} does not exist; hint: {hint}"))
+    })?;
+    let (schema, name) = (found.text(0), found.text(1));
+    if let Some(problem) = found.optional_text(3) {
+        return Err(refused(format!("{schema}.{name} {problem}")));
+    }
+    let (columns, indexes) = match dialect {
+        Dialect::Postgres => postgres::columns_and_indexes(connection, &schema, &name).await?,
+        Dialect::MySql => mysql::columns_and_indexes(connection, &schema, &name).await?,
+    };
+    Ok(Description { schema, name, columns, indexes })
+}
+
+/// Picks from rows of (schema, name, whether an unqualified name reaches it, why it is unsuitable).
+fn choose<'a>(tables: &'a [Row], schema: Option<&str>, table: &str) -> Option<&'a Row> {
+    let matching = |same: fn(&str, &str) -> bool| {
+        let in_schema = move |row: &Row| schema.map_or(row.flag(2), |schema| same(&row.text(0), schema));
+        tables.iter().filter(move |row| in_schema(row) && same(&row.text(1), table)).collect::<Vec<_>>()
+    };
+    match (&matching(|a, b| a == b)[..], &matching(str::eq_ignore_ascii_case)[..]) {
+        ([exact], _) | (_, [exact]) => Some(exact),
+        _ => None,
+    }
+}
+
+/// A configured name, quoted for SQL in the case in which it was written.
+pub(super) fn sql_name(dialect: Dialect, name: &str) -> String {
+    let (schema, table) = split(name.trim());
+    join(schema.iter().chain([&table]).map(|part| dialect.identifier(part)), ".")
+}
+
+/// Splits a name at the first dot outside quotes.
+fn split(name: &str) -> (Option<String>, String) {
+    let mut quoted = false;
+    let dot = name.find(|c| {
+        quoted ^= matches!(c, '"' | '`');
+        c == '.' && !quoted
+    });
+    match dot {
+        Some(at) => (Some(unquote(&name[..at])), unquote(&name[at + 1..])),
+        None => (None, unquote(name)),
+    }
+}
+
+fn unquote(name: &str) -> String {
+    let inside = |quote: &str| Some(name.strip_prefix(quote)?.strip_suffix(quote)?.replace(&quote.repeat(2), quote));
+    inside("\"").or_else(|| inside("`")).unwrap_or_else(|| name.into())
+}
+
+/// Groups rows of (index, primary, unique, column, condition), which are sorted by index and column position.
+fn indexes(rows: &[Row]) -> Vec<Index> {
+    let index = |rows: &[Row]| Index {
+        name: rows[0].text(0),
+        is_primary: rows[0].flag(1),
+        is_unique: rows[0].flag(2),
+        columns: rows.iter().map(|row| row.text(3)).collect(),
+        condition: rows[0].optional_string(4),
+    };
+    rows.chunk_by(|a, b| a.text(0) == b.text(0)).map(index).collect()
+}
+
+/// The value of a default such as `'new'::text` or `0`. `None` for any other expression.
+fn constant(default: &str) -> Option<String> {
+    match default.strip_prefix('\'') {
+        Some(rest) => Some(rest.rsplit_once('\'')?.0.replace("''", "'")),
+        None => default.parse::<i64>().is_ok().then(|| default.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{constant, split};
+
+    #[test]
+    fn names_are_split_and_unquoted() {
+        assert_eq!(split("outbox"), (None, "outbox".into()));
+        assert_eq!(split("app.Outbox"), (Some("app".into()), "Outbox".into()));
+        assert_eq!(split(r#""a.b"."c""d""#), (Some("a.b".into()), "c\"d".into()));
+        assert_eq!(split("`a``b`.outbox"), (Some("a`b".into()), "outbox".into()));
+    }
+
+    #[test]
+    fn only_constant_defaults_have_a_value() {
+        let values = ["'it''s'::character varying", "0", "now()"].map(constant);
+        assert_eq!(values, [Some("it's".into()), Some("0".into()), None]);
+    }
+}

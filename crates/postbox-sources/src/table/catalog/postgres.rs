@@ -1,0 +1,85 @@
+//! The catalog queries for PostgreSQL.
+
+use super::{ACTION, Column, Index, Sequence, constant, indexes};
+use crate::table::sql::{ColumnKind, Connection, Dialect, Row};
+use postbox_engine::SourceError;
+
+const SQL: Dialect = Dialect::Postgres;
+/// The columns of `sequence`, from `pg_sequence s`.
+const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement";
+
+pub(super) fn tables_sql(table: &str) -> String {
+    format!(
+        "SELECT n.nspname, c.relname, pg_table_is_visible(c.oid)::int,
+           CASE WHEN c.relkind NOT IN ('r', 'p') THEN 'is not a table; hint: name the table behind it, and map its columns with SQL expressions' END
+         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+         WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND (lower(c.relname) = lower({}) OR c.relname ILIKE '%outbox%' AND NOT c.relispartition)
+         ORDER BY 1, 2",
+        SQL.literal(table)
+    )
+}
+
+pub(super) async fn columns_and_indexes(
+    connection: &Connection,
+    schema: &str,
+    table: &str,
+) -> Result<(Vec<Column>, Vec<Index>), SourceError> {
+    let table = format!("{}::regclass", SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table))));
+    let columns = format!(
+        "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
+           pg_get_expr(d.adbin, d.adrelid), greatest(a.atttypmod, own.typtypmod), {SEQUENCE}
+         FROM pg_attribute a JOIN pg_type own ON own.oid = a.atttypid
+         JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
+         LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+         LEFT JOIN LATERAL (SELECT * FROM pg_sequence WHERE seqrelid IN (
+           SELECT refobjid FROM pg_depend WHERE classid = 'pg_attrdef'::regclass AND objid = d.oid
+             AND pg_get_expr(d.adbin, d.adrelid) LIKE 'nextval(%::regclass)'
+           UNION SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass
+             AND refobjid = a.attrelid AND refobjsubid = a.attnum AND deptype = 'i') LIMIT 1) s ON true
+         WHERE a.attrelid = {table} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum"
+    );
+    let index_columns = format!(
+        "SELECT c.relname, i.indisprimary::int, i.indisunique::int, a.attname, pg_get_expr(i.indpred, i.indrelid)
+         FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid CROSS JOIN unnest(i.indkey) WITH ORDINALITY k (attnum, n)
+         LEFT JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
+         WHERE i.indrelid = {table} AND i.indisvalid AND k.n <= i.indnkeyatts ORDER BY c.relname, k.n"
+    );
+    let columns = connection.query(ACTION, columns).await?.iter().map(column).collect();
+    Ok((columns, indexes(&connection.query(ACTION, index_columns).await?)))
+}
+
+fn column(row: &Row) -> Column {
+    let kind = match (&*row.text(2), &*row.text(3)) {
+        ("int2" | "int4" | "int8" | "numeric", _) => ColumnKind::Integer,
+        ("bool", _) => ColumnKind::Boolean,
+        ("timestamp" | "timestamptz", _) => ColumnKind::Timestamp,
+        ("json" | "jsonb", _) => ColumnKind::Json,
+        ("uuid", _) => ColumnKind::Uuid,
+        ("bytea", _) => ColumnKind::Binary,
+        (_, "S" | "E") => ColumnKind::Text,
+        _ => ColumnKind::Other,
+    };
+    Column {
+        name: row.text(0),
+        type_name: row.text(1),
+        kind,
+        nullable: !row.flag(4),
+        default: row.optional_text(5).and_then(|default| constant(&default)),
+        // The modifier of varchar(n) is n plus a header of four bytes.
+        chars_max: usize::try_from(row.int(6) - 4).ok().filter(|_| kind == ColumnKind::Text),
+        sequence: sequence(row, 7).filter(|_| kind == ColumnKind::Integer),
+    }
+}
+
+fn sequence(row: &Row, first: usize) -> Option<Sequence> {
+    Some(Sequence { name: row.optional_string(first)?, cache: row.int(first + 1), increment: row.int(first + 2) })
+}
+
+/// Describes the sequence with this SQL name, if it exists.
+pub(in crate::table) async fn named_sequence(
+    connection: &Connection,
+    name: &str,
+) -> Result<Option<Sequence>, SourceError> {
+    let sql = format!("SELECT {SEQUENCE} FROM pg_sequence s WHERE s.seqrelid = to_regclass({})", SQL.literal(name));
+    Ok(connection.query("describe the sequence", sql).await?.first().and_then(|row| sequence(row, 0)))
+}

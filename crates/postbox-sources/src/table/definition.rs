@@ -1,0 +1,134 @@
+//! A validated table source: its server, its table and the names of its side tables. Nothing here connects.
+
+use super::options::TableOptions;
+use super::sql::{Connection, Dialect, Purpose, Server};
+use crate::error::refused;
+use crate::location::Location;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// How a table tells which events are still to be published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TableKind {
+    /// An outbox table, in which the relay marks or deletes each published row.
+    Outbox,
+    /// An append-only table with a global position. The relay never writes to it.
+    EventStore,
+}
+
+/// A table to relay. Pass it to [`Databases::open_table`](crate::Databases::open_table) and
+/// [`open_table_admin`](crate::open_table_admin).
+///
+/// ```
+/// use postbox_sources::table::{Table, TableKind, TableOptions};
+///
+/// let location = postbox_sources::Location {
+///     url: "postgres://me@localhost/shop".into(),
+///     listen_url: None,
+///     password: None,
+///     schema: "postbox".into(),
+/// };
+/// assert!(Table::new(&location, TableKind::Outbox, TableOptions::new("outbox_events")).is_ok());
+/// ```
+#[derive(Clone)]
+pub struct Table {
+    pub(super) location: Location,
+    pub(super) server: Server,
+    pub(super) kind: TableKind,
+    pub(super) options: TableOptions,
+    /// Whether this is the outbox that `postbox migrate` creates on MySQL.
+    pub(super) is_own: bool,
+}
+
+impl Table {
+    /// `location.schema` receives the side tables.
+    ///
+    /// # Errors
+    /// The URL or an option is invalid, or the database does not support this kind of table.
+    pub fn new(location: &Location, kind: TableKind, options: TableOptions) -> Result<Table, SourceError> {
+        let server = Server::new(location)?;
+        let table = Table { location: location.clone(), server, kind, options, is_own: false };
+        if kind == TableKind::EventStore && table.dialect() == Dialect::MySql {
+            return Err(refused(
+                "type = \"event_store\" needs PostgreSQL, because MySQL cannot show whether a missing position may \
+                 still commit; hint: add a published_at column, and use type = \"table\"",
+            ));
+        }
+        table.validate_options()?;
+        Ok(table)
+    }
+
+    /// The outbox that `postbox migrate` creates on MySQL.
+    pub(crate) fn own(location: &Location, retention: Duration) -> Result<Table, SourceError> {
+        let options = TableOptions {
+            delete_after: Some(retention),
+            time_zone: Some("UTC".into()),
+            ..TableOptions::new(format!("{}.outbox", Dialect::MySql.identifier(&location.schema)))
+        };
+        Ok(Table { is_own: true, ..Table::new(location, TableKind::Outbox, options)? })
+    }
+
+    fn validate_options(&self) -> Result<(), SourceError> {
+        let (options, section) = (&self.options, self.section());
+        if options.name.trim().is_empty() {
+            return Err(refused(format!("{section} has no name; hint: set name to the name of your table")));
+        }
+        let outbox_only = [
+            ("order", options.order.is_some()),
+            ("done", options.done.is_some()),
+            ("done_value", options.done_value.is_some()),
+            ("pending_values", !options.pending_values.is_empty()),
+            ("pending", options.pending.is_some()),
+            ("done_set", options.done_set.is_some()),
+            ("attempts", options.attempts.is_some()),
+            ("last_error", options.last_error.is_some()),
+            ("delete_after", options.delete_after.is_some()),
+        ];
+        let (unused, why) = match self.kind {
+            TableKind::Outbox => (options.sequence.as_ref().map(|_| "sequence"), "it is only for an event store"),
+            TableKind::EventStore => (
+                outbox_only.into_iter().find_map(|(key, is_set)| is_set.then_some(key)),
+                "an event store is read in position order and never written",
+            ),
+        };
+        if let Some(key) = unused {
+            return Err(refused(format!("{section}: {key} does not apply, because {why}; hint: remove the key")));
+        }
+        let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        match &options.id_header {
+            Some(name) if name.is_empty() || !name.bytes().all(is_token) => Err(refused(format!(
+                "{section}: id_header {name:?} is not a header name; hint: use ASCII letters, digits, -, _ and ."
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// The configuration table, for messages.
+    pub(super) fn section(&self) -> &'static str {
+        match self.kind {
+            TableKind::Outbox => "[source.table]",
+            TableKind::EventStore => "[source.event_store]",
+        }
+    }
+
+    pub(super) fn dialect(&self) -> Dialect {
+        self.server.dialect()
+    }
+
+    /// The quoted name of the side table `table_NAME`.
+    pub(super) fn side_table(&self, name: &str) -> String {
+        format!("{}.table_{name}", self.dialect().identifier(&self.location.schema))
+    }
+
+    pub(super) async fn connect(&self, purpose: Purpose) -> Result<Connection, SourceError> {
+        Connection::open(&self.server, purpose, self.options.time_zone.as_deref()).await
+    }
+}
+
+impl std::fmt::Debug for Table {
+    /// Omits the server, whose URL may contain a password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Table").field("kind", &self.kind).field("name", &self.options.name).finish_non_exhaustive()
+    }
+}

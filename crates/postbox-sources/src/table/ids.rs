@@ -1,0 +1,73 @@
+//! Turns the id of a row into the UUID that every event has.
+//!
+//! A UUID stays as it is. Any other id becomes a version 8 UUID that depends only on the database's namespace, the
+//! table's name and the id, so a repeated delivery has the same UUID. These rules must never change.
+
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+#[derive(Clone)]
+pub(super) struct Ids {
+    /// The text that precedes an id when it is hashed.
+    pub(super) prefix: String,
+    /// The first half of the UUID of every integer id.
+    integer_prefix: [u8; 8],
+}
+
+impl Ids {
+    pub(super) fn new(namespace: &str, table: &str) -> Ids {
+        let prefix = format!("{namespace}/{table}/");
+        let integer_prefix = *Sha256::digest(&prefix).first_chunk().expect("a digest has 32 bytes");
+        Ids { prefix, integer_prefix }
+    }
+
+    /// An integer is embedded in its UUID, so that a lookup can use the table's index. Other text is hashed.
+    pub(super) fn uuid(&self, id: &str) -> Uuid {
+        if let Ok(uuid) = Uuid::try_parse(id) {
+            return uuid;
+        }
+        let mut bytes = [0; 16];
+        match id.parse::<i64>().ok().filter(|number| number.to_string() == id) {
+            Some(number) => {
+                // Byte 8 holds the variant, so the number's first byte moves in front of it.
+                let number = number.to_be_bytes();
+                bytes[..8].copy_from_slice(&self.integer_prefix);
+                (bytes[8], bytes[7]) = (bytes[7], number[0]);
+                bytes[9..].copy_from_slice(&number[1..]);
+            }
+            None => bytes.copy_from_slice(&Sha256::new_with_prefix(&self.prefix).chain_update(id).finalize()[..16]),
+        }
+        (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x80, bytes[8] & 0x3f | 0x80);
+        Uuid::from_bytes(bytes)
+    }
+
+    /// The integer id behind a UUID, if it was derived from one.
+    pub(super) fn integer(&self, uuid: Uuid) -> Option<i64> {
+        let bytes = uuid.as_bytes();
+        let mut number = [bytes[7]; 8];
+        number[1..].copy_from_slice(&bytes[9..]);
+        Some(i64::from_be_bytes(number)).filter(|number| self.uuid(&number.to_string()) == uuid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Ids;
+
+    #[test]
+    fn derived_ids_never_change() {
+        let ids = Ids::new("namespace", "public.outbox");
+        assert_eq!(ids.uuid("42").to_string(), "912bf3a6-f463-8300-8c00-00000000002a");
+        assert_eq!(ids.uuid("order-42").to_string(), "598fdcaa-67a4-874a-a39b-1cc0586a62e0");
+    }
+
+    #[test]
+    fn integers_can_be_recovered() {
+        let ids = Ids::new("namespace", "public.outbox");
+        for number in [i64::MIN, -1, 0, 1, 1 << 56, i64::MAX] {
+            assert_eq!(ids.integer(ids.uuid(&number.to_string())), Some(number));
+        }
+        assert_eq!(ids.integer(ids.uuid("007")), None, "007 and 7 are different ids");
+        assert_eq!(ids.integer(Ids::new("another", "public.outbox").uuid("7")), None);
+    }
+}

@@ -1,0 +1,219 @@
+//! The engine's [`Log`] for a table. This file acquires the lease, and `term` does the work while the lease is held.
+
+mod term;
+
+use super::definition::Table;
+use super::mapping::{Mapping, Progress};
+use super::read::checkpoint::Checkpoint;
+use super::read::{Mark, pending, positions};
+use super::rows::{Detail, Fetcher};
+use super::sql::{Connection, Purpose};
+use super::state::lease::{Candidate, Stored};
+use super::state::{record, schema};
+use crate::SourceConfig;
+use postbox_engine::{
+    Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
+};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use term::Term;
+use tokio::time::Instant;
+
+/// The pending rows on which marking is rehearsed before a lease term.
+const REHEARSED_ROWS: usize = 1_000;
+/// The pause before the next attempt, after losing a race for the lease or while the stream is halted.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The settings that stay the same for all lease terms.
+#[derive(Clone)]
+pub(super) struct Settings {
+    pub(super) table: Arc<Table>,
+    pub(super) config: Arc<SourceConfig>,
+    pub(super) event_bytes_max: i64,
+}
+
+pub(crate) struct TableLog {
+    settings: Settings,
+    window: ClaimLimit,
+    holder: String,
+    meter: Arc<SourceMeter>,
+    /// What a standby keeps between its attempts.
+    standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
+    term: Mutex<Option<Arc<Term>>>,
+    /// The relay's current error, which the next renewal stores.
+    error: Mutex<Option<String>>,
+}
+
+impl TableLog {
+    pub(super) fn new(settings: Settings, window: ClaimLimit) -> TableLog {
+        TableLog {
+            settings,
+            window,
+            holder: uuid::Uuid::now_v7().to_string(),
+            meter: Arc::default(),
+            standby: Mutex::default(),
+            term: Mutex::default(),
+            error: Mutex::default(),
+        }
+    }
+
+    fn term(&self) -> Result<Arc<Term>, SourceError> {
+        lock(&self.term).clone().ok_or_else(SourceError::lease_lost)
+    }
+
+    fn candidate<'a>(&'a self, connection: &'a Connection, mapping: &'a Mapping) -> Candidate<'a> {
+        Candidate { connection, mapping, config: &self.settings.config, holder: &self.holder }
+    }
+
+    /// Reads the stream's lease row, and creates it for a new stream.
+    async fn find_or_register(&self, candidate: &Candidate<'_>) -> Result<Option<Stored>, SourceError> {
+        if let Some(stored) = candidate.find().await? {
+            return Ok(Some(stored));
+        }
+        let start = match self.settings.config.begin {
+            Some(age) => positions::start_position(candidate.connection, candidate.mapping, age).await?,
+            None => None,
+        };
+        candidate.register(start).await?;
+        candidate.find().await
+    }
+
+    /// Fails unless the relay can read the table and record its results. Nothing has been sent at this point.
+    async fn verify(
+        &self,
+        connection: &Connection,
+        mapping: &Arc<Mapping>,
+        stored: &Stored,
+    ) -> Result<(), SourceError> {
+        stored.verify(mapping)?;
+        Fetcher::new(mapping.clone(), Detail::Full, 0).check(connection).await?;
+        if let Progress::Position(sequence) = &mapping.progress {
+            positions::verify_sequence(connection, sequence, &Checkpoint::parse(stored.checkpoint.as_deref())?).await?;
+        }
+        let oldest = pending::list(connection, mapping, &stored.stream, REHEARSED_ROWS).await?;
+        record::rehearse(connection, mapping, &oldest).await
+    }
+
+    async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        let Settings { table, config, .. } = &self.settings;
+        let kept = lock(&self.standby).take();
+        let is_fresh = kept.is_none();
+        let (connection, mut mapping) = match kept {
+            Some(kept) => kept,
+            None => {
+                let connection = table.connect(Purpose::Relay).await?;
+                let mapping = schema::open(&connection, table).await?;
+                (connection, mapping)
+            }
+        };
+        let candidate = self.candidate(&connection, &mapping);
+        let wait = match self.find_or_register(&candidate).await? {
+            Some(stored) => match candidate.must_wait(&stored) {
+                // A standby can get here before it has noticed that the stream halted.
+                None if !(config.halts && has_dead_event(&connection, table, &config.stream).await?) => {
+                    if !is_fresh {
+                        mapping = schema::open(&connection, table).await?;
+                    }
+                    self.verify(&connection, &mapping, &stored).await?;
+                    let reading = table.connect(Purpose::Relay).await?;
+                    if let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? {
+                        let term = Term::start(self, (connection, reading), mapping, lease, &stored).await?;
+                        *lock(&self.term) = Some(Arc::new(term));
+                        return Ok(Ok(config.lease));
+                    }
+                    RETRY_PAUSE
+                }
+                remaining => remaining.unwrap_or(RETRY_PAUSE),
+            },
+            None => RETRY_PAUSE,
+        };
+        *lock(&self.standby) = Some((connection, mapping));
+        Ok(Err(wait))
+    }
+
+    /// The current error, as SQL.
+    fn error_sql(&self, term: &Term) -> String {
+        term.mapping.stored_optional(lock(&self.error).as_deref())
+    }
+}
+
+impl Log for TableLog {
+    type Mark = Mark;
+
+    async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        *lock(&self.term) = None;
+        let started = Instant::now();
+        let acquired = Box::pin(self.try_acquire()).await?;
+        // The engine counts the lease from the start of this call. The checks before the lease was taken can be slow on
+        // a large table, so start again from a renewal instead of reporting a lease that has already run out.
+        let elapsed = started.elapsed();
+        if acquired.is_ok() && elapsed > self.settings.config.lease / 3 {
+            return Ok(Ok(elapsed + self.renew().await?.0));
+        }
+        Ok(acquired)
+    }
+
+    async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        let (term, asked) = (self.term()?, Instant::now());
+        let (operation, now) = term.guard(term.lease.renew(&term.writing, &self.error_sql(&term)).await)?;
+        self.meter.clock_was(asked, now);
+        Ok((self.settings.config.lease, operation))
+    }
+
+    fn trouble(&self, error: Option<&str>) {
+        *lock(&self.error) = error.map(Into::into);
+    }
+
+    fn meter(&self) -> Arc<SourceMeter> {
+        self.meter.clone()
+    }
+
+    fn crashes(&self) -> Crashes {
+        self.term().map(|term| term.crashes).unwrap_or_default()
+    }
+
+    async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
+        let term = self.term()?;
+        term.guard(term.suspect(event, &self.error_sql(&term)).await)
+    }
+
+    async fn release(&self) -> Result<(), SourceError> {
+        let Some(term) = lock(&self.term).take() else { return Ok(()) };
+        let error = self.error_sql(&term);
+        if term.writing.is_closed() {
+            return term.lease.release(&self.settings.table.connect(Purpose::Relay).await?, &error).await;
+        }
+        term.lease.release(&term.writing, &error).await
+    }
+
+    async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
+        let term = self.term()?;
+        term.guard(term.held_rows().load(self.settings.config.policy, known).await)
+    }
+
+    async fn read(&self, limit: ClaimLimit) -> Result<LogPage<Mark>, SourceError> {
+        let term = self.term()?;
+        term.guard(term.read(limit.events_max.min(self.window.events_max)).await)
+    }
+
+    async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        let term = self.term()?;
+        term.guard(Box::pin(term.held(query)).await)
+    }
+
+    async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
+        let term = self.term()?;
+        term.guard(term.record(changes).await)
+    }
+}
+
+/// Whether the stream has a dead event, which halts it under that policy.
+pub(super) async fn has_dead_event(connection: &Connection, table: &Table, stream: &str) -> Result<bool, SourceError> {
+    let (held, stream) = (table.side_table("held"), table.dialect().literal(stream));
+    let sql = format!("SELECT 1 FROM {held} WHERE state = 'dead' AND replay = 0 AND stream = {stream} LIMIT 1");
+    Ok(!connection.query("check for dead events", sql).await?.is_empty())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

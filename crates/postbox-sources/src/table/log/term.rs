@@ -1,0 +1,196 @@
+//! One lease term of a table: its two connections, its reader, and the write that records results. Losing either
+//! connection ends the term, because after a failover the same keys can belong to other rows.
+
+use super::TableLog;
+use crate::table::maintenance::Maintenance;
+use crate::table::mapping::{Mapping, Progress};
+use crate::table::read::checkpoint::Checkpoint;
+use crate::table::read::positions::Positions;
+use crate::table::read::{Mark, Numbering, Reader, Shared, Unrecorded};
+use crate::table::rows::{Detail, Fetcher};
+use crate::table::sql::Connection;
+use crate::table::state::held::HeldRows;
+use crate::table::state::lease::{Lease, Stored};
+use crate::table::state::record::{HeldWriter, write_back_failures};
+use crate::{SourceConfig, crashes};
+use postbox_engine::{Changes, Crashes, HeldId, HeldPage, HeldQuery, HeldState, LogPage, SourceError, SourceErrorKind};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::JoinSet;
+
+/// A page is at most this large, unless it has only one event.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+/// Precedes the stored key of a suspect that has no held row. The id of such an event is valid only in its term.
+const ROW_PREFIX: &str = "row:";
+
+type PageResult = Result<LogPage<Mark>, SourceError>;
+
+pub(super) struct Term {
+    pub(super) mapping: Arc<Mapping>,
+    config: Arc<SourceConfig>,
+    pub(super) lease: Lease,
+    pub(super) crashes: Crashes,
+    /// Writes the lease and the results, so that a slow read delays neither.
+    pub(super) writing: Connection,
+    reading: Arc<Connection>,
+    unrecorded: Arc<Unrecorded>,
+    page_requests: mpsc::UnboundedSender<(usize, oneshot::Sender<PageResult>)>,
+    /// The reply to a cancelled read. The next read takes it, which makes `read` cancel-safe.
+    requested_page: Mutex<Option<oneshot::Receiver<PageResult>>>,
+    held_fetcher: Fetcher,
+    orphans: mpsc::Sender<Vec<HeldId>>,
+    /// The reader and the maintenance. They are aborted when the term is dropped.
+    _tasks: JoinSet<()>,
+}
+
+impl Term {
+    pub(super) async fn start(
+        log: &TableLog,
+        (writing, reading): (Connection, Connection),
+        mapping: Arc<Mapping>,
+        lease: Lease,
+        stored: &Stored,
+    ) -> Result<Term, SourceError> {
+        let (config, reading, unrecorded) =
+            (log.settings.config.clone(), Arc::new(reading), Arc::<Unrecorded>::default());
+        let first_id = HeldRows { connection: &reading, mapping: &mapping, stream: &config.stream }.next_id().await?;
+        let history = &lease.crashes;
+        let mut crashes =
+            crashes::from_columns(history.relays as i32, history.suspect.as_deref(), history.blamed as i32);
+        let reserved = history
+            .suspect
+            .as_deref()
+            .and_then(|text| text.strip_prefix(ROW_PREFIX))
+            .map(|key| (key.to_owned(), first_id));
+        if reserved.is_some() {
+            crashes.suspect = Some((first_id, 0));
+        }
+        let positions = match &mapping.progress {
+            Progress::Position(sequence) => {
+                Some(Positions::new(sequence.clone(), Checkpoint::parse(stored.checkpoint.as_deref())?))
+            }
+            Progress::Marker(_) => None,
+        };
+        let fetcher = || Fetcher::new(mapping.clone(), Detail::Full, log.settings.event_bytes_max);
+        let shared = Shared {
+            connection: reading.clone(),
+            mapping: mapping.clone(),
+            stream: config.stream.clone(),
+            unrecorded: unrecorded.clone(),
+            meter: log.meter.clone(),
+        };
+        let ids = Numbering { next: first_id + 1, reserved };
+        let mut reader = Reader::new(shared, fetcher(), positions, ids, PAGE_BYTES_MAX.min(log.window.bytes_max));
+        let (page_requests, mut requests) = mpsc::unbounded_channel::<(usize, oneshot::Sender<PageResult>)>();
+        let (orphans, reported) = mpsc::channel(1);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(async move {
+            while let Some((events_max, reply)) = requests.recv().await {
+                let _ = reply.send(reader.next_page(events_max).await); // the receiver lives as long as the term
+            }
+        });
+        tasks.spawn(Maintenance::new(mapping.clone(), config.clone()).run(reported, log.meter.clone()));
+        let (held_fetcher, requested_page) = (fetcher(), Mutex::default());
+        Ok(Term {
+            mapping,
+            config,
+            lease,
+            crashes,
+            writing,
+            reading,
+            unrecorded,
+            page_requests,
+            requested_page,
+            held_fetcher,
+            orphans,
+            _tasks: tasks,
+        })
+    }
+
+    /// Tells the engine when renewing the lease cannot help.
+    pub(super) fn guard<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
+        result.map_err(|mut error| {
+            if self.writing.is_closed() || self.reading.is_closed() {
+                error.kind = SourceErrorKind::Disconnected;
+            }
+            error
+        })
+    }
+
+    pub(super) fn held_rows(&self) -> HeldRows<'_> {
+        HeldRows { connection: &self.reading, mapping: &self.mapping, stream: &self.config.stream }
+    }
+
+    pub(super) async fn read(&self, events_max: usize) -> PageResult {
+        let mut requested = self.requested_page.lock().await;
+        let receiver = requested.get_or_insert_with(|| {
+            let (reply, receiver) = oneshot::channel();
+            let _ = self.page_requests.send((events_max, reply)); // a failure drops `reply`
+            receiver
+        });
+        let page = receiver.await; // if cancelled here, the reply stays for the next call
+        *requested = None;
+        page.unwrap_or_else(|_| Err(SourceError::new(SourceErrorKind::Disconnected, "the table's reader has stopped")))
+    }
+
+    pub(super) async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        let (mut page, orphans) = self.held_rows().page(&self.held_fetcher, query).await?;
+        if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
+            page.next_due =
+                Some(page.next_due.map_or(crate::orphans::INTERVAL, |due| due.min(crate::orphans::INTERVAL)));
+        }
+        Ok(page)
+    }
+
+    /// `error` is SQL.
+    pub(super) async fn suspect(&self, event: Option<HeldId>, error: &str) -> Result<(), SourceError> {
+        let assignments = match event {
+            None => "in_flight = NULL, crashes = 0, suspect = NULL, suspect_crashes = 0".into(),
+            Some(id) => {
+                let key = self.unrecorded.key_of(id.0).filter(|_| id.1 == 0);
+                let stored = key.map_or_else(|| crashes::format_id(id), |key| format!("{ROW_PREFIX}{key}"));
+                format!("in_flight = {}", self.mapping.dialect.literal(&stored))
+            }
+        };
+        self.lease
+            .write(&self.writing, "record the in-flight event", &format!("{assignments}, error = {error}"), Vec::new())
+            .await
+    }
+
+    /// Marks the published rows and writes the held rows, in one transaction.
+    pub(super) async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
+        let (mapping, last_page) = (&*self.mapping, changes.mark.as_ref().map(|mark| mark.page));
+        let pages = last_page.map(|last| self.unrecorded.through(last)).unwrap_or_default();
+        let passed = || pages.iter().flat_map(|page| page.iter());
+        let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
+        let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
+        let published: Vec<&str> = passed()
+            .filter(|row| !held.contains(&row.id))
+            .map(|row| &*row.key)
+            .chain(
+                first_deliveries()
+                    .filter(|change| change.state == HeldState::Done)
+                    .filter_map(|change| change.event.origin()),
+            )
+            .collect();
+        let due_times: HashMap<i64, i64> = passed().filter_map(|row| Some((row.id, row.delayed_until?))).collect();
+        let writer = HeldWriter { mapping, stream: &self.config.stream, relay: Some(&self.config.relay) };
+        let statements = [
+            mapping.mark_published(&published),
+            write_back_failures(mapping, &changes.held),
+            writer.upsert(&changes.held, &due_times),
+        ];
+        let mut assignments = match &changes.mark {
+            Some(_) => format!("settled_at = {}", mapping.dialect.now()),
+            None => "epoch = epoch".into(),
+        };
+        if let Some(checkpoint) = changes.mark.as_ref().and_then(|mark| mark.checkpoint.as_ref()) {
+            assignments += &format!(", checkpoint = '{checkpoint}'");
+        }
+        let statements = statements.into_iter().flatten().collect();
+        self.lease.write(&self.writing, "record delivery progress", &assignments, statements).await?;
+        self.unrecorded.recorded(last_page, published.first().copied());
+        Ok(())
+    }
+}

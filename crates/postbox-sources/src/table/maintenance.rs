@@ -1,0 +1,170 @@
+//! Background work of the relay that holds a lease: discards held events whose row is gone, and deletes expired rows.
+//! It has a connection of its own, so it never delays delivery.
+
+use super::mapping::Mapping;
+use super::sql::{Connection, Purpose};
+use super::state::FINISHED;
+use super::state::held::with_ids;
+use super::state::operation::{BATCH, Operation};
+use crate::SourceConfig;
+use crate::acts::{Act, Done};
+use crate::orphans;
+use postbox_engine::{HeldId, SourceError, SourceMeter};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+/// The longest time between two searches for expired rows. Each may scan the table.
+const RETENTION_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The most expired rows that one search finds.
+const EXPIRED_MAX: usize = 20_000;
+/// Rows per DELETE, so that locks are short and replicas keep up.
+const DELETE_BATCH: usize = 1_000;
+
+pub(super) struct Maintenance {
+    mapping: Arc<Mapping>,
+    config: Arc<SourceConfig>,
+    connection: Option<Connection>,
+    /// The id after which the next search for orphans continues.
+    searched_through: i64,
+}
+
+impl Maintenance {
+    pub(super) fn new(mapping: Arc<Mapping>, config: Arc<SourceConfig>) -> Maintenance {
+        Maintenance { mapping, config, connection: None, searched_through: 0 }
+    }
+
+    /// Runs until it is aborted. `suspects` receives the held rows for which the relay found no event.
+    pub(super) async fn run(mut self, mut suspects: mpsc::Receiver<Vec<HeldId>>, meter: Arc<SourceMeter>) {
+        let periods =
+            [self.mapping.table.options.delete_after, self.config.dead_retention, Some(self.config.retention)];
+        let retention_interval =
+            periods.into_iter().flatten().fold(RETENTION_INTERVAL_MAX, |least, period| least.min(period / 2));
+        let (mut search_at, mut retention_at) = (Instant::now() + orphans::INTERVAL, Instant::now());
+        loop {
+            let reported = match timeout_at(search_at.min(retention_at), suspects.recv()).await {
+                Ok(None) => return,
+                Ok(reported) => reported,
+                Err(_) => None,
+            };
+            if reported.is_some() || search_at <= Instant::now() {
+                search_at = Instant::now() + orphans::INTERVAL;
+                if let Err(error) = self.discard_orphans(reported).await {
+                    tracing::warn!(stream = %self.config.stream, %error, "could not check the held events");
+                }
+            }
+            if retention_at <= Instant::now() {
+                let result = self.delete_expired().await;
+                retention_at =
+                    Instant::now() + if matches!(result, Ok(true)) { Duration::ZERO } else { retention_interval };
+                let error = result.err().map(|error| error.to_string());
+                if let (None, Some(error)) = (meter.retention_is(error.clone()), error) {
+                    tracing::warn!(stream = %self.config.stream, %error, "retention failed; delivery continues");
+                }
+            }
+        }
+    }
+
+    /// The caller returns the connection only after success, because a failure can leave a transaction open.
+    async fn take_connection(&mut self) -> Result<Connection, SourceError> {
+        match self.connection.take().filter(|connection| !connection.is_closed()) {
+            Some(connection) => Ok(connection),
+            None => self.mapping.table.connect(Purpose::Relay).await,
+        }
+    }
+
+    fn operation<'a>(&'a self, connection: &'a Connection, act: &'a Act) -> Operation<'a> {
+        Operation { connection, mapping: &self.mapping, stream: &self.config.stream, act, done: Done::default() }
+    }
+
+    /// Checks the reported rows, or else the next of the rows that block their aggregates. Others are checked when they
+    /// are ready to be sent.
+    pub(super) async fn discard_orphans(&mut self, reported: Option<Vec<HeldId>>) -> Result<(), SourceError> {
+        let connection = self.take_connection().await?;
+        let act = Act {
+            words: "held events without a pending row".into(),
+            why: Some("another process deleted the row, or marked it as published".into()),
+            ..Act::discard_expired_dead(&self.config.stream, &self.config.relay, Duration::ZERO)
+        };
+        let mut operation = self.operation(&connection, &act);
+        let condition = match &reported {
+            Some(ids) => with_ids(ids.iter().copied()),
+            None => format!(
+                "h.state IN ('retry', 'dead') AND id > {} ORDER BY id LIMIT {}",
+                self.searched_through,
+                orphans::ROWS_MAX
+            ),
+        };
+        let candidates = operation.select(&condition).await?;
+        let last = candidates.last().filter(|_| candidates.len() as i64 == orphans::ROWS_MAX).map(|target| target.id.0);
+        let keys = operation.discard_orphans(candidates).await?;
+        if let Some(first_key) = keys.first() {
+            tracing::warn!(
+                stream = %self.config.stream, events = keys.len(), first_key,
+                "another process deleted or marked the rows of held events; their aggregates continue"
+            );
+        }
+        if reported.is_none() {
+            self.searched_through = last.unwrap_or_default();
+        }
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    /// Returns whether more rows have expired.
+    async fn delete_expired(&mut self) -> Result<bool, SourceError> {
+        let connection = self.take_connection().await?;
+        let now = connection.now().await?;
+        let before = |age: Duration| now.saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        let mut more = false;
+        if let Some(age) = self.config.dead_retention {
+            let act = Act::discard_expired_dead(&self.config.stream, &self.config.relay, age);
+            let (mut operation, condition) =
+                (self.operation(&connection, &act), format!("h.state = 'dead' AND h.changed_at <= {}", before(age)));
+            let expired = operation.select(&format!("{condition} LIMIT {BATCH}")).await?;
+            if !expired.is_empty() {
+                operation.apply(&expired, &condition).await?;
+                act.log_discarded(operation.done);
+            }
+            more |= expired.len() == BATCH;
+        }
+        more |= self.delete_finished_held_rows(&connection, before(self.config.retention)).await?;
+        if let Some(condition) = self.mapping.expired_condition(now)? {
+            more |= self.delete_published_rows(&connection, &condition).await?;
+        }
+        self.connection = Some(connection);
+        Ok(more)
+    }
+
+    async fn delete_finished_held_rows(&self, connection: &Connection, before: i64) -> Result<bool, SourceError> {
+        const ACTION: &str = "delete finished held events";
+        let (table, stream) =
+            (self.mapping.table.side_table("held"), self.mapping.dialect.literal(&self.config.stream));
+        let expired = format!("{table} WHERE stream = {stream} AND state IN {FINISHED} AND changed_at < {before}");
+        let rows = connection.query(ACTION, format!("SELECT id, replay FROM {expired} LIMIT {EXPIRED_MAX}")).await?;
+        for batch in rows.chunks(DELETE_BATCH) {
+            let ids = with_ids(batch.iter().map(|row| (row.int(0), row.int(1))));
+            connection.query(ACTION, format!("DELETE FROM {expired} AND {ids}")).await?;
+        }
+        Ok(rows.len() == EXPIRED_MAX)
+    }
+
+    /// A row stays while any stream holds it, for example for a replay.
+    async fn delete_published_rows(&self, connection: &Connection, expired: &str) -> Result<bool, SourceError> {
+        const ACTION: &str = "delete published rows";
+        let mapping = &self.mapping;
+        let condition = format!(
+            "{expired} AND (SELECT 1 FROM {} h{} WHERE h.row_key = {} AND h.state NOT IN {FINISHED} LIMIT 1) IS NULL",
+            mapping.table.side_table("held"),
+            mapping.dialect.force_index("table_held_row"),
+            mapping.key_text(),
+        );
+        let sql = format!("SELECT {} FROM {} WHERE {condition} LIMIT {EXPIRED_MAX}", mapping.key_text(), mapping.name);
+        let keys: Vec<String> = connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)).collect();
+        for batch in keys.chunks(DELETE_BATCH) {
+            connection.transaction(ACTION, mapping.delete(batch, &condition)).await?;
+        }
+        Ok(keys.len() == EXPIRED_MAX)
+    }
+}

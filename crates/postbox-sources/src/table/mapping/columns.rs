@@ -1,0 +1,122 @@
+//! Finds the column or expression for one event field: the configured one, or else the only column with a usual name.
+
+use super::names::{Names, normalize};
+use crate::error::refused;
+use crate::table::catalog::{Column, Description};
+use crate::table::definition::Table;
+use crate::table::sql::{ColumnKind, join};
+use postbox_engine::SourceError;
+
+/// Where an event field comes from.
+#[derive(Clone, Debug)]
+pub(in crate::table) struct Field {
+    /// The value in SQL. It can be an operand without further parentheses.
+    pub(in crate::table) sql: String,
+    pub(in crate::table) kind: ColumnKind,
+    /// The column's name, or the expression as it was configured.
+    pub(in crate::table) label: String,
+    /// `None` for an expression.
+    pub(in crate::table) column: Option<Column>,
+}
+
+pub(super) struct Columns<'a> {
+    pub(super) table: &'a Table,
+    pub(super) description: &'a Description,
+}
+
+impl Columns<'_> {
+    pub(super) fn field(&self, column: &Column) -> Field {
+        let sql = self.table.dialect().identifier(&column.name);
+        Field { sql, kind: column.kind, label: column.name.clone(), column: Some(column.clone()) }
+    }
+
+    /// The field for the configuration key `key`. `accept` narrows the columns that are recognized by their name.
+    pub(super) fn find(
+        &self,
+        key: &str,
+        configured: Option<&str>,
+        names: Names,
+        accept: impl Fn(&Column) -> bool,
+    ) -> Result<Option<Field>, SourceError> {
+        match configured.map(str::trim) {
+            Some("") => Ok(None),
+            Some(text) => self.configured(key, text).map(Some),
+            None => {
+                let usual = |column: &Column| names.contains(&&*normalize(&column.name)) && accept(column);
+                Ok(self.only(key, usual)?.map(|column| self.field(column)))
+            }
+        }
+    }
+
+    /// The one column that matches, if any.
+    pub(super) fn only(&self, key: &str, matches: impl Fn(&Column) -> bool) -> Result<Option<&Column>, SourceError> {
+        let candidates: Vec<&Column> = self.description.columns.iter().filter(|column| matches(column)).collect();
+        if candidates.len() > 1 {
+            let names = join(candidates.iter().map(|column| &column.name), ", ");
+            let problem = format!("{key} is ambiguous, because it could be any of the columns {names}");
+            return Err(self.refuse(&problem, &format!("choose one, as in {key} = {:?}", candidates[0].name)));
+        }
+        Ok(candidates.first().copied())
+    }
+
+    pub(super) fn configured(&self, key: &str, text: &str) -> Result<Field, SourceError> {
+        let is_word = text.chars().all(|c| c.is_alphanumeric() || c == '_') && text.parse::<i64>().is_err();
+        match self.description.column(text) {
+            Some(column) => Ok(self.field(column)),
+            None if is_word => {
+                let problem = format!("{key} = {text:?} is not one of its columns ({})", self.all());
+                Err(self.refuse(&problem, &format!("name a column, or quote a constant, as in {key} = \"'{text}'\"")))
+            }
+            None => Ok(Field { sql: expression(text), kind: ColumnKind::Other, label: text.into(), column: None }),
+        }
+    }
+
+    /// Like `find`, for a value that the relay writes, and that therefore cannot be an expression.
+    pub(super) fn find_column(
+        &self,
+        key: &str,
+        configured: Option<&str>,
+        names: Names,
+        kind: ColumnKind,
+    ) -> Result<Option<Field>, SourceError> {
+        match self.find(key, configured, names, |column| column.kind == kind)? {
+            Some(field) if field.kind != kind => {
+                let wanted = if kind == ColumnKind::Integer { "an integer" } else { "a text" };
+                let problem = format!("{key} = {:?} is not {wanted} column", field.label);
+                Err(self.refuse(&problem, &format!("name such a column, or set {key} = \"\"")))
+            }
+            field => Ok(field),
+        }
+    }
+
+    /// Like `find`, for a time. A column of another type is refused, because ignoring it could send an event early.
+    pub(super) fn find_time(
+        &self,
+        key: &str,
+        configured: Option<&str>,
+        names: Names,
+    ) -> Result<Option<Field>, SourceError> {
+        let field = self.find(key, configured, names, |_| true)?;
+        match field.as_ref().and_then(|field| field.column.as_ref()) {
+            Some(column) if column.kind != ColumnKind::Timestamp => Err(self.refuse(
+                &format!("{key} must be a timestamp, but the column {} has the type {}", column.name, column.type_name),
+                &format!("set {key} to a SQL expression that converts it, or to \"\" to ignore it"),
+            )),
+            _ => Ok(field),
+        }
+    }
+
+    /// The names of all columns, for messages.
+    pub(super) fn all(&self) -> String {
+        join(self.description.columns.iter().map(|column| &column.name), ", ")
+    }
+
+    pub(super) fn refuse(&self, problem: &str, hint: &str) -> SourceError {
+        refused(format!("table {}: {problem}; hint: in {}, {hint}", self.description.label(), self.table.section()))
+    }
+}
+
+/// The line break ends a trailing comment, which would otherwise hide the rest of the statement.
+pub(super) fn expression(text: &str) -> String {
+    format!("({text}\n)")
+}

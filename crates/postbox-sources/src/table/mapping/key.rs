@@ -1,0 +1,60 @@
+//! Chooses the column that identifies a row: the primary key of an outbox, or the position of an event store.
+
+use super::columns::{Columns, Field};
+use super::names;
+use crate::table::catalog::{Column, Index};
+use crate::table::definition::TableKind;
+use crate::table::sql::ColumnKind;
+use postbox_engine::SourceError;
+
+/// Returns the key and the index that finds rows by it.
+pub(super) fn choose<'a>(columns: &'a Columns<'_>) -> Result<(Field, &'a Index), SourceError> {
+    let (table, is_store) = (columns.description, columns.table.kind == TableKind::EventStore);
+    let name = if is_store { "position" } else { "key" };
+    let primary = table.primary_key().map_or(&[][..], |index| &index.columns);
+    let column = match &columns.table.options.key {
+        Some(configured) => columns.configured(name, configured.trim())?.column,
+        None if is_store => {
+            let usual = |column: &Column| names::POSITION.contains(&&*names::normalize(&column.name));
+            match columns.only(name, |column| column.sequence.is_some())? {
+                Some(serial) => Some(serial.clone()),
+                None => columns.only(name, usual)?.cloned(),
+            }
+        }
+        None if primary.len() == 1 => table.column(&primary[0]).cloned(),
+        None => {
+            let usual = |column: &Column| column.sequence.is_some() || names::normalize(&column.name) == "id";
+            match columns.only(name, usual)? {
+                Some(id) => Some(id.clone()),
+                None => columns.only(name, |column| table.unique_index(column).is_some())?.cloned(),
+            }
+        }
+    };
+    let Some(column) = column else {
+        let problem = format!("none of its columns ({}) is known to identify a row", columns.all());
+        return Err(columns.refuse(&problem, &format!("set {name} to a column with a unique index")));
+    };
+    // A partitioned table has no unique index on its id alone, but generated ids are unique anyway.
+    let is_generated = is_store
+        || column.sequence.is_some()
+        || primary.contains(&column.name)
+            && matches!(column.kind, ColumnKind::Uuid | ColumnKind::BinaryUuid)
+            && names::normalize(&column.name) == "id";
+    let leading =
+        table.indexes.iter().find(|index| index.condition.is_none() && index.columns.first() == Some(&column.name));
+    let Some(index) = table.unique_index(&column).or(leading.filter(|_| is_generated)) else {
+        let problem = format!("its {name} {} has no unique index", column.name);
+        return Err(columns.refuse(&problem, &format!("set {name} to a unique column, or create the index")));
+    };
+    let has_exact_text = match column.kind {
+        ColumnKind::Integer => true,
+        ColumnKind::Text | ColumnKind::Uuid | ColumnKind::Binary | ColumnKind::BinaryUuid => !is_store,
+        _ => false,
+    };
+    if column.nullable || !has_exact_text {
+        let wanted = if is_store { "an integer" } else { "an integer, a UUID or text" };
+        let problem = format!("its {name} {} ({}) must be {wanted}, and NOT NULL", column.name, column.type_name);
+        return Err(columns.refuse(&problem, &format!("set {name} to another column")));
+    }
+    Ok((columns.field(&column), index))
+}

@@ -1,0 +1,267 @@
+//! Maps a table's columns to the fields of an event, from the catalog and the configuration. A relay maps the table
+//! again at the start of each lease term, so it follows schema changes or refuses them.
+
+mod columns;
+mod key;
+mod marker;
+mod names;
+mod order;
+mod statements;
+
+pub(super) use columns::Field;
+pub(super) use marker::Marker;
+pub(super) use order::{Guarantee, Order};
+
+use super::catalog::{self, Column, Description, Sequence};
+use super::definition::{Table, TableKind};
+use super::ids::Ids;
+use super::sql::{ColumnKind, Connection, Dialect};
+use crate::error::refused;
+use columns::Columns;
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+pub(super) struct Mapping {
+    pub(super) table: Arc<Table>,
+    pub(super) description: Description,
+    pub(super) dialect: Dialect,
+    /// The table's quoted, qualified name.
+    pub(super) name: String,
+    pub(super) key: Field,
+    key_index: String,
+    pub(super) fields: Fields,
+    pub(super) order: Order,
+    pub(super) progress: Progress,
+    pub(super) ids: Ids,
+    /// Whether the database can store all of Unicode.
+    pub(super) stores_unicode: bool,
+}
+
+/// How the published rows are known.
+pub(super) enum Progress {
+    /// The rows are marked or deleted.
+    Marker(Box<Marker>),
+    /// A checkpoint covers them. The sequence generates the positions.
+    Position(Sequence),
+}
+
+pub(super) struct Fields {
+    /// `None` if the key is the id.
+    pub(super) event_id: Option<Field>,
+    pub(super) aggregate_type: Option<Field>,
+    pub(super) aggregate_id: Option<Field>,
+    pub(super) aggregate_seq: Option<Field>,
+    pub(super) event_type: Option<Field>,
+    pub(super) schema_version: Option<Field>,
+    pub(super) payload: Option<Field>,
+    /// A second payload column for binary data, as in postbox's own outbox.
+    pub(super) payload_binary: Option<Field>,
+    pub(super) content_type: Option<Field>,
+    pub(super) headers: Option<Field>,
+    pub(super) destination: Option<Field>,
+    pub(super) created_at: Option<Field>,
+    pub(super) available_at: Option<Field>,
+    pub(super) attempts: Option<Field>,
+    pub(super) last_error: Option<Field>,
+}
+
+impl Mapping {
+    /// Reads the catalog, maps the table, and checks each configured expression.
+    pub(super) async fn load(
+        connection: &Connection,
+        table: &Arc<Table>,
+        namespace: &str,
+    ) -> Result<Mapping, SourceError> {
+        let dialect = table.dialect();
+        let description = catalog::describe(connection, dialect, &table.options.name).await?;
+        let columns = Columns { table, description: &description };
+        let (key, key_index) = key::choose(&columns).map(|(key, index)| (key, index.name.clone()))?;
+        let fields = Fields::find(&columns, &key)?;
+        let (progress, order) = match table.kind {
+            TableKind::Outbox => {
+                let aggregate_seq = fields.aggregate_seq.as_ref().filter(|_| fields.aggregate_id.is_some());
+                let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
+                (Progress::Marker(Box::new(marker::find(&columns)?)), order::choose(&columns, &candidates)?)
+            }
+            TableKind::EventStore => {
+                let (oldest_first, leading, label) = (key.sql.clone(), Some(key.clone()), key.label.clone());
+                let order = Order { guarantee: Guarantee::Serial, oldest_first, leading, label };
+                (Progress::Position(position_sequence(connection, &columns, &key).await?), order)
+            }
+        };
+        let stores_unicode = dialect == Dialect::MySql
+            || connection.query_one("read the encoding", "SHOW server_encoding".into()).await?.text(0) == "UTF8";
+        let mut mapping = Mapping {
+            table: table.clone(),
+            name: format!("{}.{}", dialect.identifier(&description.schema), dialect.identifier(&description.name)),
+            ids: Ids::new(namespace, &description.label()),
+            description,
+            dialect,
+            key,
+            key_index,
+            fields,
+            order,
+            progress,
+            stores_unicode,
+        };
+        mapping.check_expressions(connection).await?;
+        mapping.expired_condition(0)?;
+        Ok(mapping)
+    }
+
+    /// Runs each configured expression on no rows, so that an error can name its key.
+    async fn check_expressions(&mut self, connection: &Connection) -> Result<(), SourceError> {
+        let (name, options) = (&self.name, &self.table.options);
+        let mut queries = Vec::new();
+        for (key, field) in self.fields.all() {
+            if let Some(Field { sql, column: None, .. }) = field {
+                let value = if key.ends_with("_at") { self.dialect.micros(sql) } else { sql.clone() };
+                queries.push((key, format!("SELECT {value} FROM {name} LIMIT 0")));
+            }
+        }
+        if let Some(marker) = self.marker().filter(|_| options.pending.is_some() || options.done_value.is_some()) {
+            let key = if options.pending.is_some() { "pending" } else { "pending_values" };
+            queries.push((key, format!("SELECT 1 FROM {name} WHERE {} LIMIT 0", marker.pending)));
+        }
+        if options.order.is_some() {
+            queries.push(("order", format!("SELECT 1 FROM {name} ORDER BY {} LIMIT 0", self.order.oldest_first)));
+        }
+        for (key, sql) in queries {
+            let hint = format!("correct {key} in {}", self.table.section());
+            connection
+                .query("evaluate the expression", sql)
+                .await
+                .map_err(|error| connection.blame(error, key, &hint))?;
+        }
+        // As text, bytea would be sent in hexadecimal.
+        if let (Dialect::Postgres, Some(payload @ Field { column: None, .. })) =
+            (self.dialect, &mut self.fields.payload)
+        {
+            let sql = format!("SELECT pg_typeof((SELECT {} FROM {} LIMIT 0))::text", payload.sql, self.name);
+            if connection.query_one("find the payload's type", sql).await?.text(0) == "bytea" {
+                payload.kind = ColumnKind::Binary;
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` for an event store.
+    pub(super) fn marker(&self) -> Option<&Marker> {
+        match &self.progress {
+            Progress::Marker(marker) => Some(marker),
+            Progress::Position(_) => None,
+        }
+    }
+
+    /// The id that consumers see.
+    pub(super) fn id_field(&self) -> &Field {
+        self.fields.event_id.as_ref().unwrap_or(&self.key)
+    }
+
+    pub(super) fn deletes(&self) -> bool {
+        self.marker().is_some_and(|marker| marker.assignments.is_none())
+    }
+}
+
+async fn position_sequence(
+    connection: &Connection,
+    columns: &Columns<'_>,
+    key: &Field,
+) -> Result<Sequence, SourceError> {
+    let sequence = match &columns.table.options.sequence {
+        Some(name) => catalog::named_sequence(connection, name).await?.ok_or_else(|| {
+            columns.refuse(&format!("the sequence {name} does not exist"), "set sequence to its name as SQL writes it")
+        })?,
+        None => key.column.as_ref().and_then(|column| column.sequence.clone()).ok_or_else(|| {
+            let problem = format!("no sequence is known to generate its position {}", key.label);
+            columns.refuse(&problem, "set sequence to the sequence that the writers call nextval() on")
+        })?,
+    };
+    require_monotonic(&sequence)?;
+    Ok(sequence)
+}
+
+/// A position from a cached block can commit long after its gap was given up.
+pub(super) fn require_monotonic(sequence: &Sequence) -> Result<(), SourceError> {
+    let Sequence { name, cache, increment } = sequence;
+    match sequence.is_monotonic() {
+        true => Ok(()),
+        false => Err(refused(format!(
+            "the sequence {name} has CACHE {cache} and INCREMENT {increment}, so events could be skipped; hint: ALTER \
+             SEQUENCE {name} CACHE 1 INCREMENT 1, provided that no writer allocates positions in blocks"
+        ))),
+    }
+}
+
+impl Fields {
+    fn find(columns: &Columns<'_>, key: &Field) -> Result<Fields, SourceError> {
+        let options = &columns.table.options;
+        let is_other = |column: &Column| column.name != key.label;
+        let any = |name, configured: &Option<String>, names| columns.find(name, configured.as_deref(), names, is_other);
+        let number = |name, configured: &Option<String>, names| {
+            let is_number = |column: &Column| column.kind == ColumnKind::Integer && column.sequence.is_none();
+            columns.find(name, configured.as_deref(), names, |column| is_other(column) && is_number(column))
+        };
+        let written = |name, configured: &Option<String>, names, kind| match columns.table.kind {
+            TableKind::Outbox => columns.find_column(name, configured.as_deref(), names, kind),
+            TableKind::EventStore => Ok(None),
+        };
+        // Consumers drop a second event with the same id, so a column that may repeat is not taken by its name alone.
+        let is_id = |column: &Column| {
+            matches!(column.kind, ColumnKind::Uuid | ColumnKind::BinaryUuid)
+                && names::normalize(&column.name) != "messageid"
+                || columns.description.unique_index(column).is_some()
+        };
+        let payload = any("payload", &options.payload, names::PAYLOAD)?;
+        if payload.is_none() {
+            let problem = format!("none of its columns ({}) is known to hold the payload", columns.all());
+            return Err(columns.refuse(&problem, "set payload to a column or a SQL expression"));
+        }
+        let event_id = columns.find("event_id", options.event_id.as_deref(), names::EVENT_ID, |column| {
+            is_other(column) && is_id(column)
+        })?;
+        Ok(Fields {
+            event_id: event_id.filter(|field| field.sql != key.sql),
+            aggregate_type: any("aggregate_type", &options.aggregate_type, names::AGGREGATE_TYPE)?,
+            aggregate_id: any("aggregate_id", &options.aggregate_id, names::AGGREGATE_ID)?,
+            aggregate_seq: number("aggregate_seq", &options.aggregate_seq, names::AGGREGATE_SEQ)?,
+            event_type: any("event_type", &options.event_type, names::EVENT_TYPE)?,
+            schema_version: number("schema_version", &options.schema_version, names::SCHEMA_VERSION)?,
+            payload,
+            payload_binary: match options.payload {
+                None => {
+                    columns.find("payload", None, names::PAYLOAD_BINARY, |column| column.kind == ColumnKind::Binary)?
+                }
+                Some(_) => None,
+            },
+            content_type: any("content_type", &options.content_type, names::CONTENT_TYPE)?,
+            headers: any("headers", &options.headers, names::HEADERS)?,
+            destination: any("destination", &options.destination, names::DESTINATION)?,
+            created_at: columns.find_time("created_at", options.created_at.as_deref(), names::CREATED_AT)?,
+            available_at: columns.find_time("available_at", options.available_at.as_deref(), names::AVAILABLE_AT)?,
+            attempts: written("attempts", &options.attempts, names::ATTEMPTS, ColumnKind::Integer)?,
+            last_error: written("last_error", &options.last_error, names::LAST_ERROR, ColumnKind::Text)?,
+        })
+    }
+
+    /// Every field, by its configuration key.
+    pub(super) fn all(&self) -> [(&'static str, Option<&Field>); 15] {
+        [
+            ("event_id", self.event_id.as_ref()),
+            ("aggregate_type", self.aggregate_type.as_ref()),
+            ("aggregate_id", self.aggregate_id.as_ref()),
+            ("aggregate_seq", self.aggregate_seq.as_ref()),
+            ("event_type", self.event_type.as_ref()),
+            ("schema_version", self.schema_version.as_ref()),
+            ("payload", self.payload.as_ref()),
+            ("payload_binary", self.payload_binary.as_ref()),
+            ("content_type", self.content_type.as_ref()),
+            ("headers", self.headers.as_ref()),
+            ("destination", self.destination.as_ref()),
+            ("created_at", self.created_at.as_ref()),
+            ("available_at", self.available_at.as_ref()),
+            ("attempts", self.attempts.as_ref()),
+            ("last_error", self.last_error.as_ref()),
+        ]
+    }
+}

@@ -1,0 +1,88 @@
+//! The usual names of outbox columns. A name is compared in lower case and without separators, so `event_type`,
+//! `eventType` and `EventType` are the same.
+
+pub(super) type Names = &'static [&'static str];
+
+pub(super) const POSITION: Names = &["position", "globalposition", "globalindex", "globalsequence", "seqid"];
+pub(super) const EVENT_ID: Names = &["eventid", "messageid", "uuid", "eventuuid"];
+pub(super) const AGGREGATE_TYPE: Names = &["aggregatetype", "aggregatename", "entitytype", "streamtype"];
+pub(super) const AGGREGATE_ID: Names = &[
+    "aggregateid",
+    "aggregatekey",
+    "entityid",
+    "streamid",
+    "streamname",
+    "key",
+    "messagekey",
+    "partitionkey",
+    "orderingkey",
+];
+pub(super) const AGGREGATE_SEQ: Names = &[
+    "aggregateseq",
+    "aggregatesequence",
+    "aggregateversion",
+    "streamversion",
+    "streamposition",
+    "sequencenumber",
+    "sequence",
+    "seq",
+];
+pub(super) const EVENT_TYPE: Names = &["eventtype", "type", "messagetype", "eventname"];
+pub(super) const SCHEMA_VERSION: Names = &["schemaversion"];
+pub(super) const PAYLOAD: Names =
+    &["payload", "body", "data", "content", "message", "event", "eventdata", "eventpayload", "messagebody"];
+pub(super) const PAYLOAD_BINARY: Names = &["payloadbinary"];
+pub(super) const CONTENT_TYPE: Names = &["contenttype"];
+pub(super) const HEADERS: Names = &["headers", "messageheaders", "metadata"];
+pub(super) const DESTINATION: Names = &["destination", "topic", "topicname"];
+pub(super) const CREATED_AT: Names = &[
+    "createdat",
+    "createdon",
+    "created",
+    "createddate",
+    "creationtime",
+    "insertedat",
+    "occurredat",
+    "occurredon",
+    "recordedat",
+    "timestamp",
+];
+pub(super) const AVAILABLE_AT: Names = &["availableat", "scheduledat", "deliverat", "notbefore"];
+pub(super) const ATTEMPTS: Names = &["attempts", "attemptcount", "retries", "retrycount"];
+pub(super) const LAST_ERROR: Names = &["lasterror", "error", "errormessage"];
+
+const STATUS: Names = &["status", "state", "statusname"];
+const DONE_VERBS: Names = &["published", "processed", "sent", "dispatched", "delivered", "relayed", "completed"];
+
+/// A trailing `utc`, as in `OccurredOnUtc`, is ignored.
+pub(super) fn normalize(name: &str) -> String {
+    let plain: String = name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect();
+    plain.strip_suffix("utc").unwrap_or(&plain).into()
+}
+
+/// Whether a column with this name usually marks a row as published: `published_at`, `is_sent`, `status` and so on.
+pub(super) fn is_done_marker(name: &str) -> bool {
+    let name = normalize(name);
+    let verb = name.strip_prefix("is").unwrap_or(&name);
+    let verb = ["at", "on", "date", "time"].iter().find_map(|suffix| verb.strip_suffix(suffix)).unwrap_or(verb);
+    STATUS.contains(&&*name) || DONE_VERBS.contains(&verb)
+}
+
+pub(super) fn is_status(name: &str) -> bool {
+    STATUS.contains(&&*normalize(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_done_marker;
+
+    #[test]
+    fn markers_are_recognized_in_any_style() {
+        for name in ["published_at", "ProcessedOnUtc", "isSent", "DISPATCHED", "sent-date", "Status"] {
+            assert!(is_done_marker(name), "{name}");
+        }
+        for name in ["created_at", "next_attempt_at", "publisher", "lock_until"] {
+            assert!(!is_done_marker(name), "{name}");
+        }
+    }
+}

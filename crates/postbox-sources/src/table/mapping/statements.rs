@@ -1,0 +1,125 @@
+//! The SQL that addresses rows of the mapped table by key, and the only statements that ever write to that table.
+
+use super::{Field, Mapping};
+use crate::error::refused;
+use crate::table::sql::{Dialect, join};
+use postbox_engine::SourceError;
+
+/// Keys per statement. MySQL abandons the index for a list that exceeds its optimizer's memory limit.
+const KEYS_MAX: usize = 2_000;
+/// The length to which stored errors and names are cut.
+const STORED_CHARS_MAX: usize = 1_000;
+
+impl Mapping {
+    /// The key as text. It is qualified, so that it also works in a subquery on a side table.
+    pub(in crate::table) fn key_text(&self) -> String {
+        self.dialect.key_text(&format!("{}.{}", self.name, self.key.sql), self.key.kind)
+    }
+
+    /// `TABLE WHERE ..` for the rows with these keys.
+    pub(in crate::table) fn rows_with(&self, keys: &[impl AsRef<str>]) -> String {
+        format!("{} WHERE {}", self.by_key(), self.key_is(keys))
+    }
+
+    fn by_key(&self) -> String {
+        format!("{}{}", self.name, self.dialect.force_index(&self.key_index))
+    }
+
+    fn key_is(&self, keys: &[impl AsRef<str>]) -> String {
+        match keys {
+            [] => "false".into(),
+            _ => self.dialect.one_of(&self.key.sql, self.key.kind, keys),
+        }
+    }
+
+    /// A field as text, or NULL if it is not mapped.
+    pub(in crate::table) fn text(&self, field: Option<&Field>) -> String {
+        field.map_or("NULL".into(), |field| self.dialect.text(&field.sql, field.kind))
+    }
+
+    /// A time in microseconds, or NULL if it is not mapped.
+    pub(in crate::table) fn micros(&self, field: Option<&Field>) -> String {
+        field.map_or("NULL".into(), |field| self.dialect.micros(&field.sql))
+    }
+
+    /// Marks or deletes published rows. There are no such statements for an event store.
+    ///
+    /// They select by key alone. With the pending condition, a planner with stale statistics would scan the backlog.
+    pub(in crate::table) fn mark_published(&self, keys: &[impl AsRef<str>]) -> Vec<String> {
+        match self.marker().map(|marker| &marker.assignments) {
+            None => Vec::new(),
+            Some(None) => self.delete(keys, "true"),
+            Some(Some(assignments)) => keys.chunks(KEYS_MAX).map(|keys| self.update(assignments, keys)).collect(),
+        }
+    }
+
+    pub(in crate::table) fn update(&self, assignments: &str, keys: &[impl AsRef<str>]) -> String {
+        format!("UPDATE {} SET {assignments} WHERE {}", self.by_key(), self.key_is(keys))
+    }
+
+    /// Deletes the rows with these keys that meet `condition`.
+    pub(in crate::table) fn delete(&self, keys: &[impl AsRef<str>], condition: &str) -> Vec<String> {
+        // For a list that covers much of the table, MariaDB scans it despite any hint, and waits for uncommitted rows.
+        let keys_max = if self.dialect == Dialect::MySql { 1 } else { KEYS_MAX };
+        let delete = |keys| format!("DELETE FROM {} WHERE {} AND ({condition}) IS TRUE", self.name, self.key_is(keys));
+        keys.chunks(keys_max).map(delete).collect()
+    }
+
+    /// Copies a failure into the table's own columns for attempts and errors, if it has any.
+    pub(in crate::table) fn record_failure(&self, attempts: u32, error: &str, keys: &[&str]) -> Vec<String> {
+        let attempts = self.fields.attempts.as_ref().map(|field| {
+            let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
+            let max = match type_name {
+                _ if type_name.starts_with("tinyint") => i8::MAX as u32,
+                _ if type_name.starts_with("smallint") => i16::MAX as u32,
+                _ => u32::MAX,
+            };
+            format!("{} = {}", field.sql, attempts.min(max))
+        });
+        let error = self.fields.last_error.as_ref().map(|field| {
+            // The column may have any character set.
+            let chars_max = field.column.as_ref().and_then(|column| column.chars_max).unwrap_or(usize::MAX);
+            format!("{} = {}", field.sql, self.dialect.literal(&fit(error, chars_max, false)))
+        });
+        let assignments = join([attempts, error].into_iter().flatten(), ", ");
+        let keys = if assignments.is_empty() { &[] } else { keys };
+        keys.chunks(KEYS_MAX).map(|keys| self.update(&assignments, keys)).collect()
+    }
+
+    /// A literal for a text column of a side table. Long text is cut.
+    pub(in crate::table) fn stored(&self, text: &str) -> String {
+        self.dialect.literal(&fit(text, STORED_CHARS_MAX, self.stores_unicode))
+    }
+
+    pub(in crate::table) fn stored_optional(&self, text: Option<&str>) -> String {
+        text.map_or("NULL".into(), |text| self.stored(text))
+    }
+
+    /// The condition for the published rows that retention deletes at the time `now`. `None` if retention is off.
+    ///
+    /// # Errors
+    /// Retention is on, but the table does not show which rows are published, or how old they are.
+    pub(in crate::table) fn expired_condition(&self, now: i64) -> Result<Option<String>, SourceError> {
+        let (Some(age), Some(marker)) = (self.table.options.delete_after, self.marker()) else { return Ok(None) };
+        let time = marker.timestamp().or(self.fields.created_at.as_ref());
+        let (Some(published), Some(time)) = (&marker.published, time) else {
+            return Err(refused(format!(
+                "table {}: delete_after needs a done column, and a time of publication or creation; hint: in {}, set \
+                 done and created_at, or remove delete_after",
+                self.description.label(),
+                self.table.section()
+            )));
+        };
+        let before = self.dialect.timestamp(now.saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
+        Ok(Some(format!("{published} AND ({}) IS NOT TRUE AND {} < {before}", marker.pending, time.sql)))
+    }
+}
+
+/// Cuts text to a length, and escapes the characters that a column may be unable to store.
+fn fit(text: &str, chars_max: usize, unicode: bool) -> String {
+    let escaped = text.chars().flat_map(|c| {
+        let is_plain = c != '\0' && (unicode || c.is_ascii());
+        is_plain.then_some(c).into_iter().chain((!is_plain).then(|| c.escape_unicode()).into_iter().flatten())
+    });
+    escaped.take(chars_max.min(STORED_CHARS_MAX)).collect()
+}

@@ -1,0 +1,26 @@
+//! Sources that poll a table: an existing outbox on PostgreSQL or MySQL, postbox's own outbox on MySQL, and an event
+//! store on PostgreSQL. They share everything except the way in which they find new rows.
+//!
+//! The layers, lowest first: `sql` (connections and dialects), `catalog` (describes the table), `definition` (the
+//! settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
+//! in side tables), `read` (finds new rows), `maintenance`, `log`, `group` and `admin`.
+
+mod admin;
+mod catalog;
+mod definition;
+mod group;
+mod ids;
+mod log;
+mod maintenance;
+mod mapping;
+mod options;
+mod read;
+mod rows;
+mod sql;
+mod state;
+
+pub use definition::{Table, TableKind};
+pub use options::TableOptions;
+
+pub(crate) use admin::TableAdmin;
+pub(crate) use group::TableGroup;

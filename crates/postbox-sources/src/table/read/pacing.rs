@@ -1,0 +1,65 @@
+//! Decides when to poll next. A busy table is polled every few milliseconds, and an idle one ever more rarely. A slow
+//! query lengthens the pause, so a missing index cannot keep the database busy.
+
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// Lets a few rows collect, so that each of them does not cost its own three queries.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX_DEFAULT: Duration = Duration::from_millis(100);
+/// The pause is this fraction of the time for which the table has been idle.
+const IDLE_DIVISOR: u32 = 10;
+/// After an empty poll, the pause is at least this multiple of its duration.
+const EMPTY_POLL_FACTOR: u32 = 4;
+/// Caps that pause, because one poll can be slow for a passing reason, such as a lock.
+const SLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+pub(super) struct Pacing {
+    pause_max: Duration,
+    last_found: Instant,
+    next_poll: Instant,
+}
+
+impl Pacing {
+    pub(super) fn new(pause_max: Option<Duration>) -> Pacing {
+        let now = Instant::now();
+        Pacing { pause_max: pause_max.unwrap_or(PAUSE_MAX_DEFAULT), last_found: now, next_poll: now }
+    }
+
+    pub(super) async fn wait(&self) {
+        if self.next_poll > Instant::now() {
+            sleep_until(self.next_poll).await;
+        }
+    }
+
+    /// Records a poll that has just ended.
+    pub(super) fn polled(&mut self, started: Instant, found: usize, limit: usize) {
+        let now = Instant::now();
+        if found > 0 {
+            self.last_found = now;
+        }
+        let for_load = ((now - started) * if found > 0 { 1 } else { EMPTY_POLL_FACTOR }).min(SLOW_PAUSE_MAX);
+        let for_idleness = ((now - self.last_found) / IDLE_DIVISOR).max(PAUSE_MIN).min(self.pause_max);
+        self.next_poll = if found >= limit { now } else { now + for_load.max(for_idleness) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pause_follows_idleness_and_cost() {
+        let mut pacing = Pacing::new(None);
+        let mut pause_ms = async |took_ms, found| {
+            let started = Instant::now();
+            tokio::time::advance(Duration::from_millis(took_ms)).await;
+            pacing.polled(started, found, 100);
+            let pause = pacing.next_poll - Instant::now();
+            pacing.wait().await;
+            pause.as_millis()
+        };
+        assert_eq!([pause_ms(1, 7).await, pause_ms(50, 100).await, pause_ms(1, 0).await], [5, 0, 5]);
+        assert_eq!([pause_ms(500, 0).await, pause_ms(1, 0).await, pause_ms(1, 1).await], [2_000, 100, 5]);
+    }
+}

@@ -1,0 +1,200 @@
+//! Lists the new rows of an event store: those above the highest position read, and those that have appeared in a gap.
+//!
+//! A gap is closed only when no transaction can fill it. `nextval` holds a lock on the sequence until its transaction
+//! ends, so the reader notes who holds that lock, waits until they are all gone, and reads once more. Waiting for the
+//! snapshot's xmin is not enough, because a transaction can draw a position before it has a transaction id.
+
+use super::checkpoint::{Checkpoint, START};
+use crate::error::refused;
+use crate::table::catalog::{self, Sequence};
+use crate::table::mapping::{Mapping, require_monotonic};
+use crate::table::sql::{Connection, Dialect, join};
+use postbox_engine::SourceError;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Reading `pg_locks` briefly blocks the server's lock manager.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// With this many gaps, only the gaps are read. This bounds the checkpoint and the query.
+const GAPS_MAX: usize = 10_000;
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(in crate::table) struct Positions {
+    sequence: Sequence,
+    checkpoint: Checkpoint,
+    /// Whether `checkpoint` has changed since it was last taken.
+    changed: bool,
+    barrier: Option<Barrier>,
+    /// The gaps through this position can be closed once the current list is read.
+    closable: Option<i64>,
+    next_check: Instant,
+    next_warning: Instant,
+}
+
+/// The transactions that may hold positions up to `highest`.
+struct Barrier {
+    highest: i64,
+    transactions: BTreeSet<String>,
+}
+
+impl Positions {
+    pub(in crate::table) fn new(sequence: Sequence, checkpoint: Checkpoint) -> Positions {
+        let now = Instant::now();
+        let next_warning = now + 5 * CHECK_INTERVAL;
+        Positions { sequence, checkpoint, changed: false, barrier: None, closable: None, next_check: now, next_warning }
+    }
+
+    /// The unread positions, in ascending order.
+    pub(super) async fn list(
+        &mut self,
+        connection: &Connection,
+        mapping: &Mapping,
+        limit: usize,
+    ) -> Result<Vec<String>, SourceError> {
+        let (mut closable, is_full) = (None, self.checkpoint.gaps.len() >= GAPS_MAX);
+        if is_full || self.next_check <= Instant::now() {
+            self.next_check = Instant::now() + CHECK_INTERVAL;
+            verify_sequence(connection, &self.sequence, &self.checkpoint).await?;
+            closable = self.check_barrier(connection, is_full).await?;
+        }
+        let (table, position, gaps) = (&mapping.name, &mapping.key.sql, &self.checkpoint.gaps);
+        let select = |condition: String| {
+            format!(
+                "(SELECT {position}::bigint AS postbox_position FROM {table} WHERE {condition} ORDER BY {position} LIMIT {limit})"
+            )
+        };
+        let in_gaps = format!(
+            "SELECT postbox_position FROM unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[]) gap (postbox_first, postbox_last), LATERAL {} found",
+            join(gaps.keys(), ","),
+            join(gaps.values(), ","),
+            select(format!("{position} BETWEEN postbox_first AND postbox_last")),
+        );
+        let above = select(format!("{position} > {}", self.checkpoint.highest));
+        let parts = [(!gaps.is_empty()).then_some(in_gaps), (!is_full || closable.is_some()).then_some(above)];
+        let sql =
+            format!("SELECT * FROM ({}) unread ORDER BY 1 LIMIT {limit}", join(parts.iter().flatten(), " UNION ALL "));
+        let rows = connection.query("list new events", sql).await?;
+        // A list that was cut says nothing about the positions after its end.
+        let end = rows.last().filter(|_| rows.len() == limit).map_or(i64::MAX, |row| row.int(0));
+        self.closable = closable.map(|through| through.min(end));
+        Ok(rows.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// Returns the position through which no running transaction can add an event, if the barrier has cleared.
+    async fn check_barrier(&mut self, connection: &Connection, is_full: bool) -> Result<Option<i64>, SourceError> {
+        if self.checkpoint.gaps.is_empty() {
+            self.barrier = None;
+            return Ok(None);
+        }
+        let sql = format!(
+            "SELECT virtualtransaction, pid FROM pg_catalog.pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
+               AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()) AND relation = {}::regclass",
+            Dialect::Postgres.literal(&self.sequence.name)
+        );
+        let holders = connection.query("find the transactions that hold positions", sql).await?;
+        let current =
+            Barrier { highest: self.checkpoint.highest, transactions: holders.iter().map(|row| row.text(0)).collect() };
+        // A prepared transaction has no process, and may not have kept the name under which it was noted.
+        let blockers = |barrier: &Barrier| -> Vec<String> {
+            let blocking = holders
+                .iter()
+                .filter(|row| row.optional_int(1).is_none() || barrier.transactions.contains(&row.text(0)));
+            blocking.map(|row| row.optional_string(1).unwrap_or("a prepared transaction".into())).collect()
+        };
+        if blockers(&current).is_empty() {
+            self.barrier = None;
+            return Ok(Some(current.highest));
+        }
+        let Some(noted) = self.barrier.take() else {
+            self.barrier = Some(current);
+            return Ok(None);
+        };
+        let waiting_for = blockers(&noted);
+        if waiting_for.is_empty() {
+            self.barrier = Some(current);
+            return Ok(Some(noted.highest));
+        }
+        self.barrier = Some(noted);
+        if is_full && self.next_warning <= Instant::now() {
+            self.next_warning = Instant::now() + WARN_INTERVAL;
+            tracing::warn!(
+                pids = waiting_for.join(", "),
+                "new events wait, because an open transaction may still fill one of {GAPS_MAX} gaps in the positions; hint: end that transaction"
+            );
+        }
+        Ok(None)
+    }
+
+    /// Records that a listed position was read.
+    pub(super) fn pass(&mut self, position: &str) {
+        self.checkpoint.pass(position.parse().expect("the list has only bigint values"));
+        self.changed = true;
+    }
+
+    /// The checkpoint in its stored form, if it has changed.
+    pub(super) fn take_checkpoint(&mut self, is_list_done: bool) -> Option<Arc<str>> {
+        if let Some(through) = self.closable.take_if(|_| is_list_done) {
+            self.changed |= self.checkpoint.close_gaps(through);
+        }
+        std::mem::take(&mut self.changed).then(|| self.checkpoint.to_string().into())
+    }
+}
+
+/// Refuses a sequence that could hand out a position that the checkpoint has passed.
+pub(in crate::table) async fn verify_sequence(
+    connection: &Connection,
+    sequence: &Sequence,
+    checkpoint: &Checkpoint,
+) -> Result<(), SourceError> {
+    let name = &sequence.name;
+    let Some(current) = catalog::named_sequence(connection, name).await? else {
+        return Err(refused(format!("the sequence {name} was dropped or renamed; hint: run `postbox check`")));
+    };
+    require_monotonic(&current)?;
+    let (drawn, highest) = (last_drawn(connection, sequence).await?, checkpoint.highest);
+    if drawn < highest {
+        return Err(refused(format!(
+            "the sequence {name} is at {drawn}, but position {highest} was already read, so new events would be skipped; \
+             hint: if the table was emptied, run `postbox rebase` to send it from the start; otherwise run SELECT \
+             setval({}, {highest})",
+            Dialect::Postgres.literal(name)
+        )));
+    }
+    Ok(())
+}
+
+pub(in crate::table) async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64, SourceError> {
+    let sql = format!("SELECT last_value - (NOT is_called)::int FROM {}", sequence.name);
+    Ok(connection.query_one("read the sequence", sql).await?.int(0))
+}
+
+/// The last position that a new stream skips, if it begins with the events that were written `age` ago.
+pub(in crate::table) async fn start_position(
+    connection: &Connection,
+    mapping: &Mapping,
+    age: Duration,
+) -> Result<Option<i64>, SourceError> {
+    let (table, position) = (&mapping.name, &mapping.key.sql);
+    let first_recent = match &mapping.fields.created_at {
+        _ if age.is_zero() => "NULL".into(),
+        Some(time) => format!(
+            "(SELECT min({position}) FROM {table} WHERE {} >= now() - interval '{} seconds')",
+            time.sql,
+            age.as_secs_f64()
+        ),
+        None => {
+            let table = mapping.description.label();
+            return Err(refused(format!(
+                "begin is an age, but table {table} has no created_at; hint: use \"oldest\" or \"now\""
+            )));
+        }
+    };
+    let sql = format!("SELECT coalesce({first_recent} - 1, (SELECT max({position}) FROM {table}))");
+    Ok(connection
+        .query_one("find the stream's first position", sql)
+        .await?
+        .optional_int(0)
+        .filter(|start| *start > START))
+}

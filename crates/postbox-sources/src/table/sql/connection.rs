@@ -1,0 +1,263 @@
+//! A connection that a task of its own drives. Requests run in the order of their calls, and run to their end even if
+//! the caller is cancelled. A lost connection is never reopened, because the new server may have other rows.
+
+use super::dialect::Dialect;
+#[cfg(feature = "mysql")]
+use super::mysql;
+use super::postgres;
+use super::row::{Row, Rows};
+use crate::error::refused;
+use crate::location::{Database, Location};
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+/// How often an idle connection is used, so that MySQL can close the connection of a stalled process quickly.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A validated server address, with its credentials.
+#[derive(Clone)]
+pub(in crate::table) enum Server {
+    Postgres(String),
+    #[cfg(feature = "mysql")]
+    MySql(Box<crate::mysql::Target>),
+}
+
+impl Server {
+    pub(in crate::table) fn new(location: &Location) -> Result<Server, SourceError> {
+        match location.database()? {
+            Database::Postgres(url) => Ok(Server::Postgres(url)),
+            #[cfg(feature = "mysql")]
+            Database::MySql => Ok(Server::MySql(Box::new(crate::mysql::Target::new(location)?))),
+            #[cfg(not(feature = "mysql"))]
+            database @ Database::MySql => Err(database.not_built_error()),
+            Database::Memory { .. } | Database::Sqlite(_) => Err(refused(
+                "postbox reads an existing table only on PostgreSQL, MySQL and MariaDB; hint: use a postgres:// or \
+                 mysql:// URL",
+            )),
+        }
+    }
+
+    pub(in crate::table) fn dialect(&self) -> Dialect {
+        match self {
+            Server::Postgres(_) => Dialect::Postgres,
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => Dialect::MySql,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::table) enum Purpose {
+    /// A relay's connection, which needs a writable primary.
+    Relay,
+    /// A command's connection. It may be read-only, and its queries may scan a large table.
+    Admin,
+}
+
+impl Purpose {
+    pub(super) fn statement_timeout(self) -> Duration {
+        Duration::from_secs(if self == Purpose::Relay { 60 } else { 600 })
+    }
+}
+
+enum Driver {
+    Postgres(crate::postgres::Session),
+    #[cfg(feature = "mysql")]
+    MySql(mysql_async::Conn),
+}
+
+/// A failed statement, and whether the server rejected it and the connection is still usable.
+pub(super) struct Failure {
+    pub(super) error: SourceError,
+    pub(super) is_rejection: bool,
+}
+
+struct Request {
+    action: &'static str,
+    /// Each part takes one round trip.
+    parts: Vec<String>,
+    bytes_max: Option<usize>,
+    reply: oneshot::Sender<Result<Rows, SourceError>>,
+}
+
+/// Dropping the connection closes it, which rolls back an open transaction.
+pub(in crate::table) struct Connection {
+    requests: mpsc::UnboundedSender<Request>,
+    task: JoinHandle<()>,
+    dialect: Dialect,
+}
+
+impl Connection {
+    pub(in crate::table) async fn open(
+        server: &Server,
+        purpose: Purpose,
+        time_zone: Option<&str>,
+    ) -> Result<Connection, SourceError> {
+        let (driver, settings) = match server {
+            Server::Postgres(url) => {
+                (Driver::Postgres(Box::pin(postgres::connect(url, purpose)).await?), postgres::settings(purpose))
+            }
+            #[cfg(feature = "mysql")]
+            Server::MySql(target) => (Driver::MySql(Box::pin(target.connect()).await?), mysql::settings(purpose)),
+        };
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let task = tokio::spawn(drive(driver, receiver, purpose));
+        let connection = Connection { requests, task, dialect: server.dialect() };
+        connection.query("configure the connection", settings).await?;
+        if let Some(zone) = time_zone {
+            connection.set_time_zone(zone).await?;
+        }
+        Ok(connection)
+    }
+
+    async fn set_time_zone(&self, zone: &str) -> Result<(), SourceError> {
+        let sql = match self.dialect {
+            Dialect::Postgres if zone.starts_with(['+', '-']) => "SET TIME ZONE INTERVAL {} HOUR TO MINUTE",
+            Dialect::Postgres => "SET TIME ZONE {}",
+            // MySQL knows zones by name only if their tables were loaded.
+            Dialect::MySql if zone.eq_ignore_ascii_case("utc") => "SET time_zone = '+00:00'",
+            Dialect::MySql => "SET time_zone = {}",
+        };
+        let set = self.query("set the time zone", sql.replace("{}", &self.dialect.literal(zone))).await;
+        set.map(drop).map_err(|error| self.blame(error, "time_zone", "use \"UTC\" or an offset such as \"+02:00\""))
+    }
+
+    /// Attributes a rejected statement to a configuration key. An error of the connection stays as it is.
+    pub(in crate::table) fn blame(&self, error: SourceError, key: &str, hint: &str) -> SourceError {
+        if self.is_closed() {
+            return error;
+        }
+        let problem = error.message.split("; hint: ").next().unwrap_or_default();
+        refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
+    }
+
+    pub(in crate::table) fn is_closed(&self) -> bool {
+        self.requests.is_closed()
+    }
+
+    /// Runs statements that are separated by semicolons, and returns the rows of all of them. `action` completes
+    /// "could not ...". An error rolls back an open transaction.
+    pub(in crate::table) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        Ok(self.request(action, vec![sql], None).await?.rows)
+    }
+
+    /// Runs a query that returns exactly one row.
+    pub(in crate::table) async fn query_one(&self, action: &'static str, sql: String) -> Result<Row, SourceError> {
+        let row = self.query(action, sql).await?.pop();
+        row.ok_or_else(|| refused(format!("could not {action}: the row is missing; hint: run `postbox check`")))
+    }
+
+    /// Like `query`, but keeps at most `bytes_max` in memory. Also returns the size of all rows. The rows are `None` if
+    /// there were several and they did not fit.
+    pub(in crate::table) async fn query_within(
+        &self,
+        action: &'static str,
+        sql: String,
+        bytes_max: usize,
+    ) -> Result<(Option<Vec<Row>>, usize), SourceError> {
+        let Rows { rows, bytes, overflowed, .. } = self.request(action, vec![sql], Some(bytes_max)).await?;
+        Ok(((!overflowed).then_some(rows), bytes))
+    }
+
+    /// Runs statements in order, in one round trip unless they exceed MySQL's packet size.
+    pub(in crate::table) async fn batch(
+        &self,
+        action: &'static str,
+        statements: impl IntoIterator<Item = String>,
+    ) -> Result<Vec<Row>, SourceError> {
+        // Half of the smallest default of max_allowed_packet.
+        let part_max = if self.dialect == Dialect::MySql { 2 << 20 } else { usize::MAX };
+        let mut parts: Vec<String> = Vec::new();
+        for statement in statements {
+            match parts.last_mut() {
+                Some(part) if part.len() + statement.len() < part_max => part.extend([";\n", &statement]),
+                _ => parts.push(statement),
+            }
+        }
+        Ok(self.request(action, parts, None).await?.rows)
+    }
+
+    /// Like `batch`, in one transaction.
+    pub(in crate::table) async fn transaction(
+        &self,
+        action: &'static str,
+        statements: Vec<String>,
+    ) -> Result<Vec<Row>, SourceError> {
+        self.batch(action, [vec!["BEGIN".into()], statements, vec!["COMMIT".into()]].into_iter().flatten()).await
+    }
+
+    pub(in crate::table) async fn now(&self) -> Result<i64, SourceError> {
+        Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
+    }
+
+    async fn request(
+        &self,
+        action: &'static str,
+        parts: Vec<String>,
+        bytes_max: Option<usize>,
+    ) -> Result<Rows, SourceError> {
+        let (reply, receiver) = oneshot::channel();
+        let _ = self.requests.send(Request { action, parts, bytes_max, reply }); // a failure drops `reply`
+        receiver.await.unwrap_or_else(|_| {
+            let message = format!("could not {action}: the connection to the database was lost");
+            Err(SourceError::new(SourceErrorKind::Unavailable, message))
+        })
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedReceiver<Request>, purpose: Purpose) {
+    // Longer than the server's own timeout, whose error is more useful.
+    let limit = purpose.statement_timeout() + Duration::from_secs(5);
+    loop {
+        let Request { action, parts, bytes_max, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
+            Ok(Some(request)) => request,
+            Ok(None) => return,
+            Err(_) => {
+                let parts = vec!["SELECT 1".into()];
+                Request { action: "ping the server", parts, bytes_max: None, reply: oneshot::channel().0 }
+            }
+        };
+        let result = timeout(limit, driver.run_all(action, parts, bytes_max)).await.unwrap_or_else(|_| {
+            let message = format!("could not {action}: the database did not respond within {limit:?}");
+            Err(Failure { error: SourceError::new(SourceErrorKind::Unavailable, message), is_rejection: false })
+        });
+        let is_lost = result.as_ref().is_err_and(|failure| !failure.is_rejection);
+        if is_lost {
+            requests.close(); // before the reply, so that the caller sees `is_closed`
+        }
+        let _ = reply.send(result.map_err(|failure| failure.error));
+        if is_lost {
+            return;
+        }
+    }
+}
+
+impl Driver {
+    async fn run_all(&mut self, action: &str, parts: Vec<String>, bytes_max: Option<usize>) -> Result<Rows, Failure> {
+        let mut rows = Rows::new(bytes_max);
+        for part in parts {
+            if let Err(mut failure) = self.run(action, &part, &mut rows).await {
+                failure.is_rejection = failure.is_rejection && self.run(action, "ROLLBACK", &mut rows).await.is_ok();
+                return Err(failure);
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn run(&mut self, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
+        match self {
+            Driver::Postgres(session) => postgres::run(session, action, sql, rows).await,
+            #[cfg(feature = "mysql")]
+            Driver::MySql(connection) => Box::pin(mysql::run(connection, action, sql, rows)).await,
+        }
+    }
+}

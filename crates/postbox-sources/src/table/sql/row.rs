@@ -1,0 +1,95 @@
+//! A result row in the text protocol of either server, and the buffer that collects rows within a size limit.
+
+use std::borrow::Cow;
+
+pub(in crate::table) enum Row {
+    Postgres(tokio_postgres::SimpleQueryRow),
+    #[cfg(feature = "mysql")]
+    MySql(Vec<mysql_async::Value>),
+}
+
+/// 9999-12-31, in microseconds since the Unix epoch. Later times, including `infinity`, are clamped to it.
+const MICROS_MAX: i64 = 253_402_214_400_000_000;
+
+impl Row {
+    /// A cell's content. `None` is NULL, and `Err` is PostgreSQL text that is not UTF-8, which the driver withholds.
+    pub(in crate::table) fn cell(&self, column: usize) -> Result<Option<&[u8]>, ()> {
+        match self {
+            Row::Postgres(row) => row.try_get(column).map(|cell| cell.map(str::as_bytes)).map_err(drop),
+            #[cfg(feature = "mysql")]
+            Row::MySql(row) => Ok(match &row[column] {
+                mysql_async::Value::Bytes(bytes) => Some(bytes),
+                _ => None,
+            }),
+        }
+    }
+
+    /// A cell as text, with invalid UTF-8 replaced.
+    pub(in crate::table) fn optional_text(&self, column: usize) -> Option<Cow<'_, str>> {
+        self.cell(column).map_or(Some("\u{fffd}".into()), |cell| cell.map(String::from_utf8_lossy))
+    }
+
+    /// A cell as text. NULL is empty.
+    pub(in crate::table) fn text(&self, column: usize) -> String {
+        self.optional_text(column).unwrap_or_default().into_owned()
+    }
+
+    pub(in crate::table) fn optional_string(&self, column: usize) -> Option<String> {
+        self.optional_text(column).map(Cow::into_owned)
+    }
+
+    pub(in crate::table) fn optional_int(&self, column: usize) -> Option<i64> {
+        self.optional_text(column)?.parse().ok()
+    }
+
+    /// An integer cell. NULL is 0.
+    pub(in crate::table) fn int(&self, column: usize) -> i64 {
+        self.optional_int(column).unwrap_or_default()
+    }
+
+    /// A cell that `Dialect::flag` selected.
+    pub(in crate::table) fn flag(&self, column: usize) -> bool {
+        self.int(column) != 0
+    }
+
+    /// A cell that `Dialect::micros` selected.
+    pub(in crate::table) fn micros(&self, column: usize) -> Option<i64> {
+        let micros: f64 = self.optional_text(column)?.parse().ok()?;
+        Some((micros.round() as i64).clamp(0, MICROS_MAX))
+    }
+
+    pub(in crate::table) fn bytes(&self) -> usize {
+        let columns = match self {
+            Row::Postgres(row) => row.len(),
+            #[cfg(feature = "mysql")]
+            Row::MySql(row) => row.len(),
+        };
+        (0..columns).filter_map(|column| self.cell(column).ok()?).map(<[u8]>::len).sum()
+    }
+}
+
+/// The rows of one request. Once several rows exceed `bytes_max` together, all rows are dropped as they arrive.
+pub(super) struct Rows {
+    pub(super) rows: Vec<Row>,
+    bytes_max: Option<usize>,
+    pub(super) bytes: usize,
+    pub(super) overflowed: bool,
+}
+
+impl Rows {
+    pub(super) fn new(bytes_max: Option<usize>) -> Rows {
+        Rows { rows: Vec::new(), bytes_max, bytes: 0, overflowed: false }
+    }
+
+    pub(super) fn push(&mut self, row: Row) {
+        if let Some(bytes_max) = self.bytes_max {
+            self.bytes += row.bytes();
+            if self.overflowed || self.bytes > bytes_max && !self.rows.is_empty() {
+                self.overflowed = true;
+                self.rows.clear();
+                return;
+            }
+        }
+        self.rows.push(row);
+    }
+}

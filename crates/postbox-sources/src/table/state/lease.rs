@@ -1,0 +1,333 @@
+//! A stream's lease row: registering the stream, acquiring, renewing and releasing its lease, and the fence that keeps a
+//! former owner from writing. The row also remembers what the stream reads, so that its state is never applied to
+//! another table.
+
+use crate::error::{refused, sink_not_configured};
+use crate::table::definition::TableKind;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Row, join};
+use crate::{SourceConfig, Told};
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// A lease row as it was read.
+pub(in crate::table) struct Stored {
+    pub(in crate::table) stream: String,
+    source_table: String,
+    marker: Option<String>,
+    mapped_fields: String,
+    has_sink: bool,
+    epoch: i64,
+    owner: Option<String>,
+    holder: Option<String>,
+    /// `None` if the lease is free.
+    pub(in crate::table) remaining: Option<Duration>,
+    pub(in crate::table) error: Option<String>,
+    pub(in crate::table) settled_at: Option<i64>,
+    pub(in crate::table) start_position: Option<i64>,
+    pub(in crate::table) checkpoint: Option<String>,
+    crashes: CrashHistory,
+    in_flight: Option<String>,
+}
+
+/// See [`postbox_engine::Crashes`]. The suspect is in its stored form.
+#[derive(Clone, Debug, Default)]
+pub(in crate::table) struct CrashHistory {
+    pub(in crate::table) relays: u32,
+    pub(in crate::table) suspect: Option<String>,
+    pub(in crate::table) blamed: u32,
+}
+
+/// Reads the lease rows that meet a condition.
+pub(in crate::table) async fn read(
+    connection: &Connection,
+    mapping: &Mapping,
+    condition: &str,
+) -> Result<Vec<Stored>, SourceError> {
+    let sql = format!(
+        "SELECT stream, source_table, marker, mapped_fields, has_sink, epoch, owner, holder, {}, error, settled_at,
+           start_position, checkpoint, crashes, suspect, suspect_crashes, in_flight FROM {} WHERE {condition} ORDER BY stream",
+        remaining(mapping),
+        mapping.table.side_table("lease")
+    );
+    let stored = |row: &Row| Stored {
+        stream: row.text(0),
+        source_table: row.text(1),
+        marker: row.optional_string(2),
+        mapped_fields: row.text(3),
+        has_sink: row.flag(4),
+        epoch: row.int(5),
+        owner: row.optional_string(6),
+        holder: row.optional_string(7),
+        remaining: row.optional_int(8).map(|micros| Duration::from_micros(micros.unsigned_abs())),
+        error: row.optional_string(9),
+        settled_at: row.optional_int(10),
+        start_position: row.optional_int(11),
+        checkpoint: row.optional_string(12),
+        crashes: CrashHistory {
+            relays: row.int(13) as u32,
+            suspect: row.optional_string(14),
+            blamed: row.int(15) as u32,
+        },
+        in_flight: row.optional_string(16),
+    };
+    Ok(connection.query("read the lease", sql).await?.iter().map(stored).collect())
+}
+
+/// The streams that read this table with this marker.
+pub(in crate::table) async fn streams(connection: &Connection, mapping: &Mapping) -> Result<Vec<Stored>, SourceError> {
+    let mut all = read(connection, mapping, "true").await?;
+    all.retain(|stored| stored.source_table == source_table(mapping) && stored.marker == marker(mapping));
+    Ok(all)
+}
+
+/// SQL for the microseconds until the lease expires, or NULL. An expiry more than two durations ahead means that the
+/// clock was set back.
+fn remaining(mapping: &Mapping) -> String {
+    let now = mapping.dialect.now();
+    format!("CASE WHEN expires_at > {now} AND expires_at <= {now} + 2 * duration THEN expires_at - {now} END")
+}
+
+fn source_table(mapping: &Mapping) -> String {
+    let kind = if mapping.table.kind == TableKind::EventStore { "position" } else { "key" };
+    format!("{} ({kind} {})", mapping.description.label(), mapping.key.label)
+}
+
+fn marker(mapping: &Mapping) -> Option<String> {
+    let hash = postbox_engine::key_of(&mapping.description.label(), &mapping.marker()?.pending);
+    Some(format!("{hash:016x}"))
+}
+
+/// The fields that the configuration leaves to be recognized, and that have a column.
+fn recognized_fields(mapping: &Mapping) -> String {
+    let recognized =
+        mapping.fields.all().into_iter().filter(|(key, field)| field.is_some() && is_left_open(mapping, key));
+    join(recognized.map(|(key, _)| key), " ")
+}
+
+/// Whether the configuration says nothing about a field that the message depends on.
+fn is_left_open(mapping: &Mapping, key: &str) -> bool {
+    let options = &mapping.table.options;
+    let configured = match key {
+        "event_id" => &options.event_id,
+        "aggregate_type" => &options.aggregate_type,
+        "aggregate_id" => &options.aggregate_id,
+        "aggregate_seq" => &options.aggregate_seq,
+        "event_type" => &options.event_type,
+        "schema_version" => &options.schema_version,
+        "payload" | "payload_binary" => &options.payload,
+        "content_type" => &options.content_type,
+        "headers" => &options.headers,
+        "destination" => &options.destination,
+        "created_at" => &options.created_at,
+        "available_at" => &options.available_at,
+        _ => return false,
+    };
+    configured.is_none()
+}
+
+impl Stored {
+    /// The relay that holds the lease now.
+    pub(in crate::table) fn live_owner(&self) -> Option<&str> {
+        self.remaining.and(self.owner.as_deref())
+    }
+
+    /// Refuses a mapping that would misread the stream's state, or that has lost a field since the last lease term.
+    pub(in crate::table) fn verify(&self, mapping: &Mapping) -> Result<(), SourceError> {
+        let (stream, now) = (&self.stream, source_table(mapping));
+        if self.source_table != now {
+            return Err(refused(format!(
+                "stream {stream} has read {}, and its progress does not apply to {now}; hint: give the stream another \
+                 name or, if the table or column was only renamed, run UPDATE {} SET source_table = {} WHERE stream = {}",
+                self.source_table,
+                mapping.table.side_table("lease"),
+                mapping.dialect.literal(&now),
+                mapping.dialect.literal(stream),
+            )));
+        }
+        let is_lost = |(key, field): &(&str, Option<_>)| {
+            field.is_none() && is_left_open(mapping, key) && self.mapped_fields.split(' ').any(|before| before == *key)
+        };
+        match mapping.fields.all().into_iter().find(is_lost) {
+            None => Ok(()),
+            Some((field, _)) => Err(refused(format!(
+                "table {}: the column for {field} was dropped or renamed; hint: in {}, set {} to the new column, or to \
+                 \"\" to continue without it",
+                mapping.description.label(),
+                mapping.table.section(),
+                field.trim_end_matches("_binary"),
+            ))),
+        }
+    }
+}
+
+/// One relay's view of one stream's lease.
+pub(in crate::table) struct Candidate<'a> {
+    pub(in crate::table) connection: &'a Connection,
+    pub(in crate::table) mapping: &'a Mapping,
+    pub(in crate::table) config: &'a SourceConfig,
+    /// Identifies this process, because two relays may have the same name.
+    pub(in crate::table) holder: &'a str,
+}
+
+/// An acquired lease.
+pub(in crate::table) struct Lease {
+    table: String,
+    /// The SQL condition for the lease row, as long as this term owns it.
+    owned: String,
+    now: &'static str,
+    duration: i64,
+    pub(in crate::table) crashes: CrashHistory,
+}
+
+impl Candidate<'_> {
+    /// Reads the stream's row, after checking that this relay may serve the stream. `None` if the stream is new.
+    pub(in crate::table) async fn find(&self) -> Result<Option<Stored>, SourceError> {
+        let (stream, dialect) = (&self.config.stream, self.mapping.dialect);
+        let marker = dialect.optional(marker(self.mapping).as_deref());
+        let condition = format!("stream = {} OR marker = {marker}", dialect.literal(stream));
+        let mut rows = read(self.connection, self.mapping, &condition).await?;
+        if let Some(Stored { stream: other, .. }) = rows.iter().find(|row| row.stream != *stream) {
+            return Err(refused(format!(
+                "stream {other} already publishes the pending rows of {}, and a row that it marks would never reach \
+                 stream {stream}; hint: if the stream was renamed, run `postbox retire {other}`; a second stream needs \
+                 a done column of its own",
+                self.mapping.description.label()
+            )));
+        }
+        let Some(stored) = rows.pop() else { return Ok(None) };
+        if stored.has_sink && self.config.told == Told::Nothing {
+            return Err(sink_not_configured(stream));
+        }
+        stored.verify(self.mapping)?;
+        Ok(Some(stored))
+    }
+
+    /// Creates the stream's row, unless another relay just did.
+    pub(in crate::table) async fn register(&self, start_position: Option<i64>) -> Result<(), SourceError> {
+        let dialect = self.mapping.dialect;
+        let start = start_position.map(|position| position.to_string());
+        let sql = format!(
+            "INSERT INTO {} (stream, source_table, marker, start_position, checkpoint) VALUES ({}, {}, {}, {}, {})",
+            self.mapping.table.side_table("lease"),
+            dialect.literal(&self.config.stream),
+            dialect.literal(&source_table(self.mapping)),
+            dialect.optional(marker(self.mapping).as_deref()),
+            start.as_deref().unwrap_or("NULL"),
+            dialect.optional(start.as_deref()),
+        );
+        match self.connection.query("register the stream", sql).await {
+            Err(error) if self.connection.is_closed() || self.find().await?.is_none() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// How long another relay still holds the lease.
+    ///
+    /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
+    pub(in crate::table) fn must_wait(&self, stored: &Stored) -> Option<Duration> {
+        stored.remaining.filter(|_| stored.holder.as_deref() != Some(self.holder) && !self.evicts(stored))
+    }
+
+    fn evicts(&self, stored: &Stored) -> bool {
+        !stored.has_sink && self.config.told == Told::Place
+    }
+
+    /// Takes the lease, unless it has changed hands or was renewed since `stored` was read. Also returns the row as it is
+    /// afterwards, when no former owner can change it any more.
+    pub(in crate::table) async fn take(&self, stored: &Stored) -> Result<Option<(Lease, Stored)>, SourceError> {
+        let (mapping, dialect) = (self.mapping, self.mapping.dialect);
+        let (stream, holder) = (dialect.literal(&self.config.stream), dialect.literal(self.holder));
+        let lease = Lease {
+            table: mapping.table.side_table("lease"),
+            owned: format!("stream = {stream} AND epoch = {} AND holder = {holder}", stored.epoch + 1),
+            now: dialect.now(),
+            duration: self.config.lease.as_micros() as i64,
+            crashes: self.count_crash(stored),
+        };
+        let Lease { table, now, duration, crashes, .. } = &lease;
+        let sql = format!(
+            "UPDATE {table} SET epoch = {}, owner = {}, holder = {holder}, expires_at = {now} + {duration}, duration = {duration},
+               marker = {}, mapped_fields = '{}', has_sink = {}, crashes = {}, suspect = {}, suspect_crashes = {}, in_flight = NULL
+             WHERE stream = {stream} AND epoch = {} AND ({} IS NULL OR holder = {holder} OR {})",
+            stored.epoch + 1,
+            mapping.stored(&self.config.relay),
+            dialect.optional(marker(mapping).as_deref()),
+            recognized_fields(mapping),
+            u8::from(stored.has_sink || self.config.told == Told::Place),
+            crashes.relays,
+            dialect.optional(crashes.suspect.as_deref()),
+            crashes.blamed,
+            stored.epoch,
+            remaining(mapping),
+            self.evicts(stored),
+        );
+        self.connection.query("acquire the lease", sql).await?;
+        let taken = read(self.connection, mapping, &lease.owned).await?.pop();
+        Ok(taken.map(|stored| (lease, stored)))
+    }
+
+    /// A crash is blamed on the only event in flight, unless the sink was unavailable: relays are then killed for
+    /// unrelated reasons.
+    fn count_crash(&self, stored: &Stored) -> CrashHistory {
+        let mut history = stored.crashes.clone();
+        if stored.holder.as_deref().is_some_and(|holder| holder != self.holder) && stored.remaining.is_none() {
+            history.relays += 1;
+            if stored.in_flight.is_some() && stored.error.is_none() {
+                history.blamed = if history.suspect == stored.in_flight { history.blamed + 1 } else { 1 };
+                history.suspect.clone_from(&stored.in_flight);
+            }
+        }
+        history
+    }
+}
+
+impl Lease {
+    /// Extends the lease. Returns the number of the newest admin operation, and the database's time. `error` is SQL.
+    pub(in crate::table) async fn renew(
+        &self,
+        connection: &Connection,
+        error: &str,
+    ) -> Result<(i64, i64), SourceError> {
+        let Lease { table, owned, now, duration, .. } = self;
+        let sql = format!(
+            "UPDATE {table} SET expires_at = {now} + {duration}, error = {error} WHERE {owned};
+             SELECT last_operation, {now} FROM {table} WHERE {owned}"
+        );
+        let row = connection.query("renew the lease", sql).await?.pop().ok_or_else(SourceError::lease_lost)?;
+        Ok((row.int(0), row.int(1)))
+    }
+
+    /// Does nothing if another relay holds the lease. `error` is SQL.
+    pub(in crate::table) async fn release(&self, connection: &Connection, error: &str) -> Result<(), SourceError> {
+        let Lease { table, owned, .. } = self;
+        let sql =
+            format!("UPDATE {table} SET owner = NULL, holder = NULL, expires_at = NULL, error = {error} WHERE {owned}");
+        connection.query("release the lease", sql).await.map(drop)
+    }
+
+    /// Applies `assignments` to the lease row and runs `statements`, in one transaction that fails unless this term still
+    /// owns the lease.
+    pub(in crate::table) async fn write(
+        &self,
+        connection: &Connection,
+        action: &'static str,
+        assignments: &str,
+        statements: Vec<String>,
+    ) -> Result<(), SourceError> {
+        let Lease { table, owned, .. } = self;
+        let owns = format!("SELECT 1 FROM {table} WHERE {owned}");
+        // The UPDATE locks the row. Plain SQL cannot raise an error, so the INSERT violates a constraint instead.
+        let fence = vec![
+            format!("UPDATE {table} SET {assignments} WHERE {owned}"),
+            format!(
+                "INSERT INTO {table} (stream) SELECT NULL FROM (SELECT 1 AS one) lease_lost WHERE NOT EXISTS ({owns})"
+            ),
+        ];
+        let Err(error) = connection.transaction(action, [fence, statements].concat()).await else { return Ok(()) };
+        match connection.query("read the lease", owns).await {
+            Ok(rows) if rows.is_empty() => Err(SourceError::lease_lost()),
+            _ => Err(error),
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The relay's state in its side tables: the lease, held events and the log of admin operations.
+//!
+//! The side tables are in the same database as the source table, so one transaction changes both. Each such transaction
+//! first locks the stream's lease row.
+
+pub(super) mod held;
+pub(super) mod lease;
+pub(super) mod operation;
+pub(super) mod record;
+pub(super) mod schema;
+
+/// The SQL list of the states in which a held event is finished. Its row is then no longer hidden from the reader.
+pub(super) const FINISHED: &str = "('done', 'discarded')";

@@ -1,0 +1,124 @@
+//! The statements that persist delivery results, and a rehearsal that proves that marking a row works.
+
+use crate::error::refused;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Dialect, join};
+use postbox_engine::{HeldChange, HeldState, SourceError};
+use std::collections::{BTreeMap, HashMap};
+
+/// Held rows per INSERT, which keeps a statement far below MySQL's packet size.
+const ROWS_MAX: usize = 200;
+
+const HELD_COLUMNS: &str = "id, replay, stream, row_key, order_key, state, attempts, failing, due_at, \
+     error, relay, changed_at, operation, event_id, aggregate_type, aggregate_id, event_type, created_at";
+
+/// Writes the held rows of one stream.
+pub(in crate::table) struct HeldWriter<'a> {
+    pub(in crate::table) mapping: &'a Mapping,
+    pub(in crate::table) stream: &'a str,
+    pub(in crate::table) relay: Option<&'a str>,
+}
+
+impl HeldWriter<'_> {
+    /// Inserts or updates the rows. `due_times` has the absolute due times, by event id, of delayed events and replays.
+    pub(in crate::table) fn upsert(&self, changes: &[HeldChange], due_times: &HashMap<i64, i64>) -> Vec<String> {
+        let table = self.mapping.table.side_table("held");
+        // A later admin operation wins, except over a publication or a new dead letter.
+        let columns = ["state", "attempts", "failing", "due_at", "relay", "changed_at"];
+        let conflict = match self.mapping.dialect {
+            Dialect::Postgres => format!(
+                "ON CONFLICT (id, replay, stream) DO UPDATE SET {}, error = coalesce(excluded.error, table_held.error)
+                 WHERE table_held.operation = excluded.operation OR excluded.state IN ('done', 'replay')",
+                join(columns.map(|column| format!("{column} = excluded.{column}")), ", ")
+            ),
+            Dialect::MySql => {
+                let applies = "operation = VALUES(operation) OR VALUES(state) IN ('done', 'replay')";
+                format!(
+                    "ON DUPLICATE KEY UPDATE {}, error = if({applies}, coalesce(VALUES(error), error), error)",
+                    join(columns.map(|column| format!("{column} = if({applies}, VALUES({column}), {column})")), ", ")
+                )
+            }
+        };
+        let insert = |changes: &[HeldChange]| {
+            let rows = join(changes.iter().map(|change| self.values(change, due_times)), ", ");
+            format!("INSERT INTO {table} ({HELD_COLUMNS}) VALUES {rows} {conflict}")
+        };
+        changes.chunks(ROWS_MAX).map(insert).collect()
+    }
+
+    fn values(&self, change: &HeldChange, due_times: &HashMap<i64, i64>) -> String {
+        let (mapping, event) = (self.mapping, &change.event);
+        let (dialect, now) = (mapping.dialect, mapping.dialect.now());
+        let due_at = match (change.state, due_times.get(&event.id())) {
+            (HeldState::Delayed | HeldState::Replay, Some(due)) if event.replay() >= 0 => due.to_string(),
+            (HeldState::Retry | HeldState::Delayed | HeldState::Replay, _) => {
+                format!("{now} + {}", change.due.as_micros())
+            }
+            _ => "NULL".into(),
+        };
+        format!(
+            "({}, {}, {}, {}, {}, '{}', {}, {}, {due_at}, {}, {}, {now}, {}, '{}', {}, {}, {}, {})",
+            event.id(),
+            event.replay(),
+            dialect.literal(self.stream),
+            dialect.literal(event.origin().unwrap_or_default()),
+            event.key().cast_signed(),
+            change.state.name(),
+            change.attempts,
+            i64::try_from(change.failing.as_micros()).unwrap_or(i64::MAX),
+            mapping.stored_optional(change.error.as_deref()),
+            mapping.stored_optional(self.relay),
+            change.act,
+            uuid::Uuid::from_bytes(event.event_id()),
+            mapping.stored(event.aggregate_type()),
+            mapping.stored(event.aggregate_id()),
+            mapping.stored(event.event_type()),
+            event.created_at(),
+        )
+    }
+}
+
+/// Copies the failures of first deliveries into the source table's own columns.
+pub(in crate::table) fn write_back_failures(mapping: &Mapping, changes: &[HeldChange]) -> Vec<String> {
+    let mut failures: BTreeMap<(u32, &str), Vec<&str>> = BTreeMap::new();
+    for change in changes.iter().filter(|change| change.event.replay() == 0) {
+        if let (Some(error), Some(key)) = (&change.error, change.event.origin()) {
+            failures.entry((change.attempts, error)).or_default().push(key);
+        }
+    }
+    failures.into_iter().flat_map(|((attempts, error), keys)| mapping.record_failure(attempts, error, &keys)).collect()
+}
+
+/// Marks these pending rows in a transaction that is rolled back. If a privilege, a constraint or a trigger kept the
+/// relay from marking rows, it would otherwise send them again and again.
+pub(in crate::table) async fn rehearse(
+    connection: &Connection,
+    mapping: &Mapping,
+    keys: &[String],
+) -> Result<(), SourceError> {
+    let Some(marker) = mapping.marker() else { return Ok(()) };
+    let marking = match (keys, &marker.assignments) {
+        ([], Some(assignments)) => vec![mapping.update(assignments, keys)],
+        ([], None) => vec![format!("DELETE FROM {} WHERE false", mapping.name)],
+        _ => mapping.mark_published(keys),
+    };
+    let written = [&mapping.fields.attempts, &mapping.fields.last_error].into_iter().flatten();
+    let writing = written.map(|field| mapping.update(&format!("{0} = {0}", field.sql), &[""; 0]));
+    let still_pending = format!(
+        "SELECT {} FROM {} AND ({}) IS TRUE LIMIT 1",
+        mapping.key_text(),
+        mapping.rows_with(keys),
+        marker.pending
+    );
+    let statements =
+        ["BEGIN".into()].into_iter().chain(marking).chain(writing).chain([still_pending, "ROLLBACK".into()]);
+    match connection.batch("mark rows as published", statements.collect::<Vec<_>>()).await?.first() {
+        None => Ok(()),
+        Some(row) => Err(refused(format!(
+            "table {}: the row {} is still pending after it is marked as published, so it would be sent forever; hint: \
+             check done, done_set and pending in [source.table], and the table's triggers",
+            mapping.description.label(),
+            row.text(0)
+        ))),
+    }
+}

@@ -1,0 +1,172 @@
+//! Installs the side tables, and checks that they are there before a table is mapped.
+
+use crate::admin::{Migrated, Roles, find_part};
+use crate::error::refused;
+use crate::ledger::{self, Applied};
+use crate::table::catalog;
+use crate::table::definition::{Table, TableKind};
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Dialect, Server};
+use postbox::schema::{self, Migration, Part};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+use std::time::Duration;
+
+const POSTGRES: Part = Part {
+    name: "table_source",
+    steps: &[Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") }],
+};
+const MYSQL: Part = Part {
+    name: "table_source",
+    steps: &[Migration { version: 1, template: include_str!("../../../schema/mysql/0001_table_source.sql") }],
+};
+
+const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
+
+/// The side tables, without their prefix.
+pub(in crate::table) const TABLES: [&str; 4] = ["identity", "lease", "held", "operation"];
+
+/// The parts that `postbox migrate NAME` installs. For an existing table, `outbox` means only the side tables.
+fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
+    let (own, side_tables) = match table.dialect() {
+        Dialect::Postgres => (schema::POSTGRES, &POSTGRES),
+        Dialect::MySql => (schema::MYSQL, &MYSQL),
+    };
+    Ok(match name {
+        "outbox" if table.is_own => vec![find_part(own, name)?, side_tables],
+        "outbox" => vec![side_tables],
+        _ => vec![find_part(own, name)?],
+    })
+}
+
+pub(in crate::table) async fn migrate(table: &Table, name: &str) -> Result<Migrated, SourceError> {
+    let (schema, mut results) = (&*table.location.schema, Vec::new());
+    for part in parts(table, name)? {
+        results.push(match &table.server {
+            Server::Postgres(url) => crate::postgres::admin::migrate(url, schema, part, Duration::ZERO).await?,
+            #[cfg(feature = "mysql")]
+            Server::MySql(target) => Box::pin(crate::mysql::migrate(target, schema, part)).await?,
+        });
+    }
+    Ok(*results.iter().find(|result| result.from < result.to).unwrap_or(&results[0]))
+}
+
+pub(in crate::table) fn script(table: &Table, name: &str) -> Result<String, SourceError> {
+    let script = |part| match table.dialect() {
+        Dialect::Postgres => crate::postgres::migrate::script(&table.location.schema, part, Duration::ZERO),
+        Dialect::MySql => Ok(crate::mysql::script(&table.location.schema, part, 0)),
+    };
+    parts(table, name)?.into_iter().map(script).collect()
+}
+
+/// Checks the side tables, and maps the source table.
+pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
+    let namespace = require(connection, table).await?;
+    Ok(Arc::new(Box::pin(Mapping::load(connection, table, &namespace)).await?))
+}
+
+/// Checks that this build can work with the installed side tables. Returns the namespace of derived ids.
+pub(in crate::table) async fn require(connection: &Connection, table: &Table) -> Result<String, SourceError> {
+    let (dialect, schema) = (table.dialect(), &*table.location.schema);
+    let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
+    let existing = match dialect {
+        Dialect::Postgres => "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname",
+        Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema",
+    };
+    let existing =
+        connection.query("find postbox's tables", format!("{existing} = {}", dialect.literal(schema))).await?;
+    let exists = |name: &str| existing.iter().any(|row| row.text(0) == name);
+    for part in parts(table, "outbox")? {
+        let applied = if exists("migration") { applied(connection, table, part).await? } else { Vec::new() };
+        let checksum = match dialect {
+            Dialect::Postgres => crate::postgres::migrate::checksum,
+            Dialect::MySql => crate::mysql::checksum,
+        };
+        if ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))? == 0 {
+            return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
+        }
+    }
+    if let Some(missing) = TABLES.iter().find(|name| !exists(&format!("table_{name}"))) {
+        return Err(problem(&format!("table_{missing} is missing; hint: {}", reinstall_hint(table))));
+    }
+    let identity =
+        connection.query("read postbox's tables", format!("SELECT namespace FROM {}", table.side_table("identity")));
+    match &identity.await?[..] {
+        [row] => Ok(row.text(0)),
+        _ => Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table)))),
+    }
+}
+
+fn reinstall_hint(table: &Table) -> String {
+    format!(
+        "restore it, or start over: drop the other table_* tables in the schema, run DELETE FROM {}.migration WHERE part \
+         = 'table_source', and run `postbox migrate`",
+        table.dialect().identifier(&table.location.schema)
+    )
+}
+
+async fn applied(connection: &Connection, table: &Table, part: &Part) -> Result<Vec<Applied>, SourceError> {
+    let compatible_from = match table.dialect() {
+        Dialect::Postgres => "to_jsonb(m) ->> 'compatible_from'", // the column exists only after some version 2
+        Dialect::MySql => "compatible_from",
+    };
+    let sql = format!(
+        "SELECT version, checksum, {compatible_from} FROM {}.migration m WHERE part = '{}' ORDER BY version",
+        table.dialect().identifier(&table.location.schema),
+        part.name
+    );
+    let rows = connection.query("read the schema version", sql).await?;
+    let applied = rows.iter().map(|row| Applied {
+        version: row.int(0) as i32,
+        checksum: row.text(1),
+        compatible_from: row.optional_int(2).map(|version| version as i32),
+    });
+    Ok(applied.collect())
+}
+
+/// The least grants that a relay needs. The writers of an existing table keep the privileges that they have.
+pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
+    let (dialect, options) = (table.dialect(), &table.options);
+    if part != "outbox" {
+        return crate::postgres::roles::service_script(&table.location.schema, part, &roles.writer);
+    }
+    let (schema, relay) = (dialect.identifier(&table.location.schema), roles.relay.as_ref().unwrap_or(&roles.writer));
+    let relay = dialect.identifier(relay);
+    let mut lines = vec![format!("-- Run this after `postbox migrate`, for an existing user {relay}.")];
+    if dialect == Dialect::Postgres {
+        lines.push(format!("GRANT USAGE ON SCHEMA {schema} TO {relay};"));
+    }
+    lines.push(format!("GRANT SELECT ON {schema}.migration TO {relay};"));
+    lines.extend(
+        TABLES
+            .iter()
+            .zip(["SELECT", WRITE, WRITE, "SELECT, INSERT"])
+            .map(|(name, privileges)| format!("GRANT {privileges} ON {} TO {relay};", table.side_table(name))),
+    );
+    let deletes = options.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"));
+    let privileges = match table.kind {
+        TableKind::EventStore => "SELECT",
+        TableKind::Outbox if deletes || options.delete_after.is_some() => "SELECT, UPDATE, DELETE",
+        TableKind::Outbox => "SELECT, UPDATE",
+    };
+    let name = catalog::sql_name(dialect, &options.name);
+    lines.push(format!("GRANT {privileges} ON {name} TO {relay};"));
+    if table.kind == TableKind::EventStore {
+        let sequences = match &options.sequence {
+            Some(sequence) => format!("SELECT {}", dialect.literal(sequence)),
+            None => format!(
+                "SELECT pg_get_serial_sequence({0}, attname) FROM pg_attribute WHERE attrelid = {0}::regclass AND attnum > 0 AND NOT attisdropped",
+                dialect.literal(&name)
+            ),
+        };
+        lines.push(format!(
+            "DO $postbox$ DECLARE name text; BEGIN -- the sequence of the positions\nFOR name IN {sequences} LOOP\n  \
+             CONTINUE WHEN name IS NULL;\n  EXECUTE format('GRANT SELECT ON SEQUENCE %s TO %s', name, {});\nEND LOOP;\nEND $postbox$;",
+            dialect.literal(&relay)
+        ));
+    }
+    if table.is_own && roles.relay.is_some() {
+        lines.push(format!("GRANT INSERT ON {name} TO {};", dialect.identifier(&roles.writer)));
+    }
+    Ok(lines.join("\n") + "\n")
+}
