@@ -19,8 +19,10 @@ Migrates every configured database. It is safe to repeat, and to run from severa
 The relay needs only the `outbox` part. The other parts also work without an outbox: `inbox` deduplicates events in a
 consumer, `requests` makes requests idempotent, and `audit` is an append-only audit trail.
 
-`source.schema` (POSTBOX__SOURCE__SCHEMA, default `postbox`) is the schema on PostgreSQL and the table prefix on SQLite.
-With `shop`, the outbox is shop.outbox or shop_outbox.
+`source.schema` (POSTBOX__SOURCE__SCHEMA, default `postbox`) is the schema on PostgreSQL, the database on MySQL and the
+table prefix on SQLite. With `shop`, the outbox is shop.outbox or shop_outbox.
+
+For an existing table or event store, `outbox` creates only the relay's side tables. Your table is not changed.
 
 Examples:
   postbox migrate
@@ -34,7 +36,7 @@ pub(crate) struct Args {
     /// Print the SQL instead of running it
     #[arg(long)]
     print: bool,
-    /// PostgreSQL: print the grants for these roles instead. Only the outbox needs a relay role
+    /// Print the grants for these roles instead. Only the outbox needs a relay role, and an existing table needs no other
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
     /// MySQL and MariaDB: print only the migrations after this installed version
@@ -50,8 +52,11 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let selected = service.settings.select_database(args.source.as_deref());
-    if let Some(database) = selected.as_ref().ok().filter(|database| is_mysql(**database)) {
-        return print(&mysql_script(&database.section.schema, args)?);
+    if let Some(database) = selected.as_ref().ok().filter(|database| database.location().is_mysql()) {
+        check_mysql_args(*database, args)?;
+        if args.print {
+            return print(&mysql_script(service, *database, args)?);
+        }
     }
     if args.from.is_some() {
         return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("omit --from"));
@@ -98,6 +103,7 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
     let next = if part == "outbox" { "; next: postbox check" } else { "" };
+    let part = if part == "outbox" && !database.is_own_outbox() { "side" } else { part };
     match from {
         0 => notice(format!("created the {part} tables at version {to}{next}")),
         _ if from < to => notice(format!("upgraded the {part} tables from version {from} to {to}")),
@@ -110,29 +116,34 @@ fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_cha
     }
 }
 
-fn is_mysql(database: Database<'_>) -> bool {
-    let url = database.section.url();
-    ["mysql://", "mariadb://"].iter().any(|scheme| url.expose_secret().trim_start().starts_with(scheme))
+fn check_mysql_args(database: Database<'_>, args: &Args) -> Result<(), Failure> {
+    if let Some(name) = args.parts.iter().find(|name| MYSQL.iter().all(|part| part.name != *name)) {
+        let problem = format!("there is no {name} for MySQL and MariaDB");
+        return Err(Failure::usage(problem).remedy("use one of: outbox, inbox, requests"));
+    }
+    if args.roles.is_some() && args.parts != ["outbox"] {
+        let schema = database.section.schema.replace('`', "``");
+        let grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
+        return Err(Failure::usage("on MySQL and MariaDB, --roles applies only to the outbox").remedy(grant));
+    }
+    if !cfg!(feature = "mysql") && !args.print && !args.parts.contains(&"outbox".into()) {
+        let hint = format!(
+            "run `postbox migrate {} --print | mysql`, or rebuild with `--features mysql`",
+            args.parts.join(" ")
+        );
+        return Err(Failure::usage("this build lacks MySQL support, and can only print the SQL").remedy(hint));
+    }
+    Ok(())
 }
 
-/// The binary has no MySQL driver, so it prints a script for the `mysql` client.
-fn mysql_script(schema: &str, args: &Args) -> Result<String, Failure> {
+/// A script for the `mysql` client. Only the outbox, which the relay must read, needs a build with MySQL support.
+fn mysql_script(service: &Service, database: Database<'_>, args: &Args) -> Result<String, Failure> {
     let mut script = String::new();
-    for name in &args.parts {
-        let Some(part) = MYSQL.iter().find(|part| part.name == name) else {
-            return Err(Failure::usage(format!("there is no {name} for MySQL and MariaDB"))
-                .remedy("use one of: inbox, requests"));
+    for part in args.parts.iter().filter_map(|name| MYSQL.iter().find(|part| part.name == name)) {
+        script += &match (part.name, args.from) {
+            ("outbox", None) => service.script(database, part.name, args.roles.as_ref())?,
+            (_, from) => postbox_sources::mysql::script(&database.section.schema, part, from.unwrap_or(0)),
         };
-        script += &postbox_sources::mysql::script(schema, part, args.from.unwrap_or(0));
-    }
-    if args.roles.is_some() {
-        let grant =
-            format!("one grant is enough: GRANT EXECUTE ON `{}`.* TO the service's user", schema.replace('`', "``"));
-        return Err(Failure::usage("--roles does not apply to MySQL and MariaDB").remedy(grant));
-    }
-    if !args.print {
-        let command = format!("postbox migrate {} --print | mysql", args.parts.join(" "));
-        return Err(Failure::usage("postbox can only print the SQL for MySQL and MariaDB").remedy(command));
     }
     Ok(script)
 }

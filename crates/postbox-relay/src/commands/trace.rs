@@ -11,15 +11,15 @@ use serde_json::json;
 Examples:
   postbox trace 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b")]
 pub(crate) struct Args {
-    /// The event's UUID, from the `event_id` column or header
+    /// The event's UUID, from the `event_id` column or header, or its id in an existing table
     #[arg(value_name = "EVENT_ID")]
-    event_id: uuid::Uuid,
+    event_id: String,
     #[command(flatten)]
     format: Format,
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    match service.trace(args.event_id).await {
+    match service.trace(service.event_uuid(&args.event_id).await?).await {
         Ok(traces) if args.format.json => print_json(&json!(traces)),
         Ok(traces) => print(&render(&traces)),
         Err(error) => {

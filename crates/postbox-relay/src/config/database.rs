@@ -3,8 +3,12 @@
 use super::error::{ConfigError, invalid};
 use super::settings::{Settings, SourceSettings};
 use super::stream::StreamSettings;
+use super::table::SourceType;
 use postbox_engine::SourceError;
+use postbox_sources::admin::Admin;
+use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{Location, Password};
+use std::sync::Arc;
 
 /// `[source]`, which has no name, or one `[sources.NAME]`.
 #[derive(Clone, Copy)]
@@ -73,6 +77,33 @@ impl<'a> Database<'a> {
         }
     }
 
+    /// The options of the existing table that the source reads. `None` for postbox's own outbox.
+    pub(super) fn table_options(self) -> Option<TableOptions> {
+        match self.section.kind {
+            SourceType::Log => None,
+            SourceType::Table => self.section.table.as_ref().map(|section| section.options()),
+            SourceType::EventStore => self.section.event_store.as_ref().map(|section| section.options()),
+        }
+    }
+
+    /// The existing table that the source reads. `None` for postbox's own outbox.
+    pub(crate) fn table(self) -> Result<Option<Table>, SourceError> {
+        let kind = if self.section.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
+        self.table_options().map(|options| Table::new(&self.location(), kind, options)).transpose()
+    }
+
+    pub(crate) fn is_own_outbox(self) -> bool {
+        self.section.kind == SourceType::Log
+    }
+
+    /// Does not connect.
+    pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
+        match self.table()? {
+            Some(table) => Ok(postbox_sources::open_table_admin(&table)),
+            None => postbox_sources::open_admin(&self.location(), self.section.retention),
+        }
+    }
+
     /// The stream with this name, if it is configured to read this database.
     pub(crate) fn stream(self, name: &str) -> Option<&'a StreamSettings> {
         self.settings.stream.get(name).filter(|stream| stream.source.as_deref() == self.name)
@@ -90,6 +121,9 @@ impl<'a> Database<'a> {
 
     /// Turns an error that the source raised before connecting into a configuration error.
     pub(crate) fn misconfigured(self, error: SourceError) -> ConfigError {
+        if let Some((problem, hint)) = error.message.split_once("; hint: ").filter(|_| !self.is_own_outbox()) {
+            return invalid(self.label(problem), hint);
+        }
         let (key, variable) = (self.key(), self.key().replace('.', "__").to_uppercase());
         let fallback = if self.name.is_none() { " or DATABASE_URL" } else { "" };
         let hint = format!(

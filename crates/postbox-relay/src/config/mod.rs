@@ -15,6 +15,7 @@ mod settings;
 mod show;
 mod sink_tables;
 mod stream;
+mod table;
 #[cfg(test)]
 mod tests;
 mod units;

@@ -9,6 +9,7 @@ use super::sections::{DeadName, HeartbeatSection, HttpSection, RelaySection, Ret
 use super::settings::{DEFAULT_URL, Settings, SourceSettings};
 use super::sink_tables::SinkTables;
 use super::stream::StreamSettings;
+use super::table::SourceType;
 use postbox_engine::Rule;
 use postbox_sinks::registry::SinkType;
 use serde::Deserialize;
@@ -19,12 +20,13 @@ use std::time::Duration;
 /// Loads a [`Config`] as [`Settings::load`] does.
 ///
 /// # Errors
-/// The configuration is invalid, or uses a sink that [`SinkName`] does not have.
+/// The configuration is invalid, sets `source.type`, or uses a sink that [`SinkName`] does not have.
 pub fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Config, ConfigError> {
     Settings::load(file, environment)?.try_into()
 }
 
-/// A configuration with public fields, limited to the sinks of [`SinkName`]. Converts into [`Settings`].
+/// A configuration with public fields, limited to postbox's own outbox and the sinks of [`SinkName`]. Converts
+/// into [`Settings`].
 #[derive(Clone, Debug, Deserialize)]
 #[serde(try_from = "Settings")]
 pub struct Config {
@@ -46,7 +48,7 @@ pub struct Config {
 
 /// A database with an outbox.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(from = "SourceSettings")]
+#[serde(try_from = "SourceSettings")]
 pub struct SourceSection {
     /// `postgres://..` or `sqlite:..`. `None`: [`DEFAULT_URL`].
     pub url: Option<DatabaseUrl>,
@@ -149,10 +151,11 @@ impl TryFrom<Settings> for Config {
 
     fn try_from(settings: Settings) -> Result<Config, ConfigError> {
         let Settings { source, sources, relay, http, heartbeat, schemas, stream } = settings;
-        let sources = sources.into_iter().map(|(name, source)| (name, source.into())).collect();
+        let sources = sources.into_iter().map(|(name, source)| Ok((name, source.try_into()?)));
+        let sources = sources.collect::<Result<_, ConfigError>>()?;
         let stream = stream.into_iter().map(|(name, stream)| Ok((name, stream.try_into()?)));
         let stream = stream.collect::<Result<_, ConfigError>>()?;
-        Ok(Config { source: source.into(), sources, relay, http, heartbeat, schemas, stream })
+        Ok(Config { source: source.try_into()?, sources, relay, http, heartbeat, schemas, stream })
     }
 }
 
@@ -160,13 +163,20 @@ macro_rules! convert_source {
     ($($field:ident)*) => {
         impl From<SourceSection> for SourceSettings {
             fn from(SourceSection { $($field),* }: SourceSection) -> SourceSettings {
-                SourceSettings { $($field),* }
+                SourceSettings { kind: SourceType::Log, table: None, event_store: None, $($field),* }
             }
         }
 
-        impl From<SourceSettings> for SourceSection {
-            fn from(SourceSettings { $($field),* }: SourceSettings) -> SourceSection {
-                SourceSection { $($field),* }
+        impl TryFrom<SourceSettings> for SourceSection {
+            type Error = ConfigError;
+
+            fn try_from(settings: SourceSettings) -> Result<SourceSection, ConfigError> {
+                match settings {
+                    SourceSettings { kind: SourceType::Log, table: None, event_store: None, $($field),* } => {
+                        Ok(SourceSection { $($field),* })
+                    }
+                    _ => Err(invalid("`Config` cannot hold a table or an event store", "use `Settings` instead")),
+                }
             }
         }
     };
@@ -206,7 +216,7 @@ impl Default for Config {
 
 impl Default for SourceSection {
     fn default() -> SourceSection {
-        SourceSettings::default().into()
+        SourceSettings::default().try_into().expect("the default type is the log")
     }
 }
 

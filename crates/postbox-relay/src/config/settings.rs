@@ -3,6 +3,7 @@
 use super::secret::{DatabaseUrl, Secret};
 use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
 use super::stream::StreamSettings;
+use super::table::{EventStoreSection, SourceType, TableSection};
 use super::units;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -64,6 +65,10 @@ pub(crate) struct SourceSettings {
     pub(crate) archive: Option<PathBuf>,
     #[serde(deserialize_with = "units::some_duration")]
     pub(crate) dead_retention: Option<Duration>,
+    #[serde(rename = "type")]
+    pub(crate) kind: SourceType,
+    pub(crate) table: Option<TableSection>,
+    pub(crate) event_store: Option<EventStoreSection>,
 }
 
 impl Default for SourceSettings {
@@ -78,6 +83,9 @@ impl Default for SourceSettings {
             retention: Duration::from_secs(7 * 24 * 3600),
             archive: None,
             dead_retention: None,
+            kind: SourceType::Log,
+            table: None,
+            event_store: None,
         }
     }
 }

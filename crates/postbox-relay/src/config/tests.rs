@@ -25,7 +25,8 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
         (name == table && choose(key, &description)).then(|| format!("{key} = {value}\n"))
     });
     let sink = sink_of(table).map(|sink| format!("[stream.main]\nsink = {:?}\n", sink.name()));
-    format!("{}[{table}]\n{}", sink.unwrap_or_default(), lines.collect::<String>())
+    let kind = table.strip_prefix("source.").map(|kind| format!("[source]\ntype = {kind:?}\n"));
+    format!("{}[{table}]\n{}", sink.or(kind).unwrap_or_default(), lines.collect::<String>())
 }
 
 /// Covers future keys too: a value that `Debug` hides must be masked by `postbox config print`.
@@ -71,9 +72,10 @@ fn the_default_file_equals_the_codes_defaults() {
 
 #[test]
 fn the_default_file_names_every_key() {
-    // `[sources.billing]` refers to the keys of `[source]`.
+    // `[sources.billing]` refers to the keys of `[source]`, and `[source.event_store]` to those of `[source.table]`.
     for table in tables().filter(|table| *table != "sources.billing") {
-        let text = table_with(table, |_, _| true);
+        let shared = (table == "source.event_store").then(|| table_with("source.table", |_, _| true));
+        let text = table_with(table, |_, _| true) + &shared.unwrap_or_default();
         for key in known_keys(table) {
             let is_table = key == "stdout" || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
             assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");
@@ -122,6 +124,10 @@ fn the_released_config_converts_without_loss() {
     for table in tables().filter(|table| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name())))
     {
         let text = table_with(table, |_, _| true);
+        if table.starts_with("source.") {
+            assert!(Config::try_from(read(&text, &[]).unwrap()).unwrap_err().remedy.contains("Settings"));
+            continue;
+        }
         // Through JSON, because programs may deserialize `Config` from any format.
         let json = serde_json::to_value(text.parse::<toml::Table>().unwrap()).unwrap();
         let released: Config = serde_json::from_value(json).unwrap();

@@ -1,9 +1,11 @@
 //! Checks a parsed configuration: value ranges, names, and rules that involve several keys. Nothing here connects.
 
+use super::database::Database;
 use super::error::{ConfigError, invalid, suggest};
 use super::sections::{DeadName, RelaySection, RetrySection};
 use super::settings::Settings;
 use super::stream::{Routing, StreamSettings};
+use super::table::SourceType;
 use super::units::{show_duration, show_size};
 use postbox_sinks::connector::{RelayContext, check_range};
 use postbox_sinks::notify;
@@ -26,6 +28,7 @@ impl Settings {
             return Err(invalid("schemas.dir: this build lacks schema validation", hint));
         }
         check_sources(self)?;
+        self.databases().into_iter().try_for_each(|database| check_source_type(self, database))?;
         check_distinct_outboxes(self)?;
         if let Some(name) = &self.relay.name {
             check_name("relay.name", name)?;
@@ -99,11 +102,58 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
+fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), ConfigError> {
+    let (section, key, kind) = (database.section, database.key(), database.section.kind.name());
+    let tables =
+        [(SourceType::Table, section.table.is_some()), (SourceType::EventStore, section.event_store.is_some())];
+    for (other, is_present) in tables {
+        let name = other.name();
+        if is_present && other != section.kind {
+            let hint = format!("set type = \"{name}\" under [{key}], or remove the table");
+            return Err(invalid(format!("[{key}.{name}] is not used: the source's type is {kind}"), hint));
+        }
+        if !is_present && other == section.kind {
+            let problem = format!("{key}.type is \"{name}\", but there is no table [{key}.{name}]");
+            return Err(invalid(problem, "add it, with the key `name` set to the name of your table"));
+        }
+    }
+    if let Some(options) = database.table_options() {
+        if options.name.trim().is_empty() {
+            return Err(invalid(format!("[{key}.{kind}] has no name"), "set name to the name of your table"));
+        }
+        if settings.heartbeat.every.is_some() {
+            let problem =
+                format!("heartbeat.every: a heartbeat is an event, and postbox never inserts into {}", options.name);
+            return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
+        }
+        let (interval, age) = (options.poll_interval.unwrap_or(MS), options.delete_after.unwrap_or(DAY));
+        check_range(&format!("{key}.{kind}.poll_interval"), interval, MS..=SECOND * 60, show_duration)?;
+        check_range(&format!("{key}.{kind}.delete_after"), age, SECOND..=3650 * DAY, show_duration)?;
+    }
+    let has_marker = section.kind == SourceType::Table || database.location().is_mysql();
+    let readers: Vec<&String> = settings.stream.keys().filter(|name| database.stream(name).is_some()).collect();
+    if let (true, [first, second, ..]) = (has_marker, &readers[..]) {
+        return Err(invalid(
+            format!(
+                "streams {first} and {second} both read [{key}], but a row that one marks as published would never reach the other"
+            ),
+            "keep one stream, or add a done column to the table and a [sources.NAME] with type = \"table\" for the second",
+        ));
+    }
+    Ok(())
+}
+
 /// Two names for one outbox would give it two retention periods, and commands would find its streams twice.
 fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
     let all = settings.databases();
     for (n, one) in all.iter().enumerate() {
-        if let Some(other) = all[..n].iter().find(|other| other.location().is_same(&one.location())) {
+        let reads = |database: &Database<'_>| {
+            database
+                .table_options()
+                .map(|options| (options.name, options.done, options.pending, options.pending_values))
+        };
+        let is_same = |other: &&Database<'_>| other.location().is_same(&one.location()) && reads(other) == reads(one);
+        if let Some(other) = all[..n].iter().find(is_same) {
             let hint = "let the streams read one source, or give the second outbox a different schema";
             return Err(invalid(format!("{} and {} are the same outbox", other.key(), one.key()), hint));
         }

@@ -1,5 +1,6 @@
 //! Connects to every database and sink, and reports what would keep the relay from working.
 
+use super::preview;
 use super::sources::Service;
 use super::status::shard_count_mismatch;
 use crate::config::{Database, StreamSettings};
@@ -115,7 +116,9 @@ impl Service {
             what: format!("stream {name}: sink {}: {message}", stream.sink.name()),
             remedy: None,
         };
-        Ok(warning.into_iter().chain(results).map(finding).collect())
+        let next = if sample { self.admin(self.settings.database_of(stream))?.preview(name).await? } else { None };
+        let previewed = next.map(|next| preview::describe(name, &route, &next)).unwrap_or_default();
+        Ok(previewed.into_iter().chain(warning.into_iter().chain(results).map(finding)).collect())
     }
 }
 
@@ -140,11 +143,13 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
         let problem = shard_count_mismatch(database, shards.next()?, status)?;
         return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
     }
+    let consequence = match database.is_own_outbox() && !database.location().is_mysql() {
+        true => "retention keeps events for it",
+        false => "its progress is still stored",
+    };
     shards.all(|shard| shard.owner.is_none()).then(|| Finding {
         ok: false,
-        what: format!(
-            "stream {stream}: no relay serves it and it is not configured, but retention keeps events for it"
-        ),
+        what: format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"),
         remedy: Some(format!(
             "start its relay or, if the stream was renamed or removed, run `postbox retire {stream}`"
         )),

@@ -10,6 +10,22 @@ use postbox_sources::admin::{Admin, Trace};
 use uuid::Uuid;
 
 impl Service {
+    /// The UUID of an event that an operator names by its UUID or, in an existing table, by its original id.
+    pub(crate) async fn event_uuid(&self, id: &str) -> Result<Uuid, Error> {
+        if let Ok(uuid) = id.parse() {
+            return Ok(uuid);
+        }
+        let tables: Vec<_> =
+            self.settings.databases().into_iter().filter(|database| !database.is_own_outbox()).collect();
+        let (uuid, hint) = match tables[..] {
+            [table] => (self.admin(table)?.event_uuid(id).await?, ""),
+            [] => (None, ""),
+            _ => (None, "; with several tables, an original id is ambiguous"),
+        };
+        let hint = format!("use the `event_id` header, or an id from `postbox events list`{hint}");
+        uuid.ok_or_else(|| Error::invalid(format!("the event id {id:?} is not a UUID"), hint))
+    }
+
     /// The newest events of a selection.
     pub(crate) async fn list(&self, selection: &Selection, limit: usize) -> Result<Partial<Vec<Listed>>, Error> {
         let databases = match &selection.stream {

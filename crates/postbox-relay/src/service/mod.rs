@@ -9,6 +9,7 @@ mod error;
 mod events;
 mod maintenance;
 mod operations;
+mod preview;
 mod sources;
 mod status;
 #[cfg(test)]

@@ -29,7 +29,7 @@ impl Service {
     /// Does not connect.
     pub(crate) fn new(settings: &Settings) -> Service {
         let admins = settings.databases().into_iter().map(|database| {
-            let admin = postbox_sources::open_admin(&database.location(), database.section.retention);
+            let admin = database.open_admin();
             (database.key(), admin.map_err(|error| database.misconfigured(error).into()))
         });
         Service { admins: admins.collect(), settings: Arc::new(settings.clone()) }

@@ -114,10 +114,10 @@ fn usage_errors_end_with_2_and_say_what_to_write() {
     folder.run(&["trace", "42"]).failed_with(2, &["42"]);
     folder.run(&["migrate", "--roles", "a,b"]).failed_with(2, &["--print"]);
     folder.run(&["--config", "nowhere.toml", "status"]).failed_with(2, &["nowhere.toml", "postbox config default"]);
-    let folder = Folder::new().env("DATABASE_URL", "mysql://u:s3cret@h/d");
+    let folder = Folder::new().env("DATABASE_URL", "oracle://u:s3cret@h/d");
     for command in [&["relay"][..], &["status"]] {
         let ended = folder.run(command);
-        ended.failed_with(2, &["mysql://", "sqlite:"]);
+        ended.failed_with(2, &["oracle://", "sqlite:"]);
         assert!(!ended.stderr.contains("s3cret"), "{}", ended.stderr);
     }
 }
@@ -127,9 +127,12 @@ fn what_a_consumer_needs_is_printed_for_the_client_of_mysql() {
     let folder = Folder::new().env("DATABASE_URL", "mysql://u:s3cret@h/d").env("POSTBOX__SOURCE__SCHEMA", "inbox`");
     let printed = folder.ok(&["migrate", "inbox", "requests", "--print"]).stdout;
     assert!(["CREATE TABLE `inbox```.inbox ", "`inbox```.begin_request"].iter().all(|sql| printed.contains(sql)));
-    folder.run(&["migrate", "inbox"]).failed_with(2, &["postbox migrate inbox --print | mysql"]);
+    if !cfg!(feature = "mysql") {
+        folder.run(&["migrate", "inbox"]).failed_with(2, &["postbox migrate inbox --print | mysql"]);
+        folder.run(&["migrate"]).failed_with(2, &["--features mysql"]);
+    }
     folder.run(&["migrate", "inbox", "--print", "--roles", "shop"]).failed_with(2, &["GRANT EXECUTE ON `inbox```.*"]);
-    folder.run(&["migrate"]).failed_with(2, &["no outbox for MySQL", "inbox, requests"]);
+    folder.run(&["migrate", "audit"]).failed_with(2, &["no audit for MySQL", "outbox, inbox, requests"]);
 }
 
 #[cfg(feature = "kafka")]

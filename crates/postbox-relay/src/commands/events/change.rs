@@ -41,7 +41,7 @@ pub(crate) struct ReplayOptions {
 pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
     let request = OperationRequest {
         verb,
-        selection: args.selection.selection(),
+        selection: args.selection.selection(service).await?,
         to: replay.to,
         rate: replay.rate,
         from_archive: replay.archive,

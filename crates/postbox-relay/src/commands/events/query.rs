@@ -25,9 +25,9 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShowArgs {
-    /// The event's UUID, from the `event_id` column or header
+    /// The event's UUID, from the `event_id` column or header, or its id in an existing table
     #[arg(value_name = "EVENT_ID")]
-    event_id: uuid::Uuid,
+    event_id: String,
     #[command(flatten)]
     format: Format,
 }
@@ -42,7 +42,7 @@ pub(crate) struct LogArgs {
 }
 
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
-    let Partial { value: events, errors } = service.list(&args.selection.selection(), args.limit).await?;
+    let Partial { value: events, errors } = service.list(&args.selection.selection(service).await?, args.limit).await?;
     let failed = report_errors(errors);
     if args.format.json {
         print_json(&json!(events))?;
@@ -70,7 +70,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
 const SHOWN_MAX: usize = 4_000;
 
 pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failure> {
-    let (event, traces) = service.show(args.event_id).await?;
+    let (event, traces) = service.show(service.event_uuid(&args.event_id).await?).await?;
     if args.format.json {
         return print_json(&to_json(&event, &json!(traces)));
     }

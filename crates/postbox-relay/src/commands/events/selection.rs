@@ -1,6 +1,8 @@
 //! The filters and value parsers that `postbox events` subcommands share.
 
 use crate::config::duration;
+use crate::failure::Failure;
+use crate::service::Service;
 use postbox_sources::acts::{Moment, Selection};
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
@@ -9,7 +11,7 @@ use serde::de::value::Error;
 pub(crate) struct SelectionArgs {
     /// Only these events
     #[arg(value_name = "EVENT_ID")]
-    events: Vec<uuid::Uuid>,
+    events: Vec<String>,
     /// Filter by event type; `*` matches any text
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<String>,
@@ -48,16 +50,20 @@ pub(super) fn rate(text: &str) -> Result<f64, String> {
 }
 
 impl SelectionArgs {
-    pub(super) fn selection(&self) -> Selection {
-        Selection {
-            events: self.events.clone(),
+    pub(super) async fn selection(&self, service: &Service) -> Result<Selection, Failure> {
+        let mut events = Vec::new();
+        for id in &self.events {
+            events.push(service.event_uuid(id).await?);
+        }
+        Ok(Selection {
+            events,
             event_type: self.event_type.clone(),
             aggregate: self.aggregate.clone(),
             since: self.since,
             until: self.until,
             states: self.state.clone(),
             stream: self.stream.clone(),
-        }
+        })
     }
 }
 

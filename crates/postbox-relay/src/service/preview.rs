@@ -1,0 +1,35 @@
+//! Shows the message that a table's next row would become, so that an operator can verify the table's mapping.
+
+use postbox_engine::Route;
+use postbox_sources::admin::{Finding, Preview};
+
+/// The length to which a payload or a header value is cut.
+const SHOWN_CHARS_MAX: usize = 200;
+
+pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending, .. }: &Preview) -> Vec<Finding> {
+    let row = if *is_pending { "the oldest pending row" } else { "no row is pending; the newest row" };
+    let row = format!("{row} ({})", event.origin().unwrap_or_default());
+    let finding = |what: String| Finding { ok: true, what: format!("stream {stream}: {what}"), remedy: None };
+    let message = match route.message(event, false) {
+        Ok(Some(message)) => message,
+        Ok(None) => return vec![finding(format!("{row} would be ignored by the routes"))],
+        Err(error) => return vec![finding(format!("warning: {row} would be dead: {error}"))],
+    };
+    let headers: Vec<String> = message.headers.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
+    let lines = [
+        format!("{row} would become this message"),
+        format!("  destination: {}", message.destination),
+        format!("  key: {}", shown(event.aggregate_id().as_bytes())),
+        format!("  headers: {}", headers.join(", ")),
+        format!("  body: {}", message.body().map_or("none (a tombstone)".into(), shown)),
+    ];
+    lines.into_iter().map(finding).collect()
+}
+
+fn shown(bytes: &[u8]) -> String {
+    let Ok(text) = std::str::from_utf8(bytes) else { return format!("{} bytes of binary data", bytes.len()) };
+    match text.char_indices().nth(SHOWN_CHARS_MAX) {
+        Some((end, _)) => format!("{}.. ({} bytes)", &text[..end], bytes.len()),
+        None => text.into(),
+    }
+}
