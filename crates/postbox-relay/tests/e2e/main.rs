@@ -46,6 +46,7 @@ mod schemas;
 #[cfg(feature = "kafka")]
 mod shards;
 mod streams;
+mod tables;
 #[cfg(feature = "webhook")]
 mod troubles;
 mod upgrade;

@@ -13,6 +13,8 @@ mod crashes;
 mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
+#[cfg(feature = "postgres")]
+mod table;
 
 /// All that is in an archive: each event beside its file's name.
 fn archived(folder: &std::path::Path) -> Vec<(String, serde_json::Value)> {

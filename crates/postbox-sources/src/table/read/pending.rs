@@ -64,8 +64,10 @@ pub(in crate::table) async fn list(
         return Ok(keys);
     }
     // The list was cut, and an event that is missing from it may precede a listed one. Add those predecessors.
+    // PostgreSQL's statistics often show no pending rows, and it would then choose a quadratic join.
+    let plan = if mapping.dialect == Dialect::Postgres { "SET LOCAL enable_nestloop = off; " } else { "" };
     let sql = format!(
-        "WITH postbox_oldest AS ({numbered})
+        "{plan}WITH postbox_oldest AS ({numbered})
          SELECT postbox_key FROM (SELECT postbox_key, min(postbox_seq) AS postbox_seq, min(postbox_age) AS postbox_age FROM (
            SELECT postbox_key, postbox_seq, postbox_age FROM postbox_oldest
            UNION ALL

@@ -1,0 +1,150 @@
+//! Existing outbox tables, event stores and the MySQL outbox, through the command line.
+
+/// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`Shop`].
+macro_rules! on_both_servers {
+    ($($name:ident)*) => { $(
+        mod $name {
+            #[test]
+            fn postgres() {
+                super::$name(&crate::tables::Shop::postgres());
+            }
+
+            #[cfg(feature = "mysql")]
+            #[test]
+            fn mysql() {
+                super::$name(&crate::tables::Shop::mysql());
+            }
+        }
+    )* };
+}
+
+mod changes;
+#[cfg(feature = "webhook")]
+mod failures;
+mod mapping;
+mod operations;
+
+use crate::harness::{Folder, Running, until};
+use crate::postgres::{execute, fresh};
+use postbox_testkit::services::MariaDb;
+use serde_json::Value;
+
+/// Shape B: a serial id, and columns for attempts and errors.
+const OUTBOX: &str =
+    "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
+    payload jsonb, headers jsonb, created_at timestamptz DEFAULT now(), published_at timestamptz,
+    attempt_count int NOT NULL DEFAULT 0, last_error text)";
+
+/// A service's database, and the folder in which `postbox` runs.
+struct Shop {
+    folder: Folder,
+    database: String,
+    is_mysql: bool,
+}
+
+impl Shop {
+    fn postgres() -> Shop {
+        let (folder, database) = fresh();
+        Shop { folder: folder.env("POSTBOX__RELAY__LEASE", "3s"), database, is_mysql: false }
+    }
+
+    /// The server is shared, so postbox's tables go into the service's database.
+    #[cfg(feature = "mysql")]
+    fn mysql() -> Shop {
+        let database = MariaDb::shared().create_database();
+        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
+        Shop {
+            folder: folder.env("POSTBOX__SOURCE__SCHEMA", &database).env("POSTBOX__RELAY__LEASE", "3s"),
+            database,
+            is_mysql: true,
+        }
+    }
+
+    /// Runs SQL that is written for PostgreSQL, and returns the first cell.
+    fn sql(&self, sql: &str) -> String {
+        if !self.is_mysql {
+            return execute(&self.database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
+        }
+        let words = [
+            ("gen_random_uuid()", "(uuid())"),
+            (" uuid ", " char(36) "),
+            ("bigserial", "serial"),
+            ("jsonb", "json"),
+            ("bytea", "blob"),
+            ("timestamptz", "datetime(6)"),
+            ("now()", "now(6)"),
+        ];
+        let sql = words.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
+        let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
+        let output = MariaDb::shared().run("root", &format!("USE {}; {settings}; {sql}", self.database)).unwrap();
+        output.split(['\t', '\n']).next().unwrap().to_owned()
+    }
+
+    /// `table` has further keys of `[source.table]`, and `stream` those of a stream that prints.
+    fn configure(&self, table: &str, stream: &str) {
+        let sink = if stream.contains("sink =") { "" } else { "sink = \"stdout\"" };
+        let name = if table.contains("name =") { "" } else { "name = \"outbox\"" };
+        self.write_config(&format!(
+            "[source]\ntype = \"table\"\n[source.table]\n{name}\n{table}\n[stream.main]\n{sink}\n{stream}"
+        ));
+    }
+
+    fn write_config(&self, text: &str) {
+        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
+    }
+
+    /// Creates `OUTBOX` and the side tables.
+    fn install(&self, table: &str, stream: &str) {
+        self.sql(OUTBOX);
+        self.configure(table, stream);
+        self.folder.ok(&["migrate"]);
+    }
+
+    /// Inserts one row into `OUTBOX` for each name such as `a1`: the aggregate `a`, and the payload 1.
+    fn insert(&self, names: &str) {
+        let rows =
+            names.split(' ').map(|name| format!("('order', '{}', 'order.placed', '{}')", &name[..1], &name[1..]));
+        let rows = Vec::from_iter(rows).join(", ");
+        self.sql(&format!("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {rows}"));
+    }
+
+    fn wait_for_status(&self, count: &str, value: u64) {
+        until(&format!("{count} is {value}"), || self.folder.json(&["status", "--json"])[0][count] == value);
+    }
+
+    fn wait_for_sql(&self, sql: &str, value: &str) {
+        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+    }
+
+    fn state(&self, id: &str) -> Value {
+        self.folder.json(&["trace", id, "--json"])[0]["state"].take()
+    }
+
+    /// Asserts that `postbox check` ends with `code`, and prints all of these words.
+    fn check(&self, code: i32, words: &[&str]) -> String {
+        let check = self.folder.run(&["check"]);
+        let output = format!("{}{}", check.stdout, check.stderr);
+        assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
+        output
+    }
+
+    /// Runs a relay until it has printed `count` events.
+    fn relay_once(&self, count: usize) -> Vec<Value> {
+        let relay = self.folder.leading_relay();
+        let printed = messages(&relay, count);
+        self.wait_for_status("pending", 0);
+        relay.stop();
+        printed
+    }
+}
+
+/// Waits for `count` messages on a relay's stdout.
+fn messages(relay: &Running, count: usize) -> Vec<Value> {
+    relay.stdout.wait_until(|lines| lines.len() >= count).iter().map(|line| line.parse().unwrap()).collect()
+}
+
+/// Waits for `count` messages, and returns their names as `Shop::insert` writes them.
+fn names(relay: &Running, count: usize) -> String {
+    let name = |message: &Value| format!("{}{}", message["aggregate_id"].as_str().unwrap(), message["payload"]);
+    Vec::from_iter(messages(relay, count).iter().map(name)).join(" ")
+}

@@ -1,0 +1,154 @@
+//! The rules that every source must pass, for each kind of table.
+
+use super::{Db, WINDOW, source};
+use postbox_engine::Group;
+use postbox_sources::table::{TableKind, TableOptions};
+use postbox_sources::{BoxSource, Databases, SourceConfig, open_admin};
+use postbox_testkit::services::PgVersion;
+use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
+
+const POSTGRES: &str =
+    "CREATE TABLE outbox (id bigserial PRIMARY KEY, event_id uuid NOT NULL DEFAULT gen_random_uuid(),
+    aggregate_type text, aggregate_id text, aggregate_seq bigint, event_type text, schema_version int, payload json,
+    payload_binary bytea, content_type text, headers jsonb, destination text, available_at timestamptz,
+    created_at timestamptz DEFAULT now(), published_at timestamptz, attempts smallint, last_error varchar(10))";
+/// The key is text, so the order comes from another column.
+const MYSQL: &str = "CREATE TABLE outbox (event_id char(36) PRIMARY KEY, arrival bigint AUTO_INCREMENT UNIQUE,
+    aggregate_type text, aggregate_id text, aggregate_seq bigint, event_type text, schema_version int, payload longtext,
+    payload_binary longblob, content_type text, headers json, destination text, available_at datetime(6),
+    created_at timestamp(6) DEFAULT now(6), published_at datetime(6), attempts tinyint, last_error varchar(10)) CHARSET utf8mb4";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Marked,
+    Deleted,
+    EventStore,
+    /// The outbox that `postbox migrate` creates on MySQL.
+    Own,
+}
+
+struct Tables(fn() -> Db, Kind);
+
+/// A marker serves one stream, so the stream `audit` has a second marker or, if rows are deleted, a second table.
+struct Source {
+    db: Db,
+    kind: Kind,
+}
+
+impl Harness for Tables {
+    type Outbox = Source;
+
+    async fn outbox(&self) -> Source {
+        let (db, kind) = (self.0(), self.1);
+        if kind == Kind::Own {
+            open_admin(&db.location, db.config().retention).unwrap().migrate("outbox").await.unwrap();
+        } else {
+            let create = if db.location.is_mysql() { MYSQL } else { POSTGRES };
+            db.sql(&format!("{create}; {}", create.replace("TABLE outbox", "TABLE audit_outbox"))).await;
+            db.migrated(TableKind::Outbox, "outbox").await;
+        }
+        db.sql("ALTER TABLE outbox ADD audited boolean").await;
+        Source { db, kind }
+    }
+}
+
+impl Outbox for Source {
+    type Source = BoxSource;
+
+    async fn source(&self, setup: Setup) -> BoxSource {
+        let config = SourceConfig {
+            relay: setup.relay.into(),
+            stream: setup.stream.into(),
+            lease: setup.lease,
+            policy: setup.policy,
+            ..self.db.config()
+        };
+        let (mut options, mut kind) = (TableOptions::new("outbox"), TableKind::Outbox);
+        match (self.kind, setup.stream) {
+            (Kind::Own, "main") => return Databases::default().open(&config, 16 << 20).unwrap().source(0, 1, WINDOW),
+            (Kind::Marked, "main") => {}
+            (Kind::Marked | Kind::Own, _) => options.done = Some("audited".into()),
+            (Kind::Deleted, stream) => {
+                options.name = if stream == "main" { "outbox" } else { "audit_outbox" }.into();
+                (options.done, options.pending) = (Some("delete".into()), Some("true".into()));
+            }
+            (Kind::EventStore, _) => kind = TableKind::EventStore,
+        }
+        source(&self.db.table(kind, options), &config)
+    }
+
+    async fn write(&self, drafts: &[Draft], end: End) {
+        let rows = Vec::from_iter(drafts.iter().map(|draft| self.values(draft))).join(", ");
+        let tables: &[&str] = if self.kind == Kind::Deleted { &["outbox", "audit_outbox"] } else { &["outbox"] };
+        let mut client = self.db.client().await;
+        client.run("BEGIN").await;
+        for table in tables {
+            let columns = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
+                           payload_binary, content_type, headers, destination, available_at";
+            client.run(&format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
+        }
+        client.run(if end == End::Commit { "COMMIT" } else { "ROLLBACK" }).await;
+    }
+}
+
+impl Source {
+    fn values(&self, draft: &Draft) -> String {
+        let is_mysql = self.db.location.is_mysql();
+        let text = |text: &str| {
+            format!("'{}'", if is_mysql { text.replace('\\', "\\\\") } else { text.into() }.replace('\'', "''"))
+        };
+        let (json, binary) = match &draft.payload {
+            Payload::Null => (None, None),
+            Payload::Json(json) => (Some(text(json)), None),
+            Payload::Binary(bytes) => {
+                let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+                (None, Some(if is_mysql { format!("X'{hex}'") } else { format!("'\\x{hex}'") }))
+            }
+        };
+        let due = draft.delay.map(|delay| match self.kind {
+            Kind::Own => format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
+            _ if is_mysql => format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
+            _ => format!("clock_timestamp() + interval '{} microseconds'", delay.as_micros()),
+        });
+        let values = [
+            Some(text(&draft.event_id.map_or_else(uuid::Uuid::now_v7, uuid::Uuid::from_bytes).to_string())),
+            Some(text(&draft.aggregate_type)),
+            Some(text(&draft.aggregate_id)),
+            draft.aggregate_seq.map(|seq| seq.to_string()),
+            Some(text(&draft.event_type)),
+            Some(draft.schema_version.to_string()),
+            json,
+            binary,
+            Some(text(&draft.content_type)),
+            Some(text(&draft.headers)),
+            draft.destination.as_deref().map(text),
+            due,
+        ];
+        format!("({})", values.map(|value| value.unwrap_or("NULL".into())).join(", "))
+    }
+}
+
+macro_rules! suites {
+    ($($(#[$attribute:meta])* $name:ident: $db:expr, $kind:ident;)*) => { $(
+        $(#[$attribute])*
+        mod $name {
+            use super::*;
+            postbox_testkit::source_suite!(Tables(|| $db, Kind::$kind));
+        }
+    )* };
+}
+
+suites! {
+    table: Db::postgres(PgVersion::V15), Marked;
+    event_store: Db::postgres(PgVersion::V15), EventStore;
+    deleting_on_14: Db::postgres(PgVersion::V14), Deleted;
+    event_store_on_14: Db::postgres(PgVersion::V14), EventStore;
+    table_on_18: Db::postgres(PgVersion::V18), Marked;
+    event_store_on_18: Db::postgres(PgVersion::V18), EventStore;
+    #[cfg(feature = "mysql")]
+    mysql_table: Db::mysql(), Marked;
+    #[cfg(feature = "mysql")]
+    mysql_deleting: Db::mysql(), Deleted;
+    #[cfg(feature = "mysql")]
+    mysql_outbox: Db::mysql(), Own;
+}
