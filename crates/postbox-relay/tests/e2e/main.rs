@@ -41,6 +41,8 @@ mod pooler;
 mod postgres;
 #[cfg(feature = "webhook")]
 mod recovery;
+#[cfg(feature = "kafka")]
+mod replace_guide;
 #[cfg(feature = "schemas")]
 mod schemas;
 #[cfg(feature = "kafka")]
