@@ -89,8 +89,7 @@ impl Headers {
     /// assert!(Headers::is_own("event_id") && Headers::is_own("CE-Id") && !Headers::is_own("traceparent"));
     /// ```
     pub fn is_own(name: &str) -> bool {
-        let plain = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
-        Headers::OWN.iter().any(|own| own.len() == name.len() && name.bytes().map(plain).eq(own.bytes()))
+        Headers::OWN.iter().any(|own| is_same_name(own, name))
     }
 
     /// A copy with only the reserved headers.
@@ -115,11 +114,13 @@ impl Headers {
             self.0.extend_from_slice(part);
         }
     }
-    /// Appends a header, and removes earlier headers with exactly this name.
+    /// Appends a header, and removes earlier headers with this name in any spelling, which would be the same over HTTP.
     pub(crate) fn replace(&mut self, name: &str, value: &[u8]) {
-        if self.raw().any(|(other, _)| other == name.as_bytes()) {
+        if self.iter().any(|(other, _)| is_same_name(other, name)) {
             let mut rest = Headers::with_capacity(self.0.capacity());
-            self.iter().filter(|(other, _)| *other != name).for_each(|(other, value)| rest.push(other, value));
+            self.iter()
+                .filter(|(other, _)| !is_same_name(other, name))
+                .for_each(|(other, value)| rest.push(other, value));
             *self = rest;
         }
         self.push(name, value);
@@ -142,6 +143,12 @@ impl Headers {
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
+}
+
+/// Ignores case, and treats dashes as underscores.
+fn is_same_name(a: &str, b: &str) -> bool {
+    let plain = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
+    a.len() == b.len() && a.bytes().map(plain).eq(b.bytes().map(plain))
 }
 
 fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {

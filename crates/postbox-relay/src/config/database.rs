@@ -96,6 +96,11 @@ impl<'a> Database<'a> {
         self.section.kind == SourceType::Log
     }
 
+    /// Whether a table source reads the database. That includes postbox's own outbox on MySQL.
+    pub(crate) fn is_polled_table(self) -> bool {
+        !self.is_own_outbox() || self.location().is_mysql()
+    }
+
     /// Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
         match self.table()? {

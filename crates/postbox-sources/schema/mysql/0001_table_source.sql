@@ -11,6 +11,8 @@ CREATE TABLE {schema}.table_lease (
   stream          varbinary(255)  PRIMARY KEY,
   source_table    varbinary(1024) NOT NULL DEFAULT '',  -- the table and its key column
   marker          varbinary(16)   UNIQUE,               -- a hash of the pending condition
+  pending         text,                                 -- that condition, which another stream's retention must respect
+  deletes         int             NOT NULL DEFAULT 0,   -- 1: the stream deletes each row that it has published
   mapped_fields   varbinary(1024) NOT NULL DEFAULT '',  -- the event fields that had a column when the lease was last acquired
   has_sink        int             NOT NULL DEFAULT 0,
   epoch           bigint          NOT NULL DEFAULT 0,

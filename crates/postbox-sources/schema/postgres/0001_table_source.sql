@@ -12,6 +12,8 @@ CREATE TABLE {schema}.table_lease (
   stream          text    PRIMARY KEY,
   source_table    text    NOT NULL DEFAULT '',  -- the table and its key column
   marker          text    UNIQUE,               -- a hash of the pending condition; null for an event store
+  pending         text,                         -- that condition, which another stream's retention must respect
+  deletes         integer NOT NULL DEFAULT 0,   -- 1: the stream deletes each row that it has published
   mapped_fields   text    NOT NULL DEFAULT '',  -- the event fields that had a column when the lease was last acquired
   has_sink        integer NOT NULL DEFAULT 0,
   epoch           bigint  NOT NULL DEFAULT 0,

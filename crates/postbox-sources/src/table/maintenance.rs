@@ -5,9 +5,11 @@ use super::mapping::Mapping;
 use super::sql::{Connection, Purpose};
 use super::state::FINISHED;
 use super::state::held::with_ids;
+use super::state::lease;
 use super::state::operation::{BATCH, Operation};
 use crate::SourceConfig;
 use crate::acts::{Act, Done};
+use crate::error::refused;
 use crate::orphans;
 use postbox_engine::{HeldId, SourceError, SourceMeter};
 use std::sync::Arc;
@@ -150,10 +152,19 @@ impl Maintenance {
         Ok(rows.len() == EXPIRED_MAX)
     }
 
-    /// A row stays while any stream holds it, for example for a replay.
+    /// A row stays while it is pending for another stream, or while any stream holds it, for example for a replay.
     async fn delete_published_rows(&self, connection: &Connection, expired: &str) -> Result<bool, SourceError> {
         const ACTION: &str = "delete published rows";
-        let mapping = &self.mapping;
+        let (mapping, mut expired) = (&self.mapping, expired.to_owned());
+        for other in lease::other_streams(connection, mapping, &self.config.stream).await? {
+            let Some(pending) = other.pending else {
+                let (stream, table) = (other.stream, mapping.description.label());
+                return Err(refused(format!(
+                    "stream {stream} reads {table} as an event store, so no row is deleted; hint: remove delete_after"
+                )));
+            };
+            expired += &format!(" AND ({pending}) IS NOT TRUE");
+        }
         let condition = format!(
             "{expired} AND (SELECT 1 FROM {} h{} WHERE h.row_key = {} AND h.state NOT IN {FINISHED} LIMIT 1) IS NULL",
             mapping.table.side_table("held"),

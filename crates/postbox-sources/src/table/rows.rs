@@ -147,9 +147,11 @@ impl Fetcher {
         let at = |needed: Detail, sql: String| if detail >= needed { sql } else { "NULL".into() };
         let pending = mapping.marker().filter(|_| detail > Detail::Key).map(|marker| &*marker.pending);
         let name = |field: Option<&Field>| match field {
-            Some(field) if matches!(field.kind, ColumnKind::Integer | ColumnKind::Uuid) => mapping.text(Some(field)),
-            Some(field) => format!("left({}, {})", mapping.text(Some(field)), NAME_MAX + 1),
-            None => "NULL".into(),
+            // Expressions are not cut: MariaDB 10.11 crashes in left() if a subquery in its argument fails.
+            Some(Field { kind: ColumnKind::Text | ColumnKind::Json | ColumnKind::Binary, column: Some(_), .. }) => {
+                format!("left({}, {})", mapping.text(field), NAME_MAX + 1)
+            }
+            _ => mapping.text(field),
         };
         let names = [
             &fields.event_id,

@@ -94,6 +94,7 @@ fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
     shop.folder.leading_relay().stop();
     shop.sql("CREATE TABLE other (id serial PRIMARY KEY, payload text, sent boolean)");
     shop.configure("name = 'other'", "");
+    shop.check(3, &["its progress does not apply to"]);
     shop.folder.ended_relay(&[]).failed_with(1, &["its progress does not apply to", "other"]);
 
     shop.write_config("source.type = 'table'\nsource.table.name = 'outbox'\nstream.renamed.sink = 'stdout'");

@@ -5,6 +5,8 @@ use crate::harness::DEADLINE;
 use crate::webhook::request;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -13,20 +15,22 @@ on_both_servers! {
     an_event_that_crashes_the_relay_becomes_dead
 }
 
-/// Rejects the body 13 except at `/dead`, and never answers the body 666. Returns the keys of a stream that sends to it,
-/// and the head and body of each request.
+/// Rejects the body 13 except at `/dead`: first for now, and then for good. Never answers the body 666. Returns the keys of
+/// a stream that sends to it, and the head and body of each request.
 fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let (url, (seen, requests)) = (format!("http://{}", listener.local_addr().unwrap()), channel());
     std::thread::spawn(move || {
+        let has_failed = Arc::new(AtomicBool::new(false));
         for stream in listener.incoming().map_while(Result::ok) {
-            let seen = seen.clone();
+            let (seen, has_failed) = (seen.clone(), has_failed.clone());
             std::thread::spawn(move || {
                 let (head, body) = request(&stream);
                 let _ = seen.send((head.clone(), body.clone())); // the test may have ended
                 let status = match &*body {
                     "666" => return drop((&stream).read(&mut [0])),
-                    "13" if !head.starts_with("post /dead") => "422 Unprocessable Content",
+                    "13" if !has_failed.swap(true, SeqCst) => "422 Unprocessable Content",
+                    "13" if !head.starts_with("post /dead") => "413 Content Too Large",
                     _ => "204 No Content",
                 };
                 let _ = write!(&stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
@@ -39,23 +43,18 @@ fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
 }
 
 fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
-    let (stream, requests) = receiver("dead_topic = 'URL/dead'\nretry = { base = '10ms', attempts_max = 3 }");
+    let (stream, requests) = receiver("dead_topic = 'URL/dead'\nretry = { base = '10ms' }");
     shop.install("", &stream);
     shop.insert("b1 a13 a2");
     let relay = shop.folder.leading_relay();
-    let mut received = Vec::from_iter((0..6).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
+    let mut received = Vec::from_iter((0..5).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     let (head, body) = received.remove(received.iter().position(|(head, _)| head.starts_with("post /dead")).unwrap());
-    assert!(
-        body == "13" && ["dead-attempts: 3", "422", "outbox_id: 2"].iter().all(|word| head.contains(word)),
-        "{head}"
-    );
+    assert!(body == "13" && ["413", "outbox_id: 2"].iter().all(|word| head.contains(word)), "{head}");
     let of_a = received.iter().map(|(_, body)| body).filter(|body| *body != "1");
-    assert_eq!(Vec::from_iter(of_a), ["13", "13", "13", "2"]);
+    assert_eq!(Vec::from_iter(of_a), ["13", "13", "2"]);
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
-    assert_eq!(
-        shop.sql("SELECT attempt_count FROM outbox WHERE published_at IS NULL AND last_error LIKE '%422%'"),
-        "3"
-    );
+    let attempts = shop.sql("SELECT attempt_count FROM outbox WHERE published_at IS NULL AND last_error LIKE '%413%'");
+    assert!(attempts != "0" && head.contains(&format!("dead-attempts: {attempts}\r")), "{attempts}: {head}");
     relay.stop();
 }
 

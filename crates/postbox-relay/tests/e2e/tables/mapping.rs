@@ -194,11 +194,11 @@ fn mysql_binary_ids_and_bit_flags() {
 fn foreign_headers_arrive(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
-    shop.sql(r#"UPDATE outbox SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x"}'"#);
+    shop.sql(r#"UPDATE outbox SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x", "Aggregate-Type": "Order"}'"#);
     let mut headers = shop.relay_once(1)[0]["headers"].take();
     headers.as_object_mut().unwrap().remove("event_id").unwrap();
     let expected = json!({
-        "aggregate_type": "order", "outbox_id": "1", "retries": "3", "tags": "[true]", "event_type": "Placed", "ce_id": "x",
+        "Aggregate-Type": "Order", "outbox_id": "1", "retries": "3", "tags": "[true]", "event_type": "Placed", "ce_id": "x",
     });
     assert_eq!(headers, expected);
 }

@@ -10,6 +10,7 @@ on_both_servers! {
     deleted_rows_cannot_be_replayed
     retention_is_off_until_it_is_configured
     a_dead_event_halts_the_stream
+    nothing_is_deleted_before_a_second_stream_has_sent_it
 }
 
 fn a_standby_takes_over(shop: &Shop) {
@@ -55,7 +56,7 @@ fn events_are_listed_discarded_and_replayed(shop: &Shop) {
         [""; 3]
     );
 
-    shop.folder.ok(&["events", "discard", "1", "--yes", "--reason", "it's wrong"]);
+    shop.folder.ok(&["events", "discard", "1", "--yes", "--why", "it's wrong"]);
     assert_eq!(names(&relay, 3), "b1 b2 a2");
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "4");
     let trace = &shop.folder.json(&["trace", "1", "--json"])[0];
@@ -97,6 +98,24 @@ fn retention_is_off_until_it_is_configured(shop: &Shop) {
     shop.configure("delete_after = '7d'", "");
     let relay = shop.folder.leading_relay();
     shop.wait_for_sql("SELECT sum(id) FROM outbox", "7"); // the dead row, and the one that was just published
+    relay.stop();
+}
+
+fn nothing_is_deleted_before_a_second_stream_has_sent_it(shop: &Shop) {
+    shop.install("", "");
+    shop.sql("ALTER TABLE outbox ADD audited boolean");
+    let audit =
+        "source.type = 'table'\nsource.table = { name = 'outbox', done = 'audited' }\nstream.audit.sink = 'stdout'";
+    shop.insert("a1");
+    shop.write_config(audit);
+    assert_eq!(shop.relay_once(1).len(), 1);
+    shop.insert("a2");
+    shop.configure("done = 'delete'\npending = 'true'", "");
+    shop.folder.ended_relay(&[]).failed_with(1, &["deletes rows that the other may not have sent"]);
+    shop.sql("UPDATE outbox SET published_at = now() - interval '30' day");
+    shop.configure("delete_after = '7d'", "");
+    let relay = shop.folder.leading_relay();
+    shop.wait_for_sql("SELECT sum(id) FROM outbox", "2");
     relay.stop();
 }
 

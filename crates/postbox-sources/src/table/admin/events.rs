@@ -9,6 +9,7 @@ use crate::table::read::pending;
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::sql::Row;
 use crate::table::state::held::duration;
+use crate::table::state::lease;
 use postbox_engine::{Event, SourceError};
 use std::time::Duration;
 use uuid::Uuid;
@@ -229,6 +230,10 @@ impl Session {
     }
 
     pub(super) async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
+        lease::find(&self.connection, &self.mapping, stream).await?; // fails if a relay would refuse the stream
+        if self.mapping.table.is_own {
+            return Ok(None);
+        }
         let (keys, is_pending) = self.sample_keys(stream, 1).await?;
         let fetcher = Fetcher::new(self.mapping.clone(), Detail::Full, PREVIEW_BYTES_MAX);
         Ok(fetcher.events(&self.connection, &keys).await?.pop().map(|event| Preview { event, is_pending }))

@@ -94,7 +94,7 @@ impl Admin for TableAdmin {
     }
 
     async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
-        if self.table.is_own { Ok(None) } else { in_session!(self.preview(stream)) }
+        in_session!(self.preview(stream))
     }
 
     async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {

@@ -5,7 +5,7 @@ use crate::error::refused;
 use crate::table::mapping::Progress;
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::positions;
-use crate::table::state::lease;
+use crate::table::state::lease::{self, Stored};
 use postbox_engine::SourceError;
 
 impl Session {
@@ -33,32 +33,27 @@ impl Session {
         Ok(unsent)
     }
 
-    /// Restarts each stream whose checkpoint is ahead of the sequence. Its held rows refer to positions that now belong to
-    /// other events, so they are deleted.
+    /// Restarts all streams if one's checkpoint is ahead of the sequence. Positions then belong to other events, so the
+    /// held rows are deleted, and derived ids get a new namespace. Consumers would drop an event with an old id.
     pub(super) async fn rebase(&self) -> Result<Option<u64>, SourceError> {
-        const ACTION: &str = "rebase the stream";
         let Progress::Position(sequence) = &self.mapping.progress else { return Ok(None) };
-        let (drawn, mut is_rebased) = (positions::last_drawn(&self.connection, sequence).await?, false);
-        for stored in &self.streams {
-            if Checkpoint::parse(stored.checkpoint.as_deref()).is_ok_and(|checkpoint| checkpoint.highest <= drawn) {
-                continue;
-            }
-            let (table, this) =
-                (&self.mapping.table, format!("stream = {}", self.mapping.dialect.literal(&stored.stream)));
-            let statements = vec![
-                format!(
-                    "UPDATE {} SET checkpoint = NULL, start_position = NULL, epoch = epoch + 1 WHERE {this}",
-                    table.side_table("lease")
-                ),
-                format!("DELETE FROM {} WHERE {this}", table.side_table("held")),
-            ];
-            self.connection.transaction(ACTION, statements).await?;
-            is_rebased = true;
-        }
-        if !is_rebased {
+        let drawn = positions::last_drawn(&self.connection, sequence).await?;
+        let is_valid =
+            |stored: &Stored| Checkpoint::parse(stored.checkpoint.as_deref()).is_ok_and(|at| at.highest <= drawn);
+        if self.streams.iter().all(is_valid) {
             return Ok(None);
         }
-        let pending = self.connection.query_one(ACTION, format!("SELECT count(*) FROM {}", self.mapping.name)).await?;
-        Ok(Some(pending.int(0).unsigned_abs()))
+        let (table, streams) = (&self.mapping.table, self.mapping.dialect.literals(self.stream_names(None)?));
+        let statements = vec![
+            format!(
+                "UPDATE {} SET checkpoint = NULL, start_position = NULL, epoch = epoch + 1 WHERE stream IN {streams}",
+                table.side_table("lease")
+            ),
+            format!("DELETE FROM {} WHERE stream IN {streams}", table.side_table("held")),
+            format!("UPDATE {} SET namespace = gen_random_uuid()", table.side_table("identity")),
+            format!("SELECT count(*) FROM {}", self.mapping.name),
+        ];
+        let pending = self.connection.transaction("rebase the streams", statements).await?;
+        Ok(pending.first().map(|row| row.int(0).unsigned_abs()))
     }
 }

@@ -8,12 +8,13 @@ use super::read::checkpoint::Checkpoint;
 use super::read::{Mark, pending, positions};
 use super::rows::{Detail, Fetcher};
 use super::sql::{Connection, Purpose};
-use super::state::lease::{Candidate, Stored};
+use super::state::lease::{self, Candidate, Stored};
 use super::state::{record, schema};
 use crate::SourceConfig;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use term::Term;
@@ -36,6 +37,7 @@ pub(crate) struct TableLog {
     settings: Settings,
     window: ClaimLimit,
     holder: String,
+    may_hold_lease: AtomicBool,
     meter: Arc<SourceMeter>,
     /// What a standby keeps between its attempts.
     standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
@@ -50,6 +52,7 @@ impl TableLog {
             settings,
             window,
             holder: uuid::Uuid::now_v7().to_string(),
+            may_hold_lease: AtomicBool::new(false),
             meter: Arc::default(),
             standby: Mutex::default(),
             term: Mutex::default(),
@@ -116,6 +119,7 @@ impl TableLog {
                     }
                     self.verify(&connection, &mapping, &stored).await?;
                     let reading = table.connect(Purpose::Relay).await?;
+                    self.may_hold_lease.store(true, Relaxed);
                     if let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? {
                         let term = Term::start(self, (connection, reading), mapping, lease, &stored).await?;
                         *lock(&self.term) = Some(Arc::new(term));
@@ -123,7 +127,11 @@ impl TableLog {
                     }
                     RETRY_PAUSE
                 }
-                remaining => remaining.unwrap_or(RETRY_PAUSE),
+                None => RETRY_PAUSE,
+                Some(remaining) => {
+                    self.may_hold_lease.store(false, Relaxed);
+                    remaining
+                }
             },
             None => RETRY_PAUSE,
         };
@@ -178,12 +186,17 @@ impl Log for TableLog {
     }
 
     async fn release(&self) -> Result<(), SourceError> {
-        let Some(term) = lock(&self.term).take() else { return Ok(()) };
-        let error = self.error_sql(&term);
-        if term.writing.is_closed() {
-            return term.lease.release(&self.settings.table.connect(Purpose::Relay).await?, &error).await;
+        let (term, table) = (lock(&self.term).take(), &self.settings.table);
+        if !self.may_hold_lease.load(Relaxed) {
+            return Ok(());
         }
-        term.lease.release(&term.writing, &error).await
+        // The lease outlives a term that ended in an error. Left to expire, it would count as a crash.
+        match term.filter(|term| !term.writing.is_closed()) {
+            Some(term) => lease::release(&term.writing, table, &self.holder, &self.error_sql(&term)).await?,
+            None => lease::release(&table.connect(Purpose::Relay).await?, table, &self.holder, "error").await?,
+        }
+        self.may_hold_lease.store(false, Relaxed);
+        Ok(())
     }
 
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {

@@ -3,7 +3,7 @@
 //! another table.
 
 use crate::error::{refused, sink_not_configured};
-use crate::table::definition::TableKind;
+use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Row, join};
 use crate::{SourceConfig, Told};
@@ -15,6 +15,9 @@ pub(in crate::table) struct Stored {
     pub(in crate::table) stream: String,
     source_table: String,
     marker: Option<String>,
+    /// The SQL condition for the stream's pending rows. `None` for an event store.
+    pub(in crate::table) pending: Option<String>,
+    deletes: bool,
     mapped_fields: String,
     has_sink: bool,
     epoch: i64,
@@ -46,7 +49,8 @@ pub(in crate::table) async fn read(
 ) -> Result<Vec<Stored>, SourceError> {
     let sql = format!(
         "SELECT stream, source_table, marker, mapped_fields, has_sink, epoch, owner, holder, {}, error, settled_at,
-           start_position, checkpoint, crashes, suspect, suspect_crashes, in_flight FROM {} WHERE {condition} ORDER BY stream",
+           start_position, checkpoint, crashes, suspect, suspect_crashes, in_flight, pending, deletes
+         FROM {} WHERE {condition} ORDER BY stream",
         remaining(mapping),
         mapping.table.side_table("lease")
     );
@@ -70,6 +74,8 @@ pub(in crate::table) async fn read(
             blamed: row.int(15) as u32,
         },
         in_flight: row.optional_string(16),
+        pending: row.optional_string(17),
+        deletes: row.flag(18),
     };
     Ok(connection.query("read the lease", sql).await?.iter().map(stored).collect())
 }
@@ -79,6 +85,64 @@ pub(in crate::table) async fn streams(connection: &Connection, mapping: &Mapping
     let mut all = read(connection, mapping, "true").await?;
     all.retain(|stored| stored.source_table == source_table(mapping) && stored.marker == marker(mapping));
     Ok(all)
+}
+
+/// The other streams that read this table, with any marker or as an event store.
+pub(in crate::table) async fn other_streams(
+    connection: &Connection,
+    mapping: &Mapping,
+    stream: &str,
+) -> Result<Vec<Stored>, SourceError> {
+    let (mut all, table) = (read(connection, mapping, "true").await?, format!("{} (", mapping.description.label()));
+    all.retain(|stored| stored.stream != stream && stored.source_table.starts_with(&table));
+    Ok(all)
+}
+
+/// Reads a stream's row, after checking that the mapping suits it and takes no rows from another stream. `None` if the
+/// stream is new.
+pub(in crate::table) async fn find(
+    connection: &Connection,
+    mapping: &Mapping,
+    stream: &str,
+) -> Result<Option<Stored>, SourceError> {
+    let table = mapping.description.label();
+    for other in other_streams(connection, mapping, stream).await? {
+        let (problem, fix) = if other.marker.is_some() && other.marker == marker(mapping) {
+            (
+                "a row that one of them publishes would never reach the other",
+                "a second stream needs a done column of its own",
+            )
+        } else if other.deletes != mapping.deletes() {
+            (
+                "one of them deletes rows that the other may not have sent",
+                "give each a done column, and set delete_after",
+            )
+        } else {
+            continue;
+        };
+        let other = other.stream;
+        return Err(refused(format!(
+            "streams {other} and {stream} both read {table}, and {problem}; hint: if the stream was renamed or removed, \
+             run `postbox retire {other}`; otherwise {fix}"
+        )));
+    }
+    let stored = read(connection, mapping, &format!("stream = {}", mapping.dialect.literal(stream))).await?.pop();
+    stored.as_ref().map(|stored| stored.verify(mapping)).transpose()?;
+    Ok(stored)
+}
+
+/// Frees the lease if this process holds it, in whichever term. `error` is SQL.
+pub(in crate::table) async fn release(
+    connection: &Connection,
+    table: &Table,
+    holder: &str,
+    error: &str,
+) -> Result<(), SourceError> {
+    let sql = format!(
+        "UPDATE {} SET owner = NULL, holder = NULL, expires_at = NULL, error = {error} WHERE holder = '{holder}'",
+        table.side_table("lease")
+    );
+    connection.query("release the lease", sql).await.map(drop)
 }
 
 /// SQL for the microseconds until the lease expires, or NULL. An expiry more than two durations ahead means that the
@@ -183,24 +247,11 @@ pub(in crate::table) struct Lease {
 impl Candidate<'_> {
     /// Reads the stream's row, after checking that this relay may serve the stream. `None` if the stream is new.
     pub(in crate::table) async fn find(&self) -> Result<Option<Stored>, SourceError> {
-        let (stream, dialect) = (&self.config.stream, self.mapping.dialect);
-        let marker = dialect.optional(marker(self.mapping).as_deref());
-        let condition = format!("stream = {} OR marker = {marker}", dialect.literal(stream));
-        let mut rows = read(self.connection, self.mapping, &condition).await?;
-        if let Some(Stored { stream: other, .. }) = rows.iter().find(|row| row.stream != *stream) {
-            return Err(refused(format!(
-                "stream {other} already publishes the pending rows of {}, and a row that it marks would never reach \
-                 stream {stream}; hint: if the stream was renamed, run `postbox retire {other}`; a second stream needs \
-                 a done column of its own",
-                self.mapping.description.label()
-            )));
+        let stored = find(self.connection, self.mapping, &self.config.stream).await?;
+        if stored.as_ref().is_some_and(|stored| stored.has_sink) && self.config.told == Told::Nothing {
+            return Err(sink_not_configured(&self.config.stream));
         }
-        let Some(stored) = rows.pop() else { return Ok(None) };
-        if stored.has_sink && self.config.told == Told::Nothing {
-            return Err(sink_not_configured(stream));
-        }
-        stored.verify(self.mapping)?;
-        Ok(Some(stored))
+        Ok(stored)
     }
 
     /// Creates the stream's row, unless another relay just did.
@@ -208,11 +259,14 @@ impl Candidate<'_> {
         let dialect = self.mapping.dialect;
         let start = start_position.map(|position| position.to_string());
         let sql = format!(
-            "INSERT INTO {} (stream, source_table, marker, start_position, checkpoint) VALUES ({}, {}, {}, {}, {})",
+            "INSERT INTO {} (stream, source_table, marker, pending, deletes, start_position, checkpoint)
+             VALUES ({}, {}, {}, {}, {}, {}, {})",
             self.mapping.table.side_table("lease"),
             dialect.literal(&self.config.stream),
             dialect.literal(&source_table(self.mapping)),
             dialect.optional(marker(self.mapping).as_deref()),
+            dialect.optional(self.mapping.marker().map(|marker| &*marker.pending)),
+            u8::from(self.mapping.deletes()),
             start.as_deref().unwrap_or("NULL"),
             dialect.optional(start.as_deref()),
         );
@@ -248,11 +302,14 @@ impl Candidate<'_> {
         let Lease { table, now, duration, crashes, .. } = &lease;
         let sql = format!(
             "UPDATE {table} SET epoch = {}, owner = {}, holder = {holder}, expires_at = {now} + {duration}, duration = {duration},
-               marker = {}, mapped_fields = '{}', has_sink = {}, crashes = {}, suspect = {}, suspect_crashes = {}, in_flight = NULL
+               marker = {}, pending = {}, deletes = {}, mapped_fields = '{}', has_sink = {},
+               crashes = {}, suspect = {}, suspect_crashes = {}, in_flight = NULL
              WHERE stream = {stream} AND epoch = {} AND ({} IS NULL OR holder = {holder} OR {})",
             stored.epoch + 1,
             mapping.stored(&self.config.relay),
             dialect.optional(marker(mapping).as_deref()),
+            dialect.optional(mapping.marker().map(|marker| &*marker.pending)),
+            u8::from(mapping.deletes()),
             recognized_fields(mapping),
             u8::from(stored.has_sink || self.config.told == Told::Place),
             crashes.relays,
@@ -296,14 +353,6 @@ impl Lease {
         );
         let row = connection.query("renew the lease", sql).await?.pop().ok_or_else(SourceError::lease_lost)?;
         Ok((row.int(0), row.int(1)))
-    }
-
-    /// Does nothing if another relay holds the lease. `error` is SQL.
-    pub(in crate::table) async fn release(&self, connection: &Connection, error: &str) -> Result<(), SourceError> {
-        let Lease { table, owned, .. } = self;
-        let sql =
-            format!("UPDATE {table} SET owner = NULL, holder = NULL, expires_at = NULL, error = {error} WHERE {owned}");
-        connection.query("release the lease", sql).await.map(drop)
     }
 
     /// Applies `assignments` to the lease row and runs `statements`, in one transaction that fails unless this term still

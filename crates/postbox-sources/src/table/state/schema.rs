@@ -145,6 +145,7 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
     );
     let deletes = options.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"));
     let privileges = match table.kind {
+        _ if table.is_own => WRITE, // heartbeats are events
         TableKind::EventStore => "SELECT",
         TableKind::Outbox if deletes || options.delete_after.is_some() => "SELECT, UPDATE, DELETE",
         TableKind::Outbox => "SELECT, UPDATE",

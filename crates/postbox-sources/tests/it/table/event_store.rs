@@ -16,9 +16,12 @@ async fn store() -> (Db, Table) {
     (db, table)
 }
 
-async fn append(db: &Db, source: &BoxSource, data: &str) {
+/// Returns the event's id.
+async fn append(db: &Db, source: &BoxSource, data: &str) -> [u8; 16] {
     db.sql(&format!("INSERT INTO events (data) VALUES ('{data}')")).await;
-    assert_eq!(payloads(&publish(source, 1).await), [data]);
+    let published = publish(source, 1).await;
+    assert_eq!(payloads(&published), [data]);
+    published[0].event.event_id()
 }
 
 /// Keeps the source reading until its stored checkpoint is `expected`. No event may arrive meanwhile.
@@ -88,7 +91,7 @@ async fn a_history_with_many_holes_is_read_in_order() {
 async fn a_sequence_that_could_repeat_positions_is_refused() {
     let (db, table) = store().await;
     let running = db.acquired(&table).await;
-    append(&db, &running, "one").await;
+    let first_id = append(&db, &running, "one").await;
     db.sql("ALTER SEQUENCE events_position_seq CACHE 20").await;
     let error = tokio::time::timeout(DEADLINE, running.claim(WINDOW)).await.unwrap().unwrap_err();
     assert!(error.message.contains("CACHE 20"), "{error}");
@@ -98,7 +101,7 @@ async fn a_sequence_that_could_repeat_positions_is_refused() {
     let error = source(&table, &db.config()).acquire().await.unwrap_err();
     assert!(error.message.contains("postbox rebase"), "{error}");
     assert_eq!(postbox_sources::open_table_admin(&table).rebase().await.unwrap(), Some(0));
-    append(&db, &db.acquired(&table).await, "first again").await;
+    assert_ne!(append(&db, &db.acquired(&table).await, "first again").await, first_id);
 }
 
 #[tokio::test]
