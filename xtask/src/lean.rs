@@ -43,6 +43,11 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
         Build::Default,
         &[
             Unsupported {
+                config: "[source]\nurl = \"mysql://127.0.0.1/shop\"\n",
+                lacks: "this build lacks MySQL support",
+                feature: "--features mysql",
+            },
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9093\"\nsecurity = \"ssl\"\n",
                 lacks: "this build has no TLS/SASL",
                 feature: "--features kafka-tls",

@@ -82,11 +82,17 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
-/// Builds the product's release binary, optionally with MySQL, and the textbook loop. Returns their paths.
-pub(crate) fn build_postbox_and_textbook(mysql: bool) -> Result<(PathBuf, PathBuf)> {
-    let mut build = cargo(&["build", "--release", "-p", "postbox-relay", "-p", "xtask-textbook"]);
-    build.args(mysql.then_some("--features=postbox-relay/mysql"));
-    run(build)?;
+/// Builds the product's release binary with MySQL support, and the textbook loop. Returns their paths.
+pub(crate) fn build_postbox_and_textbook() -> Result<(PathBuf, PathBuf)> {
+    run(cargo(&[
+        "build",
+        "--release",
+        "-p",
+        "postbox-relay",
+        "-p",
+        "xtask-textbook",
+        "--features=postbox-relay/mysql",
+    ]))?;
     Ok((target().join("release/postbox"), target().join("release/textbook")))
 }
 

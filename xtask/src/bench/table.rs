@@ -128,7 +128,7 @@ impl Bench {
         let (relay, textbook) = if scale.small {
             (debug_relay()?, (shell::target().join("debug/xtask"), Some("textbook")))
         } else {
-            let (relay, textbook) = shell::build_postbox_and_textbook(mysql)?;
+            let (relay, textbook) = shell::build_postbox_and_textbook()?;
             (relay, (textbook, None))
         };
         let world = SourceWorld::start(&relay, Setup { bench: true, ..Setup::default() })?;

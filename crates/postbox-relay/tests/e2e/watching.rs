@@ -26,7 +26,7 @@ pub(crate) fn get(address: &str, path: &str) -> (u16, String, String) {
 }
 
 /// Each series with its value.
-fn metrics(address: &str) -> BTreeMap<String, f64> {
+pub(crate) fn metrics(address: &str) -> BTreeMap<String, f64> {
     let (status, head, body) = get(address, "/metrics");
     assert!(status == 200 && head.contains("content-type: text/plain; version=0.0.4"), "{head}");
     let samples = body.lines().filter(|line| !line.starts_with('#')).map(|line| line.rsplit_once(' ').unwrap());

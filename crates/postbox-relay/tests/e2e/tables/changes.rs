@@ -2,13 +2,36 @@
 
 use super::{Shop, names};
 use crate::harness::Folder;
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 
 on_both_servers! {
+    lost_connections_cost_no_event
     a_dropped_column_stops_the_stream
     a_row_that_cannot_be_read_is_dead_alone
     a_marker_without_effect_stops_the_stream
     a_held_row_can_be_removed_by_hand
     progress_is_never_applied_to_another_table_or_stream
+}
+
+fn lost_connections_cost_no_event(shop: &Shop) {
+    shop.install("", "");
+    let relay = shop.folder.leading_relay();
+    for n in 1..=3 {
+        shop.insert(&format!("a{n}"));
+        shop.wait_for_sql("SELECT count(published_at) FROM outbox", &n.to_string());
+        if shop.is_mysql {
+            let others = "FROM information_schema.processlist WHERE db = database() AND id <> connection_id()";
+            for id in shop.sql(&format!("SELECT group_concat(id) {others}")).split(',') {
+                let _ = MariaDb::shared().run("root", &format!("KILL {id}")); // it may have ended by itself
+            }
+        } else {
+            let others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+            shop.sql(&format!("SELECT pg_terminate_backend(pid) {others}"));
+        }
+        relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("lease acquired")).count() > n);
+    }
+    assert_eq!(names(&relay, 3), "a1 a2 a3");
+    relay.stop();
 }
 
 fn a_dropped_column_stops_the_stream(shop: &Shop) {
@@ -113,8 +136,7 @@ fn the_printed_grants_suffice_and_hidden_rows_are_an_error() {
             "source.type = '{kind}'\nsource.{kind}.name = 'outbox'\nstream.main.sink = 'stdout'"
         ));
         shop.sql(&format!("CREATE ROLE {role} LOGIN"));
-        let url =
-            postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).url(&shop.database);
+        let url = Postgres::shared(PgVersion::V15).url(&shop.database);
         let folder = Folder::with_config(&std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap());
         let relay = Shop { folder: folder.env("DATABASE_URL", &url.replace("postgres@", &format!("{role}@"))), ..shop };
         relay.check(3, &["permission denied", "--roles"]);

@@ -12,6 +12,7 @@ on_both_servers! {
     text_ids_stay_text
     foreign_headers_arrive
     the_suggested_index_is_recognized
+    a_status_must_fit_its_column
 }
 
 const UUID: &str = "0193abcd-ef00-7001-8002-10203040506f";
@@ -191,6 +192,74 @@ fn mysql_binary_ids_and_bit_flags() {
     shop.check(3, &["does not use InnoDB"]);
 }
 
+fn a_status_must_fit_its_column(shop: &Shop) {
+    let (create, status) = match shop.is_mysql {
+        true => ("", "enum('pending', 'sent')"),
+        false => ("CREATE TYPE status AS ENUM ('pending', 'sent');", "status"),
+    };
+    shop.sql(&format!(
+        "{create} CREATE TABLE outbox (id serial PRIMARY KEY, payload text, status {status} DEFAULT 'pending', phase varchar(4) DEFAULT 'new');
+         INSERT INTO outbox (payload) VALUES ('1')"
+    ));
+    shop.configure("done_value = 'published'", "");
+    shop.check(3, &["done_value: the column status cannot hold", "'pending','sent'"]);
+    shop.configure("done = 'phase'\ndone_value = 'published'", "");
+    shop.check(3, &["at most 4 characters"]);
+    shop.configure("done_value = 'sent'", "");
+    shop.folder.ok(&["migrate"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+}
+
+#[test]
+fn a_large_object_is_not_sent_as_its_number() {
+    let shop = Shop::postgres();
+    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload oid, sent boolean); INSERT INTO outbox VALUES (1, lo_from_bytea(0, '7'))");
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    let output = shop.check(3, &["large object"]);
+    shop.configure(output.lines().find_map(|line| line.split_once(", set ")).unwrap().1, "");
+    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+}
+
+#[test]
+fn a_due_time_without_a_zone_is_not_guessed() {
+    let shop = Shop::postgres();
+    shop.sql(&format!(
+        "ALTER DATABASE {} SET timezone = 'Asia/Tokyo';
+         CREATE TABLE outbox (id serial PRIMARY KEY, payload text, available_at timestamp, published_at timestamp);
+         INSERT INTO outbox (payload, available_at) VALUES ('1', now() AT TIME ZONE 'UTC' + '2h'), ('2', NULL)",
+        shop.database
+    ));
+    shop.configure("available_at = ''", "");
+    shop.folder.ok(&["migrate"]);
+    shop.check(0, &["warning: the times in published_at have no zone"]);
+    shop.configure("", "");
+    shop.folder.ended_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
+    shop.configure("time_zone = 'UTC'", "");
+    assert_eq!(shop.relay_once(1)[0]["payload"], 2);
+    assert_eq!(shop.state("1"), "delayed");
+    assert_eq!(shop.sql("SELECT count(*) FROM outbox WHERE published_at <= now() AT TIME ZONE 'UTC'"), "1");
+}
+
+#[test]
+fn a_partitioned_table_accepts_the_suggested_index() {
+    let shop = Shop::postgres();
+    shop.sql(
+        "CREATE TABLE outbox (id serial, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz,
+           PRIMARY KEY (id, created_at)) PARTITION BY RANGE (created_at);
+         CREATE TABLE rest PARTITION OF outbox DEFAULT; INSERT INTO outbox (payload) VALUES ('1')",
+    );
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    shop.sql(suggested_index(&shop.check(0, &[])));
+    shop.check(0, &["index outbox_postbox_pending"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+}
+
+fn suggested_index(output: &str) -> &str {
+    output.lines().find_map(|line| Some(&line[line.find("CREATE INDEX")?..])).unwrap()
+}
+
 fn foreign_headers_arrive(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
@@ -208,8 +277,7 @@ fn the_suggested_index_is_recognized(shop: &Shop) {
     shop.configure("", "");
     let output = shop
         .check(3, &["run `postbox migrate`", "mapping: last_error = last_error", "no index finds the pending rows"]);
-    let statement = output.lines().find_map(|line| Some(&line[line.find("CREATE INDEX")?..])).unwrap();
-    shop.sql(statement);
+    shop.sql(suggested_index(&output));
     shop.folder.ok(&["migrate"]);
     shop.insert("a1");
     shop.check(0, &["index outbox_postbox_pending"]);

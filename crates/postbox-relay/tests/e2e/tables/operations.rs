@@ -2,6 +2,7 @@
 
 use super::{OUTBOX, Shop, messages, names};
 use crate::harness::{Folder, until};
+use crate::watching::{address, metrics, ready};
 use serde_json::json;
 
 on_both_servers! {
@@ -14,18 +15,25 @@ on_both_servers! {
 }
 
 fn a_standby_takes_over(shop: &Shop) {
-    shop.install("", "");
+    shop.install("", "[http]\nlisten = '127.0.0.1:0'");
     let (first, second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
     second.stderr.wait_for("standing by");
+    ready(&first);
     shop.insert("a1");
     assert_eq!(names(&first, 1), "a1");
     shop.wait_for_status("pending", 0);
     first.kill();
     shop.insert("a2");
     assert_eq!(names(&second, 1), "a2");
+    shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id) VALUES ('order', 'no type')");
+    until("the metrics count both events", || {
+        let metrics = metrics(&address(&second));
+        let is_one = |name: &str| metrics.iter().any(|(series, value)| series.starts_with(name) && *value == 1.0);
+        is_one("postbox_published_events_total") && is_one("postbox_dead_events{")
+    });
     second.stop();
     shop.insert("a3 a4");
-    shop.sql("UPDATE outbox SET created_at = now() - interval '2' hour WHERE id = 3");
+    shop.sql("UPDATE outbox SET created_at = now() - interval '2' hour WHERE id = 4");
     let status = shop.folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap()[0].take();
     assert_eq!(json!([status["pending"], status["owner"]]), json!([2, null]));
     assert!(

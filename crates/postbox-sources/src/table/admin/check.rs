@@ -3,6 +3,7 @@
 
 use crate::admin::Finding;
 use crate::table::definition::Table;
+use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::mapping::{Guarantee, Mapping, Marker, Progress};
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::{pending, positions};
@@ -36,6 +37,9 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
     if !table.is_own {
         findings.extend(describe(&mapping));
         findings.push(order(&mapping));
+    }
+    if let Some(Ambiguity { problem, hint, .. }) = time_zone::ambiguity(&connection, &mapping).await? {
+        findings.push(warning(&problem, hint));
     }
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(&connection).await?;
     match &mapping.progress {
@@ -193,10 +197,11 @@ fn index(mapping: &Mapping, marker: &Marker) -> Finding {
     let leading = mapping.order.leading.as_ref().filter(|field| field.column.is_some()).unwrap_or(&mapping.key);
     let name = mapping.dialect.identifier(&format!("{}_postbox_pending", mapping.description.name));
     let table = &mapping.name;
+    let concurrently = if mapping.description.is_partitioned { "" } else { " CONCURRENTLY" }; // not supported there
     let statement = match (mapping.dialect, &marker.field) {
         (Dialect::Postgres, _) => {
             format!(
-                "CREATE INDEX CONCURRENTLY {name} ON {table} ({}) WHERE {}",
+                "CREATE INDEX{concurrently} {name} ON {table} ({}) WHERE {}",
                 leading.sql,
                 marker.pending.replace('\n', "")
             )

@@ -10,10 +10,13 @@ use crate::error::refused;
 use postbox_engine::SourceError;
 
 const ACTION: &str = "describe the table";
+const NOT_A_TABLE: &str = "is not a table; hint: name the table behind it, and map its columns with SQL expressions";
 
 pub(super) struct Description {
     pub(super) schema: String,
     pub(super) name: String,
+    /// PostgreSQL only.
+    pub(super) is_partitioned: bool,
     pub(super) columns: Vec<Column>,
     pub(super) indexes: Vec<Index>,
 }
@@ -27,6 +30,8 @@ pub(super) struct Column {
     /// The default value, if it is a constant.
     pub(super) default: Option<String>,
     pub(super) chars_max: Option<usize>,
+    /// The values of an enumeration, as SQL literals separated by commas.
+    pub(super) labels: Option<String>,
     /// Set for a serial, identity or auto-increment column.
     pub(super) sequence: Option<Sequence>,
 }
@@ -89,11 +94,15 @@ pub(super) async fn describe(
     name: &str,
 ) -> Result<Description, SourceError> {
     let (schema, table) = split(name.trim());
-    let sql = match dialect {
+    // The search for similar names reads the whole catalog, so it runs only if the exact name is not found.
+    let [exact, similar] = match dialect {
         Dialect::Postgres => postgres::tables_sql(&table),
-        Dialect::MySql => mysql::tables_sql(&table),
+        Dialect::MySql => mysql::tables_sql(schema.as_deref(), &table),
     };
-    let tables = connection.query(ACTION, sql).await?;
+    let mut tables = connection.query(ACTION, exact).await?;
+    if choose(&tables, schema.as_deref(), &table).is_none() {
+        tables = connection.query(ACTION, similar).await?;
+    }
     let found = choose(&tables, schema.as_deref(), &table).ok_or_else(|| {
         let similar = join(tables.iter().take(10).map(|row| format!("{}.{}", row.text(0), row.text(1))), ", ");
         let hint = match &*similar {
@@ -110,10 +119,11 @@ pub(super) async fn describe(
         Dialect::Postgres => postgres::columns_and_indexes(connection, &schema, &name).await?,
         Dialect::MySql => mysql::columns_and_indexes(connection, &schema, &name).await?,
     };
-    Ok(Description { schema, name, columns, indexes })
+    Ok(Description { schema, name, is_partitioned: found.flag(4), columns, indexes })
 }
 
-/// Picks from rows of (schema, name, whether an unqualified name reaches it, why it is unsuitable).
+/// Picks from rows of (schema, name, whether an unqualified name reaches it, why it is unsuitable, whether it is
+/// partitioned).
 fn choose<'a>(tables: &'a [Row], schema: Option<&str>, table: &str) -> Option<&'a Row> {
     let matching = |same: fn(&str, &str) -> bool| {
         let in_schema = move |row: &Row| schema.map_or(row.flag(2), |schema| same(&row.text(0), schema));

@@ -1,19 +1,24 @@
 //! The catalog queries for MySQL and MariaDB.
 
-use super::{ACTION, Column, Index, Sequence, constant, indexes};
+use super::{ACTION, Column, Index, NOT_A_TABLE, Sequence, constant, indexes};
 use crate::table::sql::{ColumnKind, Connection, Dialect, Row};
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::MySql;
+const NOT_INNODB: &str = "does not use InnoDB, so its rows are visible before their transaction commits; hint: ALTER \
+     TABLE .. ENGINE = InnoDB";
 
-pub(super) fn tables_sql(table: &str) -> String {
-    format!(
-        "SELECT table_schema, table_name, coalesce(table_schema = database(), 0), CASE
-           WHEN table_type = 'VIEW' THEN 'is not a table; hint: name the table behind it, and map its columns with SQL expressions'
-           WHEN engine <> 'InnoDB' THEN 'does not use InnoDB, so its rows are visible before their transaction commits; hint: ALTER TABLE .. ENGINE = InnoDB' END
-         FROM information_schema.tables WHERE lower(table_name) = lower({}) OR lower(table_name) LIKE '%outbox%' ORDER BY 1, 2",
-        SQL.literal(table)
-    )
+/// The queries for the table with exactly this name, and for tables with a similar name.
+pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
+    let (schema, name) = (schema.map_or("database()".into(), |schema| SQL.literal(schema)), SQL.literal(table));
+    let similar = format!("lower(table_name) = lower({name}) OR lower(table_name) LIKE '%outbox%'");
+    [format!("table_schema = {schema} AND table_name = {name}"), similar].map(|condition| {
+        format!(
+            "SELECT table_schema, table_name, coalesce(table_schema = database(), 0),
+               CASE WHEN table_type = 'VIEW' THEN '{NOT_A_TABLE}' WHEN engine <> 'InnoDB' THEN '{NOT_INNODB}' END, 0
+             FROM information_schema.tables WHERE {condition} ORDER BY 1, 2"
+        )
+    })
 }
 
 pub(super) async fn columns_and_indexes(
@@ -52,6 +57,7 @@ fn column(row: &Row) -> Column {
     let is_expression = row.flag(7);
     Column {
         name: row.text(0),
+        labels: type_name.strip_prefix("enum(").and_then(|rest| rest.strip_suffix(')')).map(Into::into),
         type_name,
         kind,
         nullable: row.flag(3),

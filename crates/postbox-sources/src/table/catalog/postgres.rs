@@ -1,6 +1,6 @@
 //! The catalog queries for PostgreSQL.
 
-use super::{ACTION, Column, Index, Sequence, constant, indexes};
+use super::{ACTION, Column, Index, NOT_A_TABLE, Sequence, constant, indexes};
 use crate::table::sql::{ColumnKind, Connection, Dialect, Row};
 use postbox_engine::SourceError;
 
@@ -8,15 +8,18 @@ const SQL: Dialect = Dialect::Postgres;
 /// The columns of `sequence`, from `pg_sequence s`.
 const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement";
 
-pub(super) fn tables_sql(table: &str) -> String {
-    format!(
-        "SELECT n.nspname, c.relname, pg_table_is_visible(c.oid)::int,
-           CASE WHEN c.relkind NOT IN ('r', 'p') THEN 'is not a table; hint: name the table behind it, and map its columns with SQL expressions' END
-         FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-         WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND (lower(c.relname) = lower({}) OR c.relname ILIKE '%outbox%' AND NOT c.relispartition)
-         ORDER BY 1, 2",
-        SQL.literal(table)
-    )
+/// The queries for tables with exactly this name, and with a similar name.
+pub(super) fn tables_sql(table: &str) -> [String; 2] {
+    let name = SQL.literal(table);
+    let similar = format!("(lower(c.relname) = lower({name}) OR c.relname ILIKE '%outbox%' AND NOT c.relispartition)");
+    [format!("c.relname = {name}"), similar].map(|condition| {
+        format!(
+            "SELECT n.nspname, c.relname, pg_table_is_visible(c.oid)::int,
+               CASE WHEN c.relkind NOT IN ('r', 'p') THEN '{NOT_A_TABLE}' END, (c.relkind = 'p')::int
+             FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+             WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {condition} ORDER BY 1, 2"
+        )
+    })
 }
 
 pub(super) async fn columns_and_indexes(
@@ -27,7 +30,8 @@ pub(super) async fn columns_and_indexes(
     let table = format!("{}::regclass", SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table))));
     let columns = format!(
         "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
-           pg_get_expr(d.adbin, d.adrelid), greatest(a.atttypmod, own.typtypmod), {SEQUENCE}
+           pg_get_expr(d.adbin, d.adrelid), greatest(a.atttypmod, own.typtypmod), {SEQUENCE},
+           (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
          FROM pg_attribute a JOIN pg_type own ON own.oid = a.atttypid
          JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
          LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
@@ -67,6 +71,7 @@ fn column(row: &Row) -> Column {
         default: row.optional_text(5).and_then(|default| constant(&default)),
         // The modifier of varchar(n) is n plus a header of four bytes.
         chars_max: usize::try_from(row.int(6) - 4).ok().filter(|_| kind == ColumnKind::Text),
+        labels: row.optional_string(10),
         sequence: sequence(row, 7).filter(|_| kind == ColumnKind::Integer),
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn choose<'a>(columns: &'a Columns<'_>) -> Result<(Field, &'a Index),
         }
     };
     let Some(column) = column else {
-        let problem = format!("none of its columns ({}) is known to identify a row", columns.all());
+        let problem = format!("no {name} column was recognized among {}", columns.all());
         return Err(columns.refuse(&problem, &format!("set {name} to a column with a unique index")));
     };
     // A partitioned table has no unique index on its id alone, but generated ids are unique anyway.

@@ -2,6 +2,7 @@
 
 use super::columns::{Columns, Field, expression};
 use super::names;
+use crate::table::catalog::Column;
 use crate::table::sql::{ColumnKind, Dialect, join};
 use postbox_engine::SourceError;
 
@@ -53,7 +54,7 @@ pub(super) fn find(columns: &Columns<'_>) -> Result<Marker, SourceError> {
         }
         // Deleting is never a default, because the table may be somebody's history.
         _ => Err(columns.refuse(
-            &format!("none of its columns ({}) is known to mark a row as published", columns.all()),
+            &format!("no column that marks published rows was recognized among {}", columns.all()),
             "set done to that column, or set done = \"delete\" to delete published rows",
         )),
     }
@@ -105,12 +106,37 @@ fn derive(columns: &Columns<'_>, field: Field, has_pending: bool) -> Result<Mark
             };
             if !has_pending && (values.is_empty() || values.contains(done)) {
                 let problem = format!("the values of a pending row in the column {} are unknown", column.name);
-                return Err(columns.refuse(&problem, "list them without done_value, as in pending_values = [\"new\"]"));
+                return Err(columns.refuse(
+                    &problem,
+                    "list them, as in pending_values = [\"new\"]; they must differ from done_value",
+                ));
             }
+            require_storable(columns, column, "done_value", done)?;
+            options
+                .pending_values
+                .iter()
+                .try_for_each(|value| require_storable(columns, column, "pending_values", value))?;
             let pending = format!("{name} IN ({})", join(values.iter().map(|value| dialect.literal(value)), ", "));
             (pending, format!("{name} = {}", dialect.literal(done)), dialect.literal(done))
         }
     };
     let assignments = Some(format!("{name} = {value}"));
     Ok(Marker { pending, published: Some(published), assignments, field: Some(field) })
+}
+
+/// Refuses a status that the column cannot hold. MySQL would reject it only when the first row is marked.
+fn require_storable(columns: &Columns<'_>, column: &Column, key: &str, value: &str) -> Result<(), SourceError> {
+    let dialect = columns.table.dialect();
+    let fold = |text: &str| if dialect == Dialect::MySql { text.to_lowercase() } else { text.to_owned() };
+    let hint = match (&column.labels, column.chars_max) {
+        (Some(labels), _)
+            if !fold(&format!(",{labels},")).contains(&fold(&format!(",{},", dialect.literal(value)))) =>
+        {
+            format!("use one of {labels}")
+        }
+        (None, Some(max)) if value.chars().count() > max => format!("use at most {max} characters"),
+        (None, _) if column.kind == ColumnKind::Integer && value.parse::<i64>().is_err() => "use an integer".into(),
+        _ => return Ok(()),
+    };
+    Err(columns.refuse(&format!("{key}: the column {} cannot hold {value:?}", column.name), &hint))
 }

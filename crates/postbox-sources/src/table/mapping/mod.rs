@@ -7,6 +7,7 @@ mod marker;
 mod names;
 mod order;
 mod statements;
+pub(super) mod time_zone;
 
 pub(super) use columns::Field;
 pub(super) use marker::Marker;
@@ -106,7 +107,12 @@ impl Mapping {
         };
         mapping.check_expressions(connection).await?;
         mapping.expired_condition(0)?;
-        Ok(mapping)
+        match time_zone::ambiguity(connection, &mapping).await? {
+            Some(time_zone::Ambiguity { problem, hint, needs_answer: true }) => {
+                Err(refused(format!("table {}: {problem}; hint: {hint}", mapping.description.label())))
+            }
+            _ => Ok(mapping),
+        }
     }
 
     /// Runs each configured expression on no rows, so that an error can name its key.
@@ -213,9 +219,18 @@ impl Fields {
                 || columns.description.unique_index(column).is_some()
         };
         let payload = any("payload", &options.payload, names::PAYLOAD)?;
-        if payload.is_none() {
-            let problem = format!("none of its columns ({}) is known to hold the payload", columns.all());
-            return Err(columns.refuse(&problem, "set payload to a column or a SQL expression"));
+        match &payload {
+            None => {
+                let problem = format!("no payload column was recognized among {}", columns.all());
+                return Err(columns.refuse(&problem, "set payload to a column or a SQL expression"));
+            }
+            // Hibernate maps @Lob to this type. Its value is only a reference.
+            Some(Field { column: Some(column), sql, .. }) if matches!(&*column.type_name, "oid" | "lo") => {
+                let problem = format!("the payload column {} refers to a large object", column.name);
+                let fix = format!("convert_from(lo_get({sql}), 'UTF8')");
+                return Err(columns.refuse(&problem, &format!("set payload = {fix:?}")));
+            }
+            Some(_) => {}
         }
         let event_id = columns.find("event_id", options.event_id.as_deref(), names::EVENT_ID, |column| {
             is_other(column) && is_id(column)

@@ -1,0 +1,47 @@
+//! Finds timestamps whose zone is unknown. `DEFAULT now()` writes the server's local time into a column without a zone,
+//! but most ORMs write UTC. The two differ unless the server's zone is UTC.
+
+use super::{Field, Mapping};
+use crate::table::sql::{Connection, Dialect, join};
+use postbox_engine::SourceError;
+
+/// One date in each half of the year, because of daylight saving time, with its Unix time in UTC.
+const PROBES: [(&str, i64); 2] = [("2026-01-01", 1_767_225_600), ("2026-07-01", 1_782_864_000)];
+
+pub(in crate::table) struct Ambiguity {
+    pub(in crate::table) problem: String,
+    pub(in crate::table) hint: String,
+    /// The server's zone would send events at the wrong time, or contradicts the name of a column.
+    pub(super) needs_answer: bool,
+}
+
+/// `None` if `time_zone` is configured, every timestamp has a zone, or the server's zone is UTC.
+pub(in crate::table) async fn ambiguity(
+    connection: &Connection,
+    mapping: &Mapping,
+) -> Result<Option<Ambiguity>, SourceError> {
+    let lacks_zone = |field: &&Field| {
+        let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
+        type_name.ends_with("without time zone") || type_name.starts_with("datetime")
+    };
+    let due = mapping.fields.available_at.as_ref().filter(lacks_zone);
+    let times = [mapping.fields.created_at.as_ref(), due, mapping.marker().and_then(|marker| marker.timestamp())];
+    let names: Vec<&str> = times.into_iter().flatten().filter(lacks_zone).map(|field| &*field.label).collect();
+    if names.is_empty() || mapping.table.options.time_zone.is_some() {
+        return Ok(None);
+    }
+    let zone = if mapping.dialect == Dialect::Postgres { "current_setting('TimeZone')" } else { "@@time_zone" };
+    let is_utc = PROBES.map(|(date, seconds)| {
+        format!("{} = {seconds}000000", mapping.dialect.micros(&format!("timestamp '{date} 00:00:00'")))
+    });
+    let sql = format!("SELECT {zone}, {}", mapping.dialect.flag(&is_utc.join(" AND ")));
+    let row = connection.query_one("read the time zone", sql).await?;
+    let (zone, section) = (row.text(0), mapping.table.section());
+    Ok((!row.flag(1)).then(|| Ambiguity {
+        problem: format!("the times in {} have no zone, and the server's zone ({zone}) is not UTC", join(&names, ", ")),
+        hint: format!(
+            "in {section}, set time_zone = \"UTC\" if the application writes UTC, as most ORMs do, or else {zone:?}"
+        ),
+        needs_answer: due.is_some() || names.iter().any(|name| name.to_lowercase().ends_with("utc")),
+    }))
+}
