@@ -101,6 +101,21 @@ pub(crate) fn check() -> Result<()> {
                 );
             }
         }
+        check_migrate_without_mysql(&binary, folder.path())?;
+    }
+    Ok(())
+}
+
+/// Without MySQL support, `postbox migrate` must say how to get the tables installed.
+fn check_migrate_without_mysql(binary: &Path, folder: &Path) -> Result<()> {
+    std::fs::write(folder.join("postbox.toml"), "[source]\nurl = \"mysql://127.0.0.1/shop\"\n")?;
+    for (part, hint) in [("inbox", "postbox migrate inbox --print | mysql"), ("outbox", "--features mysql")] {
+        let (ended, printed) = run_command(binary, folder, &["migrate", part])?;
+        ensure!(
+            ended == Some(2) && printed.contains(hint),
+            "`postbox migrate {part}` must exit with code 2 and print {hint:?}; it exited with {ended:?} and \
+             printed:\n{printed}"
+        );
     }
     Ok(())
 }

@@ -54,7 +54,7 @@ fn migrations(parts: &[Part]) -> String {
 fn documented_tables(database: &str) -> Set {
     let rows = cells(section(TABLES, "All tables and views"), &[0, 2]);
     let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
-    names.filter(|name| !name.starts_with("migration")).map(String::from).collect()
+    names.filter(|name| !["migration", "migration_progress"].contains(name)).map(String::from).collect()
 }
 
 #[track_caller]
