@@ -94,7 +94,7 @@ impl SourceWorld {
                 };
                 let script = "DROP DATABASE IF EXISTS postbox; DROP DATABASE IF EXISTS app; CREATE DATABASE app";
                 server.run("root", script)?;
-                Ok(format!("mysql://root@127.0.0.1:{}/app", server.port()))
+                Ok(server.url("app"))
             }
         }
     }

@@ -260,6 +260,9 @@ pub(crate) fn due(n: u64, rate: Option<f64>) -> i64 {
 /// The states in which a stream has finished with an event and does not hold it.
 pub(crate) const FINISHED_STATES: [&str; 2] = ["published", "skipped"];
 
+/// SQL condition: the held row `h` is not a discarded replay. Such a replay cannot be retried, only requested again.
+pub(crate) const NOT_DISCARDED_REPLAY: &str = "(h.state <> 'discarded' OR h.replay = 0)";
+
 /// Returns the named stream, or `all` without a name.
 ///
 /// # Errors

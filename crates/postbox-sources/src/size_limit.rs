@@ -7,6 +7,11 @@ pub(crate) const UNLIMITED: i64 = 1 << 40;
 /// An oversized event keeps names up to this length, so that it still blocks its aggregate and can be identified.
 const NAME_BYTES_MAX: usize = 1 << 16;
 
+/// A configured limit, as a number that is safe in SQL arithmetic.
+pub(crate) fn clamp(bytes: usize) -> i64 {
+    i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED)
+}
+
 /// SQL for a name column of a row whose size is `oversize`, which is null within the limit.
 pub(crate) fn name_sql(column: &str) -> String {
     format!(

@@ -70,8 +70,8 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
 /// The `plain` headers plus the event id in `id`, where Debezium's outbox event router puts it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = plain_with_capacity(event, texts, replay, 48)?;
-    let own = headers.iter().map(|(name, _)| name).find(|name| name.eq_ignore_ascii_case("id")).map(str::to_owned);
-    if let Some(own) = own {
+    let own = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id"));
+    if let Some((own, _)) = own {
         if event.origin().is_some() {
             return Ok(headers);
         }

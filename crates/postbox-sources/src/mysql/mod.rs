@@ -20,8 +20,8 @@ mod target;
 mod tests;
 
 pub(crate) use scheme::is_url;
-#[cfg(feature = "postgres")]
-pub(crate) use script::checksum;
 pub use script::script;
+#[cfg(feature = "postgres")]
+pub(crate) use script::{checksum, quote};
 #[cfg(feature = "mysql")]
 pub(crate) use {error::failed, migrate::migrate, publish::publish, target::Target};

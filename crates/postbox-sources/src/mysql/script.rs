@@ -19,7 +19,7 @@ pub fn script(database: &str, part: &Part, installed: i32) -> String {
     part.steps.iter().map(step).collect()
 }
 
-pub(super) fn quote(name: &str) -> String {
+pub(crate) fn quote(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 

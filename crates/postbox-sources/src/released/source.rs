@@ -2,7 +2,7 @@
 
 use crate::config::SourceConfig;
 use crate::location::Database;
-use crate::size_limit::UNLIMITED;
+use crate::size_limit::{self, UNLIMITED};
 use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,7 +182,7 @@ pub struct SizeLimited {
 impl AnyGroup {
     /// Sets a size limit. An event becomes dead if its payload, headers and names together exceed `bytes`.
     pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
-        SizeLimited { group: self, bytes_max: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
+        SizeLimited { group: self, bytes_max: size_limit::clamp(bytes) }
     }
 }
 

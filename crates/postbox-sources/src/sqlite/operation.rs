@@ -6,15 +6,12 @@
 use super::connection::{Database, clock};
 use super::error::{Failure, refused};
 use super::events::{Parameters, conditions, state_in, streams, text};
-use crate::acts::{Act, Counts, Done, FINISHED_STATES, PIECE, Verb, due};
+use crate::acts::{Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, PIECE, Verb, due};
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, replay_key_of};
 use rusqlite::TransactionBehavior::Immediate;
 use rusqlite::{Connection, params, params_from_iter};
 use std::time::Duration;
-
-/// SQL condition: held row `h` is not a discarded replay. Such a replay cannot be retried, only requested again.
-const NOT_DISCARDED_REPLAY: &str = "(h.state <> 'discarded' OR h.replay = 0)";
 
 /// Counts the selected events by state.
 pub(super) fn count(database: &Database, act: &Act) -> Result<Counts, SourceError> {

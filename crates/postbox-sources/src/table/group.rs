@@ -6,8 +6,7 @@ use super::maintenance::Maintenance;
 use super::sql::{Connection, Purpose};
 use super::state::schema;
 use crate::error::refused;
-use crate::size_limit::UNLIMITED;
-use crate::{SourceConfig, Told};
+use crate::{SourceConfig, Told, size_limit};
 use postbox_engine::{ClaimLimit, Closed, Group, Hands, LogSource, SourceError, View};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +33,7 @@ impl TableGroup {
         let settings = Settings {
             table: Arc::new(table.clone()),
             config: Arc::new(config.clone()),
-            event_bytes_max: i64::try_from(event_bytes_max).unwrap_or(UNLIMITED).min(UNLIMITED),
+            event_bytes_max: size_limit::clamp(event_bytes_max),
         };
         Ok(TableGroup { settings, in_flight, watch: Mutex::default() })
     }

@@ -8,7 +8,7 @@ use super::state::held::with_ids;
 use super::state::lease;
 use super::state::operation::{BATCH, Operation};
 use crate::SourceConfig;
-use crate::acts::{Act, Done};
+use crate::acts::{Act, Done, Moment};
 use crate::error::refused;
 use crate::orphans;
 use postbox_engine::{HeldId, SourceError, SourceMeter};
@@ -118,7 +118,7 @@ impl Maintenance {
     async fn delete_expired(&mut self) -> Result<bool, SourceError> {
         let connection = self.take_connection().await?;
         let now = connection.now().await?;
-        let before = |age: Duration| now.saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
+        let before = |age| Moment::Ago(age).micros(now);
         let mut more = false;
         if let Some(age) = self.config.dead_retention {
             let act = Act::discard_expired_dead(&self.config.stream, &self.config.relay, age);

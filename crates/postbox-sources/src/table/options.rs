@@ -76,4 +76,9 @@ impl TableOptions {
     pub fn new(name: impl Into<String>) -> TableOptions {
         TableOptions { name: name.into(), ..TableOptions::default() }
     }
+
+    /// Whether `done` is the keyword `delete` instead of a column.
+    pub(super) fn deletes_when_done(&self) -> bool {
+        self.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"))
+    }
 }

@@ -11,6 +11,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+/// The header that carries an id that is not a UUID, unless `id_header` is set.
+pub(super) const DEFAULT_ID_HEADER: &str = "outbox_id";
 /// The most rows that one query fetches.
 const ROWS_MAX: usize = 2_000;
 /// A query fetches at most this many times the rows of the one before, because their size is unknown until they arrive.
@@ -231,7 +233,7 @@ impl Fetched {
         let headers = std::str::from_utf8(&headers).unwrap_or_else(|_| cells.fail("headers", "is not valid UTF-8"));
         let header = mapping.table.options.id_header.as_deref();
         let is_canonical = id == *event_id.hyphenated().encode_lower(&mut [0; 36]);
-        let headers = with_id(headers, header.or((!is_canonical).then_some("outbox_id")), &id);
+        let headers = with_id(headers, header.or((!is_canonical).then_some(DEFAULT_ID_HEADER)), &id);
         let time = self.row.micros(CREATED_AT).or(first_read_at).or(self.row.optional_int(NOW));
         page.push(&EventParts {
             id: held.0,

@@ -66,7 +66,6 @@ impl Shop {
             return execute(&self.database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
         }
         let words = [
-            ("gen_random_uuid()", "(uuid())"),
             (" uuid ", " char(36) "),
             ("bigserial", "serial"),
             ("jsonb", "json"),

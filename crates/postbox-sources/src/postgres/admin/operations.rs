@@ -5,12 +5,9 @@ use super::archive_replay::ArchiveReplay;
 use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
 use super::pool::Pool;
 use super::session::{AdminSession, Parameters, state_index_condition};
-use crate::acts::{Act, Counts, Done, FINISHED_STATES, PIECE, Verb};
+use crate::acts::{Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, PIECE, Verb};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use postbox_engine::SourceError;
-
-/// SQL condition: the held row `h` is not a discarded replay. Such a replay cannot be retried, only requested again.
-const NOT_DISCARDED_REPLAY: &str = "(h.state <> 'discarded' OR h.replay = 0)";
 
 /// Counts the selected events by state, including states that the operation does not change.
 pub(crate) async fn count(pool: &Pool, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {

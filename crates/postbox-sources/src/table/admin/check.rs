@@ -7,7 +7,7 @@ use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::mapping::{Guarantee, Mapping, Marker, Progress};
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::{pending, positions};
-use crate::table::rows::{Detail, Fetcher};
+use crate::table::rows::{DEFAULT_ID_HEADER, Detail, Fetcher};
 use crate::table::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::table::state::{lease, record, schema};
 use postbox_engine::SourceError;
@@ -109,7 +109,7 @@ fn describe(mapping: &Mapping) -> Vec<Finding> {
     let key = if mapping.marker().is_some() { "key" } else { "position" };
     let mut lines = vec![format!("table {}: {key} = {}", mapping.description.label(), mapping.key.label)];
     let id = mapping.id_field();
-    let header = options.id_header.as_deref().unwrap_or("outbox_id");
+    let header = options.id_header.as_deref().unwrap_or(DEFAULT_ID_HEADER);
     lines.push(match id.kind {
         ColumnKind::Uuid | ColumnKind::BinaryUuid if options.id_header.is_none() => {
             format!("mapping: event_id = {}", id.label)

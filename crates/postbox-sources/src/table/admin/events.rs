@@ -17,7 +17,7 @@ use uuid::Uuid;
 const ACTION: &str = "list events";
 /// How many failed events, and how many other events, are sampled.
 const SAMPLES_MAX: usize = 1_000;
-/// A preview shows only the start of a payload.
+/// A preview does not fetch the content of a larger event.
 const PREVIEW_BYTES_MAX: i64 = 16 << 20;
 
 /// A row of the source table, and its state in one stream.

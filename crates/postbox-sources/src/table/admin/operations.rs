@@ -1,7 +1,7 @@
 //! Counts, retries, discards and replays the events of a table, and reads the log of those operations.
 
 use super::{Session, rfc3339};
-use crate::acts::{self, Act, Counts, Done, FINISHED_STATES, Record, Verb};
+use crate::acts::{self, Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, Record, Verb};
 use crate::admin::Progress;
 use crate::error::refused;
 use crate::table::mapping::Guarantee;
@@ -14,8 +14,6 @@ use std::collections::HashMap;
 
 /// A replay lists all of its keys first, so that its order does not depend on a unique sort key.
 const REPLAY_MAX: usize = 1_000_000;
-/// SQL condition: held row `h` is not a discarded replay. Such a replay cannot be retried, only requested again.
-const NOT_DISCARDED_REPLAY: &str = "(h.state <> 'discarded' OR h.replay = 0)";
 
 impl Session {
     pub(super) async fn count(&self, act: &Act) -> Result<Counts, SourceError> {
@@ -143,8 +141,7 @@ impl Session {
         for keys in keys.chunks(BATCH) {
             let events = self.events(keys, Detail::Names).await?;
             let id = operation.begin().await?;
-            let (request, first) =
-                (if operation.done.record == 0 { id } else { operation.done.record }, operation.done.events);
+            let (request, first) = (operation.request(id), operation.done.events);
             let (mut page, mut due_times) = (PageBuilder::default(), HashMap::new());
             for (n, event) in (first..).zip(&events) {
                 let number = n.cast_signed() + 1;

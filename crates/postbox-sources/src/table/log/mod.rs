@@ -110,33 +110,33 @@ impl TableLog {
             }
         };
         let candidate = self.candidate(&connection, &mapping);
-        let wait = match self.find_or_register(&candidate).await? {
-            Some(stored) => match candidate.must_wait(&stored) {
-                // A standby can get here before it has noticed that the stream halted.
-                None if !(config.halts && has_dead_event(&connection, table, &config.stream).await?) => {
-                    if !is_fresh {
-                        mapping = schema::open(&connection, table).await?;
-                    }
-                    self.verify(&connection, &mapping, &stored).await?;
-                    let reading = table.connect(Purpose::Relay).await?;
-                    self.may_hold_lease.store(true, Relaxed);
-                    if let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? {
-                        let term = Term::start(self, (connection, reading), mapping, lease, &stored).await?;
-                        *lock(&self.term) = Some(Arc::new(term));
-                        return Ok(Ok(config.lease));
-                    }
-                    RETRY_PAUSE
-                }
-                None => RETRY_PAUSE,
-                Some(remaining) => {
-                    self.may_hold_lease.store(false, Relaxed);
-                    remaining
-                }
-            },
-            None => RETRY_PAUSE,
+        let stand_by = |kept, wait| {
+            *lock(&self.standby) = Some(kept);
+            Ok(Err(wait))
         };
-        *lock(&self.standby) = Some((connection, mapping));
-        Ok(Err(wait))
+        let Some(stored) = self.find_or_register(&candidate).await? else {
+            return stand_by((connection, mapping), RETRY_PAUSE);
+        };
+        if let Some(remaining) = candidate.must_wait(&stored) {
+            self.may_hold_lease.store(false, Relaxed);
+            return stand_by((connection, mapping), remaining);
+        }
+        // A standby can get here before it has noticed that the stream halted.
+        if config.halts && has_dead_event(&connection, table, &config.stream).await? {
+            return stand_by((connection, mapping), RETRY_PAUSE);
+        }
+        if !is_fresh {
+            mapping = schema::open(&connection, table).await?;
+        }
+        self.verify(&connection, &mapping, &stored).await?;
+        let reading = table.connect(Purpose::Relay).await?;
+        self.may_hold_lease.store(true, Relaxed);
+        let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? else {
+            return stand_by((connection, mapping), RETRY_PAUSE);
+        };
+        let term = Term::start(self, (connection, reading), mapping, lease, &stored).await?;
+        *lock(&self.term) = Some(Arc::new(term));
+        Ok(Ok(config.lease))
     }
 
     /// The current error, as SQL.

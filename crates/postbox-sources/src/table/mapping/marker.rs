@@ -3,7 +3,7 @@
 use super::columns::{Columns, Field, expression};
 use super::names;
 use crate::table::catalog::Column;
-use crate::table::sql::{ColumnKind, Dialect, join};
+use crate::table::sql::{ColumnKind, Dialect};
 use postbox_engine::SourceError;
 
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub(super) fn find(columns: &Columns<'_>) -> Result<Marker, SourceError> {
     let pending = options.pending.as_deref().map(expression);
     let assignments = options.done_set.as_ref().map(|text| format!("{text}\n"));
     let field = match options.done.as_deref().map(str::trim) {
-        Some(done) if done.eq_ignore_ascii_case("delete") => {
+        _ if options.deletes_when_done() => {
             if assignments.is_some() || options.done_value.is_some() || !options.pending_values.is_empty() {
                 let problem = "done = \"delete\" excludes done_set, done_value and pending_values";
                 return Err(columns.refuse(problem, "remove them; the key `pending` can narrow the rows to publish"));
@@ -116,7 +116,7 @@ fn derive(columns: &Columns<'_>, field: Field, has_pending: bool) -> Result<Mark
                 .pending_values
                 .iter()
                 .try_for_each(|value| require_storable(columns, column, "pending_values", value))?;
-            let pending = format!("{name} IN ({})", join(values.iter().map(|value| dialect.literal(value)), ", "));
+            let pending = format!("{name} IN {}", dialect.literals(values));
             (pending, format!("{name} = {}", dialect.literal(done)), dialect.literal(done))
         }
     };

@@ -1,6 +1,7 @@
 //! The SQL that addresses rows of the mapped table by key, and the only statements that ever write to that table.
 
 use super::{Field, Mapping};
+use crate::acts::Moment;
 use crate::error::refused;
 use crate::table::sql::{Dialect, join};
 use postbox_engine::SourceError;
@@ -110,7 +111,7 @@ impl Mapping {
                 self.table.section()
             )));
         };
-        let before = self.dialect.timestamp(now.saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
+        let before = self.dialect.timestamp(Moment::Ago(age).micros(now));
         Ok(Some(format!("{published} AND ({}) IS NOT TRUE AND {} < {before}", marker.pending, time.sql)))
     }
 }

@@ -43,7 +43,7 @@ impl Dialect {
     pub(in crate::table) fn identifier(self, name: &str) -> String {
         match self {
             Dialect::Postgres => postbox::schema::quote(name),
-            Dialect::MySql => format!("`{}`", name.replace('`', "``")),
+            Dialect::MySql => crate::mysql::quote(name),
         }
     }
 

@@ -82,8 +82,9 @@ pub(in crate::table) async fn read(
 
 /// The streams that read this table with this marker.
 pub(in crate::table) async fn streams(connection: &Connection, mapping: &Mapping) -> Result<Vec<Stored>, SourceError> {
+    let (table, marker) = (source_table(mapping), marker(mapping));
     let mut all = read(connection, mapping, "true").await?;
-    all.retain(|stored| stored.source_table == source_table(mapping) && stored.marker == marker(mapping));
+    all.retain(|stored| stored.source_table == table && stored.marker == marker);
     Ok(all)
 }
 
@@ -93,8 +94,8 @@ pub(in crate::table) async fn other_streams(
     mapping: &Mapping,
     stream: &str,
 ) -> Result<Vec<Stored>, SourceError> {
-    let (mut all, table) = (read(connection, mapping, "true").await?, format!("{} (", mapping.description.label()));
-    all.retain(|stored| stored.stream != stream && stored.source_table.starts_with(&table));
+    let mut all = read(connection, mapping, "true").await?;
+    all.retain(|stored| stored.shares_table(mapping, stream));
     Ok(all)
 }
 
@@ -105,8 +106,8 @@ pub(in crate::table) async fn find(
     mapping: &Mapping,
     stream: &str,
 ) -> Result<Option<Stored>, SourceError> {
-    let table = mapping.description.label();
-    for other in other_streams(connection, mapping, stream).await? {
+    let (all, table) = (read(connection, mapping, "true").await?, mapping.description.label());
+    for other in all.iter().filter(|stored| stored.shares_table(mapping, stream)) {
         let (problem, fix) = if other.marker.is_some() && other.marker == marker(mapping) {
             (
                 "a row that one of them publishes would never reach the other",
@@ -120,13 +121,13 @@ pub(in crate::table) async fn find(
         } else {
             continue;
         };
-        let other = other.stream;
+        let other = &other.stream;
         return Err(refused(format!(
             "streams {other} and {stream} both read {table}, and {problem}; hint: if the stream was renamed or removed, \
              run `postbox retire {other}`; otherwise {fix}"
         )));
     }
-    let stored = read(connection, mapping, &format!("stream = {}", mapping.dialect.literal(stream))).await?.pop();
+    let stored = all.into_iter().find(|stored| stored.stream == stream);
     stored.as_ref().map(|stored| stored.verify(mapping)).transpose()?;
     Ok(stored)
 }
@@ -191,6 +192,11 @@ fn is_left_open(mapping: &Mapping, key: &str) -> bool {
 }
 
 impl Stored {
+    /// Whether this is a stream other than `stream` that reads the mapped table.
+    fn shares_table(&self, mapping: &Mapping, stream: &str) -> bool {
+        self.stream != stream && self.source_table.starts_with(&format!("{} (", mapping.description.label()))
+    }
+
     /// The relay that holds the lease now.
     pub(in crate::table) fn live_owner(&self) -> Option<&str> {
         self.remaining.and(self.owner.as_deref())

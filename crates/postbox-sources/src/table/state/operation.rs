@@ -50,6 +50,11 @@ impl Operation<'_> {
         }
     }
 
+    /// The id of the operation's first log record, given the id of the current batch.
+    pub(in crate::table) fn request(&self, id: i64) -> i64 {
+        if self.done.record == 0 { id } else { self.done.record }
+    }
+
     /// Runs `statements`, which change `events` events, writes the log record and commits.
     pub(in crate::table) async fn commit(
         &mut self,
@@ -59,7 +64,7 @@ impl Operation<'_> {
     ) -> Result<(), SourceError> {
         let (mapping, act) = (self.mapping, self.act);
         let (table, stream) = (&mapping.table, mapping.dialect.literal(self.stream));
-        let request = if self.done.record == 0 { id } else { self.done.record };
+        let request = self.request(id);
         if events > 0 {
             statements.push(format!(
                 "INSERT INTO {} (stream, id, request, verb, selection, events, who, why, recorded_at)

@@ -143,7 +143,7 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
             .zip(["SELECT", WRITE, WRITE, "SELECT, INSERT"])
             .map(|(name, privileges)| format!("GRANT {privileges} ON {} TO {relay};", table.side_table(name))),
     );
-    let deletes = options.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"));
+    let deletes = options.deletes_when_done();
     let privileges = match table.kind {
         _ if table.is_own => WRITE, // heartbeats are events
         TableKind::EventStore => "SELECT",

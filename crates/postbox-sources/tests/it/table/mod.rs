@@ -4,6 +4,7 @@ mod event_store;
 mod outbox;
 mod suite;
 
+use crate::postgres::DEADLINE;
 use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Group, Settlement, Source, Verdict};
 use postbox_sources::admin::Admin;
 use postbox_sources::table::{Table, TableKind, TableOptions};
@@ -13,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const WINDOW: ClaimLimit = ClaimLimit { events_max: 8192, bytes_max: 8 << 20 };
-const DEADLINE: Duration = Duration::from_secs(180);
 
 /// An empty database. On MySQL, the side tables are in that same database.
 struct Db {
