@@ -6,12 +6,14 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-/// The read timeout. A slower server counts as not ready.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// A server that takes longer to answer a probe counts as not ready.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+/// This only ends a statement that hangs. Tests insert hundreds of megabytes, which takes minutes on a busy machine.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn connect(port: u16) -> Result<TcpStream> {
     let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -43,14 +45,17 @@ pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<S
         let head = match read_vec(&mut stream, 5) {
             Ok(head) => head,
             Err(_) if error.is_some() => break, // the server rejected the startup and closed the connection
-            Err(e) => return Err(e),
+            Err(e) => return Err(e.context(format!("PostgreSQL did not answer (in: {sql})"))),
         };
         let length = u32::from_be_bytes(head[1..5].try_into()?) as usize;
         let body = read_vec(&mut stream, length - 4)?;
         match head[0] {
             b'D' => rows.push(data_row(&body)?),
             b'E' => error = Some(error_text(&body)),
-            b'Z' => ready += 1,
+            b'Z' => {
+                ready += 1;
+                stream.set_read_timeout(Some(STATEMENT_TIMEOUT))?;
+            }
             _ => {}
         }
     }
