@@ -1,7 +1,8 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, config, events, init, migrate, publish, rebase, relay, repair, reshard, retire, schema, status, trace,
+    check, config, events, init, migrate, publish, rebase, recover, relay, repair, reshard, retire, schema, status,
+    trace,
 };
 use crate::config::Settings;
 use crate::failure::Failure;
@@ -64,6 +65,8 @@ enum Command {
     Reshard(reshard::Args),
     /// Resume an outbox after a restore, copy or cluster upgrade
     Rebase(rebase::Args),
+    /// Restart a stream that has lost its replication slot or its position in DynamoDB Streams
+    Recover(recover::Args),
     /// Recreate dropped tables, and undo changes to the outbox that would make relays skip events
     Repair(repair::Args),
     /// Delete the progress of a removed stream, so that retention no longer waits for it
@@ -105,6 +108,7 @@ impl Cli {
             Command::Trace(args) => block_on(trace::run(&service()?, &args)),
             Command::Reshard(args) => block_on(reshard::run(&service()?, &args)),
             Command::Rebase(args) => block_on(rebase::run(&service()?, &args)),
+            Command::Recover(args) => block_on(recover::run(&service()?, &args)),
             Command::Repair(args) => block_on(repair::run(&service()?, &args)),
             Command::Retire(args) => block_on(retire::run(&service()?, &args)),
         }

@@ -50,10 +50,7 @@ fn build(
         seed: uuid::Uuid::now_v7().as_u64_pair().1, // relays that fail together must not retry together
     };
     let (database, config) = (settings.database_of(stream), source_config(settings, name, stream));
-    let group = database.table().and_then(|table| match table {
-        Some(table) => databases.open_table(&table, &config, stream.event_bytes_limit()),
-        None => databases.open(&config, stream.event_bytes_limit()),
-    });
+    let group = database.open(databases, &config, stream.event_bytes_limit());
     let group = group.map_err(|error| database.misconfigured(error))?;
     let stream = Stream::new(group, Arc::new(sink as Box<dyn DynSink>), route, options).with_throttle(throttle);
     Ok((name.into(), Arc::new(stream)))

@@ -8,7 +8,7 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("postbox-auth", &[], &["postbox-testkit"]),
     ("postbox-consumer", &["postbox", "postbox-auth"], &["postbox-testkit"]),
     ("postbox-engine", &[], &[]),
-    ("postbox-sources", &["postbox", "postbox-engine"], &["postbox-testkit"]),
+    ("postbox-sources", &["postbox", "postbox-auth", "postbox-engine"], &["postbox-testkit"]),
     ("postbox-sinks", &["postbox-auth", "postbox-engine", "postbox-sources"], &["postbox-testkit"]),
     ("postbox-relay", &["postbox", "postbox-engine", "postbox-sinks", "postbox-sources"], &["postbox-testkit"]),
     ("postbox-testkit", &["postbox-engine"], &[]),

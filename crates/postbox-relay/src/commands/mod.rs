@@ -8,6 +8,7 @@ pub(crate) mod init;
 pub(crate) mod migrate;
 pub(crate) mod publish;
 pub(crate) mod rebase;
+pub(crate) mod recover;
 pub(crate) mod relay;
 pub(crate) mod repair;
 pub(crate) mod reshard;

@@ -7,7 +7,7 @@ use super::table::SourceType;
 use postbox_engine::SourceError;
 use postbox_sources::admin::Admin;
 use postbox_sources::table::{Table, TableKind, TableOptions};
-use postbox_sources::{Location, Password};
+use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
 use std::sync::Arc;
 
 /// `[source]`, which has no name, or one `[sources.NAME]`.
@@ -80,14 +80,14 @@ impl<'a> Database<'a> {
     /// The options of the existing table that the source reads. `None` for postbox's own outbox.
     pub(super) fn table_options(self) -> Option<TableOptions> {
         match self.section.kind {
-            SourceType::Log => None,
+            SourceType::Log | SourceType::Wal | SourceType::Dynamodb => None,
             SourceType::Table => self.section.table.as_ref().map(|section| section.options()),
             SourceType::EventStore => self.section.event_store.as_ref().map(|section| section.options()),
         }
     }
 
     /// The existing table that the source reads. `None` for postbox's own outbox.
-    pub(crate) fn table(self) -> Result<Option<Table>, SourceError> {
+    fn table(self) -> Result<Option<Table>, SourceError> {
         let kind = if self.section.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
         self.table_options().map(|options| Table::new(&self.location(), kind, options)).transpose()
     }
@@ -96,16 +96,31 @@ impl<'a> Database<'a> {
         self.section.kind == SourceType::Log
     }
 
-    /// Whether a table source reads the database. That includes postbox's own outbox on MySQL.
-    pub(crate) fn is_polled_table(self) -> bool {
-        !self.is_own_outbox() || self.location().is_mysql()
+    /// Whether this is postbox's own outbox on PostgreSQL or SQLite, whose retention waits for every stream.
+    pub(crate) fn is_log(self) -> bool {
+        self.is_own_outbox() && !self.location().is_mysql()
     }
 
     /// Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
-        match self.table()? {
-            Some(table) => Ok(postbox_sources::open_table_admin(&table)),
-            None => postbox_sources::open_admin(&self.location(), self.section.retention),
+        match (&self.section.dynamodb, self.table()?) {
+            (Some(dynamodb), _) => dynamodb.open_admin(),
+            (None, Some(table)) => Ok(postbox_sources::open_table_admin(&table)),
+            (None, None) => postbox_sources::open_admin(&self.location(), self.section.retention),
+        }
+    }
+
+    /// Creates a stream's source. Does not connect.
+    pub(crate) fn open(
+        self,
+        databases: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        match (&self.section.dynamodb, self.table()?) {
+            (Some(dynamodb), _) => dynamodb.open(databases, config, event_bytes_max),
+            (None, Some(table)) => databases.open_table(&table, config, event_bytes_max),
+            (None, None) => databases.open(config, event_bytes_max),
         }
     }
 

@@ -4,6 +4,7 @@
 //! programs that build a configuration in code, and converts into `Settings`. [`DEFAULT_TOML`] documents each key.
 
 mod database;
+mod dynamodb;
 mod error;
 mod load;
 mod overlay;

@@ -4,7 +4,14 @@
 //! "Required." or ends with "Default: ..". Then the value is an example.
 
 /// The commented default configuration, as `postbox config default` prints it.
-pub const DEFAULT_TOML: &str = constcat::concat!(include_str!("default.toml"), postbox_sinks::registry::DEFAULT_TOML);
+pub const DEFAULT_TOML: &str = constcat::concat!(
+    include_str!("source.toml"),
+    include_str!("wal.toml"),
+    include_str!("debezium.toml"),
+    include_str!("dynamodb.toml"),
+    include_str!("default.toml"),
+    postbox_sinks::registry::DEFAULT_TOML
+);
 
 /// A table header or a key in the default file.
 #[cfg_attr(not(test), allow(dead_code, reason = "tests check the descriptions, and render them for the manual"))]

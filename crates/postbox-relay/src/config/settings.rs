@@ -1,5 +1,6 @@
 //! The top level of the configuration, and the `[source]` table. New tables and source keys are added here.
 
+use super::dynamodb::DynamodbSection;
 use super::secret::{DatabaseUrl, Secret};
 use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
 use super::stream::StreamSettings;
@@ -69,6 +70,7 @@ pub(crate) struct SourceSettings {
     pub(crate) kind: SourceType,
     pub(crate) table: Option<TableSection>,
     pub(crate) event_store: Option<EventStoreSection>,
+    pub(crate) dynamodb: Option<DynamodbSection>,
 }
 
 impl Default for SourceSettings {
@@ -86,6 +88,7 @@ impl Default for SourceSettings {
             kind: SourceType::Log,
             table: None,
             event_store: None,
+            dynamodb: None,
         }
     }
 }

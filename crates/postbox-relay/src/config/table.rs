@@ -14,6 +14,8 @@ pub(crate) enum SourceType {
     Log,
     Table,
     EventStore,
+    Wal,
+    Dynamodb,
 }
 
 impl SourceType {
@@ -23,6 +25,8 @@ impl SourceType {
             SourceType::Log => "log",
             SourceType::Table => "table",
             SourceType::EventStore => "event_store",
+            SourceType::Wal => "wal",
+            SourceType::Dynamodb => "dynamodb",
         }
     }
 }

@@ -95,7 +95,7 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
     }
     for (name, section) in &settings.sources {
         check_name("the name of a source", name)?;
-        if section.url.is_none() {
+        if section.url.is_none() && section.kind != SourceType::Dynamodb {
             return Err(invalid(format!("sources.{name} has no url"), "set url or url_file"));
         }
     }
@@ -104,8 +104,11 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
 
 fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), ConfigError> {
     let (section, key, kind) = (database.section, database.key(), database.section.kind.name());
-    let tables =
-        [(SourceType::Table, section.table.is_some()), (SourceType::EventStore, section.event_store.is_some())];
+    let tables = [
+        (SourceType::Table, section.table.is_some()),
+        (SourceType::EventStore, section.event_store.is_some()),
+        (SourceType::Dynamodb, section.dynamodb.is_some()),
+    ];
     for (other, is_present) in tables {
         let name = other.name();
         if is_present && other != section.kind {
@@ -114,17 +117,19 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
         }
         if !is_present && other == section.kind {
             let problem = format!("{key}.type is \"{name}\", but there is no table [{key}.{name}]");
-            return Err(invalid(problem, "add it, with the key `name` set to the name of your table"));
+            return Err(invalid(problem, "add it; `postbox config default` lists its keys"));
         }
+    }
+    if !database.is_own_outbox() && settings.heartbeat.every.is_some() {
+        let problem = "heartbeat.every: a heartbeat is an event, and postbox never inserts into a table of yours";
+        return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
+    }
+    if let Some(dynamodb) = &section.dynamodb {
+        return dynamodb.validate(&key);
     }
     if let Some(options) = database.table_options() {
         if options.name.trim().is_empty() {
             return Err(invalid(format!("[{key}.{kind}] has no name"), "set name to the name of your table"));
-        }
-        if settings.heartbeat.every.is_some() {
-            let problem =
-                format!("heartbeat.every: a heartbeat is an event, and postbox never inserts into {}", options.name);
-            return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
         }
         let (interval, age) = (options.poll_interval.unwrap_or(MS), options.delete_after.unwrap_or(DAY));
         check_range(&format!("{key}.{kind}.poll_interval"), interval, MS..=SECOND * 60, show_duration)?;
@@ -152,7 +157,11 @@ fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
                 .table_options()
                 .map(|options| (options.name, options.done, options.pending, options.pending_values))
         };
-        let is_same = |other: &&Database<'_>| other.location().is_same(&one.location()) && reads(other) == reads(one);
+        let is_same = |other: &&Database<'_>| match (&one.section.dynamodb, &other.section.dynamodb) {
+            (None, None) => other.location().is_same(&one.location()) && reads(other) == reads(one),
+            (Some(one), Some(other)) => one.identity() == other.identity(),
+            _ => false,
+        };
         if let Some(other) = all[..n].iter().find(is_same) {
             let hint = "let the streams read one source, or give the second outbox a different schema";
             return Err(invalid(format!("{} and {} are the same outbox", other.key(), one.key()), hint));

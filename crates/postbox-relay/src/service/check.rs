@@ -143,8 +143,7 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
         let problem = shard_count_mismatch(database, shards.next()?, status)?;
         return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
     }
-    let consequence =
-        if database.is_polled_table() { "its progress is still stored" } else { "retention keeps events for it" };
+    let consequence = if database.is_log() { "retention keeps events for it" } else { "its progress is still stored" };
     shards.all(|shard| shard.owner.is_none()).then(|| Finding {
         ok: false,
         what: format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"),

@@ -1,9 +1,9 @@
-//! Tasks that change a schema or a whole stream: migrate, repair, rebase, reshard and retire.
+//! Tasks that change a schema or a whole stream: migrate, repair, rebase, recover, reshard and retire.
 
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
-use postbox_sources::admin::{Migrated, Roles, StatusUpdates};
+use postbox_sources::admin::{Migrated, Resend, Roles, StatusUpdates};
 
 const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
 
@@ -43,6 +43,15 @@ impl Service {
     /// Returns the number of pending events, or `None` if no rebase was needed.
     pub(crate) async fn rebase(&self, database: Database<'_>) -> Result<Option<u64>, Error> {
         Ok(self.admin(database)?.rebase().await?)
+    }
+
+    /// Describes what `recover` would do. `None` if the stream needs no recovery.
+    pub(crate) async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, Error> {
+        Ok(self.admin(self.database_of_stream(stream).await?)?.plan_recovery(stream, resend).await?)
+    }
+
+    pub(crate) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), Error> {
+        Ok(self.admin(self.database_of_stream(stream).await?)?.recover(stream, resend).await?)
     }
 
     /// Returns the previous number of shards.

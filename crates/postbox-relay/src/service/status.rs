@@ -45,7 +45,7 @@ pub(super) fn shard_count_mismatch(
     all: &[StreamStatus],
 ) -> Option<String> {
     let stream = &shard.stream;
-    let configured = database.stream(stream)?.shards.filter(|_| !database.is_polled_table())?;
+    let configured = database.stream(stream)?.shards.filter(|_| database.is_log())?;
     let stored = all.iter().filter(|other| other.stream == *stream).count();
     (usize::from(configured) != stored && shard.owner.is_none()).then(|| {
         format!(

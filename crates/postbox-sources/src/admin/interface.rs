@@ -1,6 +1,6 @@
 //! The one interface through which commands and monitoring reach any source.
 
-use super::types::{Finding, Migrated, Preview, Roles, RoutingSample, StreamStatus, Trace};
+use super::types::{Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
 use async_trait::async_trait;
@@ -60,6 +60,11 @@ pub trait Admin: Send + Sync {
     /// [`Admin::status`] for a running relay, which polls it. May skip checks that the relay makes itself.
     async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
         self.status().await
+    }
+
+    /// One row for each stream that reads a replication slot.
+    async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
+        Ok(Vec::new())
     }
 
     /// The first problem that keeps every relay from working, if there is one.
@@ -153,6 +158,17 @@ pub trait Admin: Send + Sync {
     /// rebase was needed. Needs the privileges of the tables' owner.
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
         Err(unsupported("rebase", self.name()))
+    }
+
+    /// Describes what [`Admin::recover`] would do, and which events it cannot recover. `None` if the stream has not lost
+    /// its position. Changes nothing.
+    async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
+        Err(unsupported("recover", self.name()))
+    }
+
+    /// Restarts a stream whose position in a change log is lost. Refuses a stream that has not lost its position.
+    async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        Err(unsupported("recover", self.name()))
     }
 
     /// Changes a stream's number of shards, and returns the previous number. Relays and writers may keep running. Refuses an

@@ -7,4 +7,4 @@ mod types;
 
 pub(crate) use interface::find_part;
 pub use interface::{Admin, Progress, StatusUpdates};
-pub use types::{Finding, Migrated, Preview, Roles, RoutingSample, StreamStatus, Trace};
+pub use types::{Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace};

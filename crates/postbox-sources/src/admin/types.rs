@@ -150,3 +150,38 @@ pub struct Preview {
     /// True for the oldest pending row. If no row is pending, the event is the newest row.
     pub is_pending: bool,
 }
+
+/// Which of the rows that still exist are sent again, when a stream recovers from a lost position.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Resend {
+    /// Every row.
+    All,
+    /// The rows that were written at or after this time.
+    Since(crate::acts::Moment),
+    /// No row. The stream continues with new events.
+    Nothing,
+}
+
+/// The state of a stream's replication slot.
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+#[non_exhaustive]
+pub struct SlotStatus {
+    /// The stream's name.
+    #[serde(skip)]
+    pub stream: String,
+    /// The slot's name.
+    pub name: String,
+    /// Whether postbox created the slot. Only such a slot is dropped when its stream is retired.
+    pub created_by_postbox: bool,
+    /// Whether the stream has lost its position, and needs `postbox recover`.
+    pub lost: bool,
+    /// The WAL that the server keeps for the slot.
+    pub retained_bytes: u64,
+    /// The WAL beyond the position that the stream has confirmed.
+    pub unconfirmed_bytes: u64,
+    /// How much more WAL can be written before the server may invalidate the slot. `None` if there is no limit.
+    pub safe_bytes: Option<u64>,
+    /// The size of the events that were moved from the WAL into the spool, and are not sent yet.
+    pub spool_bytes: u64,
+}

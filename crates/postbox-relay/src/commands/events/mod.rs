@@ -2,7 +2,7 @@
 
 mod change;
 mod query;
-mod selection;
+pub(super) mod selection;
 
 use crate::failure::Failure;
 use crate::service::Service;

@@ -36,7 +36,7 @@ const STATES: [&str; 9] =
     ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
 
 /// Parses an age or a timestamp.
-fn moment(text: &str) -> Result<Moment, String> {
+pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
     let ago = duration(IntoDeserializer::<Error>::into_deserializer(text));
     let at = || text.parse::<jiff::Timestamp>().map(|time| Moment::At(time.as_microsecond()));
     let hint = "expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z";

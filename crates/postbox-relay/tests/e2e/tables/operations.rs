@@ -218,7 +218,7 @@ fn what_a_table_cannot_do_is_refused() {
         (format!("{printing}stream.main.begin = 'now'"), &["sends every pending row"]),
         (format!("{printing}stream.audit.sink = 'stdout'"), &["would never reach the other"]),
         (format!("{printing}source.archive = '.'"), &["cannot archive"]),
-        (format!("{printing}heartbeat.every = '1m'"), &["never inserts into outbox"]),
+        (format!("{printing}heartbeat.every = '1m'"), &["never inserts into"]),
         (format!("{printing}source.url = 'sqlite:shop.db'"), &["only on PostgreSQL, MySQL and MariaDB"]),
     ] {
         let url = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).admin_url();
