@@ -2,6 +2,7 @@
 //!
 //! The events of a page share its buffers, so reading costs a few allocations per page instead of eight per event.
 
+use crate::message::{put_part, take_part};
 use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -106,6 +107,8 @@ const HAS_SEQ: u8 = 4;
 /// The headers field holds the reason why the row is unreadable.
 const UNREADABLE: u8 = 8;
 const HAS_ORIGIN: u8 = 16;
+/// A length and the encoded [`crate::Verbatim`] follow the payload, so that other events pay nothing for it.
+const HAS_VERBATIM: u8 = 32;
 
 impl Event {
     /// Creates an event with its own buffer. Sources that read pages use [`PageBuilder`].
@@ -163,6 +166,9 @@ impl Event {
         if let Some(origin) = self.origin() {
             page.set_last_origin(origin);
         }
+        if let Some(encoded) = self.verbatim_bytes() {
+            page.set_last_verbatim(encoded);
+        }
         page.finish().pop().expect("a page of one event holds one event")
     }
     /// For a dead letter, the id of the dead event's held row. `None` for any other event.
@@ -210,6 +216,15 @@ impl Event {
     pub fn origin(&self) -> Option<&str> {
         (self.record().flags & HAS_ORIGIN != 0).then(|| self.text(6))
     }
+    /// The encoded [`crate::Verbatim`], if the source dictates the record. See [`PageBuilder::set_last_verbatim`].
+    #[inline]
+    pub fn verbatim_bytes(&self) -> Option<&[u8]> {
+        let record = self.record();
+        if record.flags & HAS_VERBATIM == 0 {
+            return None;
+        }
+        take_part(&mut &self.page.payloads[record.payload + record.payload_len as usize..]).flatten()
+    }
     /// `None` is a tombstone.
     pub fn payload(&self) -> Option<&[u8]> {
         let record = self.record();
@@ -233,7 +248,8 @@ impl Event {
     /// The event's size in memory, in bytes. Every `bytes_max` limit uses this measure.
     pub fn bytes(&self) -> usize {
         let record = self.record();
-        record.ends[TEXTS - 1] as usize + record.payload_len as usize + size_of::<Record>() + size_of::<Event>()
+        let contents = record.ends[TEXTS - 1] as usize + record.payload_len as usize;
+        contents + self.verbatim_bytes().map_or(0, <[u8]>::len) + size_of::<Record>() + size_of::<Event>()
     }
 }
 
@@ -322,6 +338,18 @@ impl PageBuilder {
             let end = self.0.texts.len() - event.texts;
             event.ends[TEXTS - 1] = u32::try_from(end).expect("an event is smaller than 4 GiB");
             event.flags |= HAS_ORIGIN;
+        }
+    }
+
+    /// Attaches an encoded [`crate::Verbatim`] to the last event.
+    ///
+    /// With the plain envelope, the message has exactly those headers. A sink with keys, partitions and timestamps uses
+    /// those of the description. Routing makes the event dead if the bytes are damaged.
+    pub fn set_last_verbatim(&mut self, encoded: &[u8]) {
+        if let Some(event) = self.0.events.last_mut() {
+            self.0.payloads.truncate(event.payload + event.payload_len as usize);
+            put_part(&mut self.0.payloads, Some(encoded));
+            event.flags |= HAS_VERBATIM;
         }
     }
 

@@ -35,6 +35,7 @@ mod source;
 mod stream;
 mod telemetry;
 mod throttle;
+mod verbatim;
 
 pub use backlog::Backlog;
 pub use dyn_sink::DynSink;
@@ -57,3 +58,4 @@ pub use source::{Claim, ClaimLimit, Claimed, Letter, Settlement, Source, SourceE
 pub use stream::{Group, Stream};
 pub use telemetry::{Counters, Snapshot, StreamCounters};
 pub use throttle::Throttle;
+pub use verbatim::{Verbatim, VerbatimEncoder};

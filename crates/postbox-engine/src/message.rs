@@ -1,6 +1,6 @@
 //! A routed event with its destination, headers and body, ready for a sink.
 
-use crate::Event;
+use crate::{Event, Verbatim};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -26,9 +26,30 @@ impl Message {
     pub fn body(&self) -> Option<&[u8]> {
         self.body.as_deref().or_else(|| self.event.payload())
     }
+    /// The record key, for a sink that has one: the key of the event's [`Verbatim`], or else the aggregate id. `None`
+    /// is a null key.
+    #[inline]
+    pub fn key(&self) -> Option<&[u8]> {
+        self.verbatim().map_or_else(|| Some(self.event.aggregate_id().as_bytes()), |record| record.key)
+    }
+    /// The partition that the event's [`Verbatim`] names. A dead letter has none, because it goes to another topic.
+    #[inline]
+    pub fn partition(&self) -> Option<i32> {
+        self.verbatim()?.partition.filter(|_| self.event.dead_id().is_none())
+    }
+    /// The timestamp of the event's [`Verbatim`], in milliseconds since 1970-01-01 UTC. A dead letter has none, because
+    /// the timestamp may be the reason why the event is dead.
+    #[inline]
+    pub fn timestamp_ms(&self) -> Option<i64> {
+        self.verbatim()?.timestamp_ms.filter(|_| self.event.dead_id().is_none())
+    }
+    #[inline]
+    fn verbatim(&self) -> Option<Verbatim<'_>> {
+        Some(Verbatim::decode(self.event.verbatim_bytes()?)?.0)
+    }
     /// The approximate size on the wire, in bytes.
     pub fn bytes(&self) -> usize {
-        self.body().map_or(0, <[u8]>::len) + self.headers.bytes() + self.event.aggregate_id().len() + 64
+        self.body().map_or(0, <[u8]>::len) + self.headers.bytes() + self.key().map_or(0, <[u8]>::len) + 64
     }
 }
 
@@ -49,6 +70,8 @@ pub(crate) fn uuid_text(id: [u8; 16]) -> [u8; 36] {
 }
 
 /// Header names and values in one buffer, in order; a name may repeat.
+///
+/// A value may be null, as in Kafka. Only [`Headers::raw_nullable`] returns such headers.
 ///
 /// ```
 /// let mut headers = postbox_engine::Headers::default();
@@ -108,11 +131,12 @@ impl Headers {
     /// # Panics
     /// Panics if the name or value is 4 GiB or larger.
     pub fn push(&mut self, name: &str, value: &[u8]) {
-        for part in [name.as_bytes(), value] {
-            let length = u32::try_from(part.len()).expect("a header is smaller than 4 GiB");
-            self.0.extend_from_slice(&length.to_le_bytes());
-            self.0.extend_from_slice(part);
-        }
+        self.push_nullable(name, Some(value));
+    }
+    #[inline]
+    pub(crate) fn push_nullable(&mut self, name: &str, value: Option<&[u8]>) {
+        put_part(&mut self.0, Some(name.as_bytes()));
+        put_part(&mut self.0, value);
     }
     /// Appends a header, and removes earlier headers with this name in any spelling, which would be the same over HTTP.
     pub(crate) fn replace(&mut self, name: &str, value: &[u8]) {
@@ -132,8 +156,12 @@ impl Headers {
     }
     /// Like [`Headers::iter`], but returns names as bytes, which skips UTF-8 validation.
     pub fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.raw_nullable().filter_map(|(name, value)| Some((name, value?)))
+    }
+    /// Like [`Headers::raw`], but includes the headers whose value is null.
+    pub fn raw_nullable(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let mut rest = &self.0[..];
-        std::iter::from_fn(move || Some((take(&mut rest)?, take(&mut rest).expect("a value follows each name"))))
+        std::iter::from_fn(move || Some((take_part(&mut rest)??, take_part(&mut rest)?)))
     }
     /// The first value with exactly this name (case-sensitive).
     pub fn get(&self, name: &str) -> Option<&[u8]> {
@@ -151,9 +179,25 @@ fn is_same_name(a: &str, b: &str) -> bool {
     a.len() == b.len() && a.bytes().map(plain).eq(b.bytes().map(plain))
 }
 
-fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+/// The length that marks a null part.
+const NULL_LENGTH: u32 = u32::MAX;
+
+/// Appends a length and the bytes. The stored form of [`Verbatim`] uses this encoding, so it must never change.
+#[inline]
+pub(crate) fn put_part(buffer: &mut Vec<u8>, part: Option<&[u8]>) {
+    let length = part.map_or(NULL_LENGTH, |part| u32::try_from(part.len()).expect("a header is smaller than 4 GiB"));
+    buffer.extend_from_slice(&length.to_le_bytes());
+    buffer.extend_from_slice(part.unwrap_or_default());
+}
+
+/// Reads what [`put_part`] wrote. Returns `None` if `rest` is too short, and `Some(None)` for a null part.
+#[inline]
+pub(crate) fn take_part<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     let (length, tail) = rest.split_first_chunk::<4>()?;
-    let (part, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
+    let (part, tail) = match u32::from_le_bytes(*length) {
+        NULL_LENGTH => (None, tail),
+        length => tail.split_at_checked(length as usize).map(|(part, tail)| (Some(part), tail))?,
+    };
     *rest = tail;
     Some(part)
 }

@@ -71,7 +71,8 @@ pub enum Envelope {
     #[default]
     #[serde(rename = "plain")]
     Plain,
-    /// Like `Plain`, plus the event id in the `id` header, as consumers of Debezium's outbox event router expect.
+    /// Like `Plain`, plus the event id in the `id` header, as consumers of Debezium's outbox event router expect. Key
+    /// and value match Debezium's only if Debezium uses `StringConverter`.
     #[serde(rename = "debezium")]
     Debezium,
     /// CloudEvents 1.0, binary mode: the unchanged payload with `ce_*` headers.
@@ -183,8 +184,9 @@ impl Route {
                 return Err(RouteError::NoRule { aggregate_type, event_type });
             }
         };
+        let verbatim = event.verbatim_bytes().map(|encoded| envelope::verbatim(encoded, replay)).transpose()?;
         let (headers, body) = match rule.map_or(Envelope::Plain, |rule| rule.envelope) {
-            Envelope::Plain => (envelope::plain(event, &texts, replay)?, None),
+            Envelope::Plain => (verbatim.map_or_else(|| envelope::plain(event, &texts, replay), Ok)?, None),
             Envelope::Debezium => (envelope::debezium(event, &texts, replay)?, None),
             Envelope::CloudEventsBinary => (envelope::binary(event, &texts, replay)?, None),
             Envelope::CloudEventsStructured => envelope::structured(event, &texts, replay)?,
@@ -203,13 +205,14 @@ impl Route {
             Some(message) => (Some(message.destination.clone()), message),
             None => {
                 let body = poison.then(Bytes::new);
-                let mut plain =
-                    Message { event: event.clone(), destination: topic.clone(), headers: Headers::default(), body };
-                let id = plain.id_text();
-                plain.headers.push("event_id", id.as_bytes());
-                (None, plain)
+                (None, Message { event: event.clone(), destination: topic.clone(), headers: Headers::default(), body })
             }
         };
+        // Neither an unroutable event nor a verbatim record has the id that `postbox events` shows.
+        if (from.is_none() || event.verbatim_bytes().is_some()) && message.headers.get("event_id").is_none() {
+            let id = message.id_text();
+            message.headers.push("event_id", id.as_bytes());
+        }
         if bare {
             message.body = Some(Bytes::new());
             message.headers = message.headers.only_reserved(); // the row may have a header that the sink rejects

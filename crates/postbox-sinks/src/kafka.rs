@@ -12,6 +12,7 @@ mod batch;
 mod config;
 mod connector;
 mod errors;
+mod placement;
 mod produce;
 mod session;
 mod settings;
@@ -48,7 +49,7 @@ const ENQUEUE_RETRY_DELAY: Duration = Duration::from_millis(2);
 const TOPIC_CHECKS_MAX: u32 = 5;
 const TOPIC_CHECK_DELAY: Duration = Duration::from_millis(200);
 
-/// Delivers events to Kafka with `acks=all`, using the aggregate id as the message key.
+/// Delivers events to Kafka with `acks=all`, using [`Message::key`] as the record key.
 pub struct KafkaSink {
     client: ClientConfig,
     warning: Option<String>,

@@ -10,6 +10,8 @@ mod archive;
 mod boxed;
 mod config;
 mod crashes;
+#[cfg(feature = "postgres")]
+pub mod debezium;
 mod error;
 mod ledger;
 mod location;

@@ -5,7 +5,7 @@
 
 use super::{RouteError, row_headers};
 use crate::message::uuid_text;
-use crate::{Event, Headers};
+use crate::{Event, Headers, Verbatim};
 use bytes::Bytes;
 use std::fmt::Write as _;
 
@@ -64,6 +64,17 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
         headers.push("replay", b"true");
     }
     row_headers::push(event, &mut headers)?;
+    Ok(headers)
+}
+
+/// The headers of an encoded [`Verbatim`], which replace the `plain` headers.
+pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
+    let problem = "the stored key and headers are damaged, or a newer postbox wrote them; \
+                   hint: upgrade this relay and retry the event, or discard it";
+    let mut headers = Verbatim::decode_headers(encoded).ok_or_else(|| RouteError::Unreadable(problem.into()))?;
+    if replay {
+        headers.push("replay", b"true");
+    }
     Ok(headers)
 }
 

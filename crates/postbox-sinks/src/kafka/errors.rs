@@ -162,6 +162,14 @@ impl Cluster {
     }
 }
 
+/// The error for a message whose own timestamp is outside the range that the topic accepts.
+pub(super) fn refused_timestamp(topic: &str) -> String {
+    format!(
+        "topic {topic} refused the event's timestamp; hint: raise the topic's message.timestamp.after.max.ms or \
+         message.timestamp.before.max.ms, then run `postbox events retry`"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,9 +14,17 @@ use std::ffi::CString;
 use std::ptr::{NonNull, null_mut};
 use std::time::SystemTime;
 
+use super::placement::Placement;
 use super::session::Context;
 
-/// A short-lived topic handle. All its messages carry the time of its creation.
+/// Set in a message's opaque value if the sink named the partition. The delivery report does not reveal that.
+pub(super) const OWN_PARTITION: usize = 1 << 63;
+/// Set in a message's opaque value if the timestamp comes from the event instead of the relay's clock.
+pub(super) const OWN_TIMESTAMP: usize = 1 << 62;
+/// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner decides.
+const UNASSIGNED: i32 = -1;
+
+/// A short-lived topic handle. Its messages carry the time of its creation, unless they have a timestamp.
 pub(super) struct Topic<'a> {
     producer: &'a ThreadedProducer<Context>,
     topic: NonNull<native::rd_kafka_topic_t>,
@@ -40,26 +48,32 @@ impl<'a> Topic<'a> {
     }
 
     /// Copies the message into the producer's queue without blocking. After an error, no delivery report follows.
-    pub(super) fn produce(&self, message: &Message, opaque: usize) -> Result<(), Code> {
+    pub(super) fn produce(&self, message: &Message, placement: Placement<'_>, opaque: usize) -> Result<(), Code> {
         use native::rd_kafka_vtype_t::{
             RD_KAFKA_VTYPE_END, RD_KAFKA_VTYPE_HEADERS, RD_KAFKA_VTYPE_KEY, RD_KAFKA_VTYPE_MSGFLAGS,
-            RD_KAFKA_VTYPE_OPAQUE, RD_KAFKA_VTYPE_RKT, RD_KAFKA_VTYPE_TIMESTAMP, RD_KAFKA_VTYPE_VALUE,
+            RD_KAFKA_VTYPE_OPAQUE, RD_KAFKA_VTYPE_PARTITION, RD_KAFKA_VTYPE_RKT, RD_KAFKA_VTYPE_TIMESTAMP,
+            RD_KAFKA_VTYPE_VALUE,
         };
-        let key = message.event.aggregate_id().as_bytes();
-        let body = message.body();
-        // A null pointer marks a tombstone. An empty body has a non-null pointer.
-        let (body, length) = body.map_or((std::ptr::null(), 0), |body| (body.as_ptr(), body.len()));
+        let (key, partition, opaque) = match placement {
+            Placement::Key(key) => (Some(key), UNASSIGNED, opaque),
+            Placement::Partition(n) => (message.key(), i32::try_from(n).unwrap_or(i32::MAX), opaque | OWN_PARTITION),
+        };
+        // librdkafka replaces a timestamp of 0 with the current time.
+        let (timestamp, opaque) =
+            message.timestamp_ms().map_or((self.now, opaque), |own| (own.max(1), opaque | OWN_TIMESTAMP));
+        let ((key, key_length), (body, length)) = (nullable(key), nullable(message.body()));
         // SAFETY: each tag is followed by arguments of the types that librdkafka documents, and END comes last.
         // Headers, key and body are copied before the calls return. librdkafka owns the header list only on success.
         let error = unsafe {
             let headers = native::rd_kafka_headers_new(HEADERS_CAPACITY);
-            for (name, value) in message.headers.raw() {
+            for (name, value) in message.headers.raw_nullable() {
+                let (value, value_length) = nullable(value);
                 native::rd_kafka_header_add(
                     headers,
                     name.as_ptr().cast(),
                     name.len().cast_signed(),
-                    value.as_ptr().cast(),
-                    value.len().cast_signed(),
+                    value.cast(),
+                    value_length.cast_signed(),
                 );
             }
             let error = native::rd_kafka_producev(
@@ -72,12 +86,14 @@ impl<'a> Topic<'a> {
                 body,
                 length,
                 RD_KAFKA_VTYPE_KEY,
-                key.as_ptr(),
-                key.len(),
+                key,
+                key_length,
+                RD_KAFKA_VTYPE_PARTITION,
+                partition,
                 RD_KAFKA_VTYPE_OPAQUE,
                 opaque,
                 RD_KAFKA_VTYPE_TIMESTAMP,
-                self.now,
+                timestamp,
                 RD_KAFKA_VTYPE_HEADERS,
                 headers,
                 RD_KAFKA_VTYPE_END,
@@ -89,6 +105,11 @@ impl<'a> Topic<'a> {
         };
         if error.is_error() { Err(error.into()) } else { Ok(()) }
     }
+}
+
+/// The pointer and length for librdkafka. A null pointer marks a null; an empty slice has a non-null pointer.
+fn nullable(bytes: Option<&[u8]>) -> (*const u8, usize) {
+    bytes.map_or((std::ptr::null(), 0), |bytes| (bytes.as_ptr(), bytes.len()))
 }
 
 impl Drop for Topic<'_> {

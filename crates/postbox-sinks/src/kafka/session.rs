@@ -15,8 +15,9 @@ pub(super) use metadata::MetadataTimeout;
 
 use super::batch::{Batches, Ticket};
 use super::config::{Batching, LINGER_MS};
-use super::errors::{Cluster, FollowUp};
-use super::produce;
+use super::errors::{Cluster, FollowUp, refused_timestamp};
+use super::placement::{Placement, missing_partition_error};
+use super::produce::{self, OWN_PARTITION, OWN_TIMESTAMP};
 use super::topics::{self, Degraded, TopicCache, TopicStatus};
 use first_message::FirstMessageGate;
 use postbox_auth::kafka::Subscription;
@@ -305,7 +306,7 @@ impl Session {
                 None => match topic.produce(&self.producer, message, ticket.opaque(n)) {
                     Ok(()) => Ok(()),
                     Err(code) => {
-                        self.gate.record_outcome(&message.destination, message.event.aggregate_id().as_bytes(), false);
+                        self.gate.record_outcome(&message.destination, Placement::of(message, topic.partitions), false);
                         if code == Code::QueueFull {
                             full = true;
                             return true;
@@ -432,9 +433,12 @@ impl<'a> TopicRun<'a> {
             };
         }
         let leader_error = |degraded: &Arc<Degraded>| {
-            degraded.leader_error(&message.destination, message.event.aggregate_id().as_bytes())
+            degraded.leader_error(&message.destination, Placement::of(message, self.partitions))
         };
-        self.refused.clone().or_else(|| self.degraded.as_ref().and_then(leader_error))
+        self.refused
+            .clone()
+            .or_else(|| missing_partition_error(message, self.partitions))
+            .or_else(|| self.degraded.as_ref().and_then(leader_error))
     }
 
     /// Whether the body is at least as large as one that the topic recently refused.
@@ -443,8 +447,7 @@ impl<'a> TopicRun<'a> {
     }
 
     fn admit(&mut self, message: &Message, gate: &FirstMessageGate) -> bool {
-        let key = message.event.aggregate_id().as_bytes();
-        gate.admit(&mut self.accepted, &message.destination, self.partitions, key)
+        gate.admit(&mut self.accepted, &message.destination, self.partitions, Placement::of(message, self.partitions))
     }
 
     fn produce(&mut self, producer: &'a Client, message: &Message, opaque: usize) -> Result<(), Code> {
@@ -452,7 +455,7 @@ impl<'a> TopicRun<'a> {
             Some(topic) => topic,
             none => none.insert(produce::Topic::new(producer, &message.destination)?),
         };
-        topic.produce(message, opaque)
+        topic.produce(message, Placement::of(message, self.partitions), opaque)
     }
 }
 
@@ -576,7 +579,11 @@ impl ProducerContext for Context {
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
         let shared = &self.shared;
         let (Ok(message) | Err((_, message))) = result;
-        self.gate.record_outcome(message.topic(), message.key().unwrap_or_default(), result.is_ok());
+        let placement = match opaque & OWN_PARTITION {
+            0 => Placement::Key(message.key().unwrap_or_default()),
+            _ => Placement::Partition(usize::try_from(message.partition()).unwrap_or_default()),
+        };
+        self.gate.record_outcome(message.topic(), placement, result.is_ok());
         let outcome = match result {
             Ok(_) => {
                 shared.mark_connected();
@@ -586,7 +593,10 @@ impl ProducerContext for Context {
                 Ok(())
             }
             Err((error, _)) => {
-                let code = error.rdkafka_error_code().unwrap_or(Code::Fail);
+                let reported = error.rdkafka_error_code().unwrap_or(Code::Fail);
+                // An event's own timestamp is the fault of that event, and not of the relay's clock.
+                let own_timestamp = reported == Code::InvalidTimestamp && opaque & OWN_TIMESTAMP != 0;
+                let code = if own_timestamp { Code::InvalidRecord } else { reported };
                 let why = lock(&shared.ended).as_ref().map(|ended| ended.why.clone());
                 let mut error = shared.classify(code, message.topic(), self.batching, why.as_deref());
                 if matches!(code, Code::TopicAuthorizationFailed | Code::InvalidTimestamp) {
@@ -594,7 +604,9 @@ impl ProducerContext for Context {
                     // sends all the topic's messages through the side producer.
                     shared.topics.record_refused_size(message.topic(), 0);
                 }
-                if error.kind == SendErrorKind::Rejected {
+                if error.kind == SendErrorKind::Rejected && own_timestamp {
+                    error.message = refused_timestamp(message.topic());
+                } else if error.kind == SendErrorKind::Rejected {
                     let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
                     let header_bytes: usize = headers.map(|h| h.key.len() + h.value.map_or(0, <[u8]>::len)).sum();
                     // The body size predicts refusals only if the body is larger than the headers.
@@ -615,6 +627,6 @@ impl ProducerContext for Context {
                 Err(error)
             }
         };
-        shared.batches.report(opaque, outcome);
+        shared.batches.report(opaque & !(OWN_PARTITION | OWN_TIMESTAMP), outcome);
     }
 }

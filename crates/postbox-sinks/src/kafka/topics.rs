@@ -3,6 +3,7 @@
 //! The session checks the cache before it enqueues a message. Messages for an unusable topic or partition fail without
 //! reaching the producer, so other topics keep flowing.
 
+use super::placement::Placement;
 use super::session::MetadataTimeout;
 use postbox_engine::{SendError, SendErrorKind};
 use rdkafka::bindings as native;
@@ -74,9 +75,9 @@ pub(super) fn partition(key: &[u8], partitions: usize) -> usize {
 }
 
 impl Degraded {
-    /// Returns an error if the key's partition has no leader.
-    pub(super) fn leader_error(&self, topic: &str, key: &[u8]) -> Option<SendError> {
-        let partition = partition(key, self.partitions);
+    /// Returns an error if the message's partition has no leader.
+    pub(super) fn leader_error(&self, topic: &str, placement: Placement<'_>) -> Option<SendError> {
+        let partition = placement.index(self.partitions);
         self.leaderless.contains(&partition).then(|| {
             let text =
                 format!("partition {partition} of topic {topic} has no leader; hint: check its replicas' brokers");

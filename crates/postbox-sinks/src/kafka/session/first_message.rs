@@ -4,7 +4,8 @@
 //! accept the following ones, and librdkafka would treat their acknowledgement as covering the first batch too.
 
 use super::lock;
-use crate::kafka::topics::{METADATA_TTL, TOPICS_MAX, partition};
+use crate::kafka::placement::Placement;
+use crate::kafka::topics::{METADATA_TTL, TOPICS_MAX};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -32,9 +33,9 @@ enum FirstMessage {
 }
 
 impl State {
-    fn first(&mut self, topic: &str, key: &[u8]) -> Option<&mut FirstMessage> {
+    fn first(&mut self, topic: &str, placement: Placement<'_>) -> Option<&mut FirstMessage> {
         let states = self.partitions.get_mut(topic)?;
-        let partition = partition(key, states.len());
+        let partition = placement.index(states.len());
         states.get_mut(partition)
     }
 }
@@ -42,7 +43,13 @@ impl State {
 impl FirstMessageGate {
     /// Returns whether a message may be sent: it is the partition's first, or the first has been accepted. `accepted`
     /// caches, across calls, whether every partition of the topic has accepted a message.
-    pub(super) fn admit(&self, accepted: &mut Option<bool>, topic: &Arc<str>, partitions: usize, key: &[u8]) -> bool {
+    pub(super) fn admit(
+        &self,
+        accepted: &mut Option<bool>,
+        topic: &Arc<str>,
+        partitions: usize,
+        placement: Placement<'_>,
+    ) -> bool {
         if *accepted == Some(true) {
             return true;
         }
@@ -50,7 +57,7 @@ impl FirstMessageGate {
         if accepted.is_none() {
             *accepted = Some(self.all_accepted(&mut topics, topic, partitions.max(1)));
         }
-        let Some(first) = topics.first(topic, key) else { return false };
+        let Some(first) = topics.first(topic, placement) else { return false };
         if *first == FirstMessage::None {
             *first = FirstMessage::InFlight;
             self.in_flight.fetch_add(1, SeqCst);
@@ -74,11 +81,13 @@ impl FirstMessageGate {
     }
 
     /// Records a message's outcome. If a first message failed, the partition's next message becomes the first.
-    pub(super) fn record_outcome(&self, topic: &str, key: &[u8], accepted: bool) {
+    pub(super) fn record_outcome(&self, topic: &str, placement: Placement<'_>, accepted: bool) {
         if self.in_flight.load(SeqCst) == 0 {
             return;
         }
-        if let Some(first) = lock(&self.topics).first(topic, key).filter(|first| **first == FirstMessage::InFlight) {
+        if let Some(first) =
+            lock(&self.topics).first(topic, placement).filter(|first| **first == FirstMessage::InFlight)
+        {
             *first = if accepted { FirstMessage::Accepted } else { FirstMessage::None };
             self.in_flight.fetch_sub(1, SeqCst);
         }
@@ -92,7 +101,7 @@ mod tests {
     #[test]
     fn others_wait_for_the_first_of_their_partition() {
         let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
-        let (even, odd) = (&b"21"[..], &b"abc"[..]); // Named after their hashes.
+        let (even, odd) = (Placement::Key(b"21"), Placement::Key(b"abc")); // Named after their hashes.
         let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, key);
         assert_eq!([admit(2, even), admit(2, even), admit(2, odd)], [true, false, true]);
         gate.record_outcome("t", even, false);
@@ -106,11 +115,20 @@ mod tests {
     }
 
     #[test]
+    fn a_named_partition_shares_its_gate_with_the_keys_that_hash_to_it() {
+        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
+        let admit = |placement| gate.admit(&mut None, &topic, 2, placement);
+        assert_eq!([admit(Placement::Partition(1)), admit(Placement::Key(b"abc"))], [true, false]);
+        gate.record_outcome("t", Placement::Partition(1), true);
+        assert!(admit(Placement::Key(b"abc")));
+    }
+
+    #[test]
     fn partitions_that_were_not_known_have_firsts_of_their_own() {
         let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
-        let admit = |partitions, key: &[u8]| gate.admit(&mut None, &topic, partitions, key);
+        let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, Placement::Key(key));
         assert!(admit(0, b"21"));
-        gate.record_outcome("t", b"21", true);
+        gate.record_outcome("t", Placement::Key(b"21"), true);
         assert!(admit(0, b"abc"), "an unknown partition count is treated as one partition");
         assert_eq!([admit(2, b"21"), admit(2, b"21"), admit(2, b"abc")], [true, false, true]);
         assert!(!admit(3, b"abc"), "state is kept while a first message is in flight");

@@ -3,6 +3,7 @@
 //! One request covers all the topics, because later calls wait for their turn during the lookup.
 
 use super::{Client, OUTAGE_TIMEOUT, Session};
+use crate::kafka::placement::requested_partition;
 use crate::kafka::produce;
 use crate::kafka::topics::{self, TopicStatus};
 use postbox_engine::{Message, SendError};
@@ -124,14 +125,20 @@ impl Session {
     /// Returns the batch's topics that need a lookup. The value is `true` for a topic that is not cached.
     fn topics_to_refresh(&self, batch: &[Message]) -> HashMap<Arc<str>, bool> {
         let mut pending = HashMap::new();
-        let mut last: Option<&Arc<str>> = None;
+        let mut last: Option<(&Arc<str>, Option<usize>)> = None;
         for message in batch {
-            let topic = &message.destination;
+            let (topic, partition) = (&message.destination, requested_partition(message));
             // Consecutive messages usually share a topic, so check each run once.
-            if last.replace(topic).is_some_and(|last| Arc::ptr_eq(last, topic)) || topics::check_name(topic).is_err() {
+            let checked = last.is_some_and(|(last, highest)| Arc::ptr_eq(last, topic) && partition <= highest);
+            if checked || topics::check_name(topic).is_err() {
                 continue;
             }
+            last = Some((topic, partition));
             match self.shared.topics.status(topic) {
+                // The partition may have been added since the last lookup.
+                TopicStatus::Available { partitions, .. } if partition >= Some(partitions) => {
+                    pending.entry(topic.clone()).or_insert(false);
+                }
                 TopicStatus::Available { stale: false, .. }
                 | TopicStatus::Refused { stale: false, .. }
                 | TopicStatus::Degraded { stale: false, .. } => {}

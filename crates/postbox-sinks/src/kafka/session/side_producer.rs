@@ -5,6 +5,7 @@
 
 use super::first_message::FirstMessageGate;
 use super::{Batching, Client, Context, Shared, lock};
+use crate::kafka::placement::Placement;
 use crate::kafka::produce::Topic;
 use postbox_auth::kafka::Subscription;
 use postbox_engine::{Message, SendError, SendErrorKind};
@@ -57,14 +58,14 @@ impl SideProducer {
         }
         let failed = |error: String| SendError::new(SendErrorKind::Unavailable, error);
         let producer = self.producer(shared).map_err(|error| failed(error.to_string()))?;
-        let partition_key = message.event.aggregate_id().as_bytes();
-        if !self.gate.admit(&mut None, &message.destination, partitions, partition_key) {
+        let placement = Placement::of(message, partitions);
+        if !self.gate.admit(&mut None, &message.destination, partitions, placement) {
             return defer("waiting for the partition's first acknowledgement");
         }
         let topic = Topic::new(&producer, &message.destination);
-        let sent = topic.and_then(|topic| topic.produce(message, opaque));
+        let sent = topic.and_then(|topic| topic.produce(message, placement, opaque));
         sent.or_else(|code| {
-            self.gate.record_outcome(&message.destination, partition_key, false);
+            self.gate.record_outcome(&message.destination, placement, false);
             match code {
                 Code::QueueFull => defer("the side producer's queue is full"),
                 code => Err(shared.enqueue_error(code, message, Batching::Side)),

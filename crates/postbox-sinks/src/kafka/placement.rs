@@ -1,0 +1,52 @@
+//! Decides which partition a message goes to. The producer, the first-message gate and the check for leaderless
+//! partitions must all agree on it.
+
+use super::topics;
+use postbox_engine::{Message, SendError, SendErrorKind};
+
+/// What determines a message's partition.
+#[derive(Clone, Copy)]
+pub(super) enum Placement<'a> {
+    /// The producer hashes the key.
+    Key(&'a [u8]),
+    /// The sink names the partition.
+    Partition(usize),
+}
+
+impl<'a> Placement<'a> {
+    /// Places a message in a topic with this many partitions; 0 if the count is unknown.
+    pub(super) fn of(message: &'a Message, partitions: usize) -> Placement<'a> {
+        match (requested_partition(message), message.key()) {
+            (Some(partition), _) => Placement::Partition(partition),
+            (None, Some(key)) => Placement::Key(key),
+            // The producer would choose at random, which the gate cannot predict and which reorders an aggregate.
+            (None, None) => {
+                Placement::Partition(topics::partition(message.event.aggregate_id().as_bytes(), partitions.max(1)))
+            }
+        }
+    }
+
+    /// The partition's index, which is below `partitions` even if that count is out of date.
+    pub(super) fn index(self, partitions: usize) -> usize {
+        match self {
+            Placement::Key(key) => topics::partition(key, partitions),
+            Placement::Partition(partition) => partition % partitions.max(1),
+        }
+    }
+}
+
+/// The partition that the message's source asks for.
+pub(super) fn requested_partition(message: &Message) -> Option<usize> {
+    message.partition().and_then(|partition| usize::try_from(partition).ok())
+}
+
+/// Rejects a message that asks for a partition beyond a known partition count.
+pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> Option<SendError> {
+    let partition = requested_partition(message).filter(|partition| partitions > 0 && *partition >= partitions)?;
+    let text = format!(
+        "topic {} has {partitions} partitions, so partition {partition} does not exist; hint: add partitions with \
+         `kafka-topics --alter`, then run `postbox events retry`",
+        message.destination
+    );
+    Some(SendError::new(SendErrorKind::Rejected, text))
+}

@@ -1,0 +1,25 @@
+//! Reproduces the Kafka records of Debezium's outbox event router, so that consumers need no change.
+//!
+//! The WAL source passes each row to a `Router`. `column` turns the row into Kafka Connect's typed values (`data`),
+//! `expand` parses JSON payloads, `topic` names the topic, and `converter` serializes keys, values and headers. Nothing
+//! here does I/O. Where Debezium would stop at a row, the router returns an error and the event becomes dead.
+#![allow(dead_code, reason = "the WAL source is the only caller")]
+
+mod column;
+mod converter;
+mod data;
+mod expand;
+mod options;
+mod router;
+mod row;
+mod topic;
+mod value;
+
+pub use converter::Converter;
+pub use options::DebeziumOptions;
+#[allow(unused_imports, reason = "the WAL source is the only caller")]
+pub(crate) use {
+    column::Column,
+    options::Fields,
+    router::{Routed, Router},
+};

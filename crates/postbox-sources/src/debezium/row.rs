@@ -1,0 +1,94 @@
+//! The router's view of its input, which is either a row of the outbox table or the JSON content of a logical message.
+
+use super::column::{Column, Parser};
+use super::data::{Schema, Type, Value};
+
+/// The fields that the input has.
+pub(super) enum Shape<'a> {
+    Table(&'a [Column]),
+    Message(&'a [(String, Schema)]),
+}
+
+/// The values of one input, in the order of its [`Shape`].
+pub(super) enum Row<'a> {
+    /// PostgreSQL's text output.
+    Table(&'a [Option<&'a [u8]>]),
+    Message(&'a [(std::borrow::Cow<'a, str>, Value<'a>)]),
+}
+
+/// A field that the router reads.
+pub(super) struct Field {
+    pub(super) name: String,
+    pub(super) schema: Schema,
+    pub(super) parser: Parser,
+    index: usize,
+}
+
+impl Shape<'_> {
+    /// Finds a field. Fails if its type is not supported.
+    pub(super) fn find(&self, name: &str) -> Result<Option<Field>, String> {
+        let field = |index, (parser, schema)| Field { name: name.into(), schema, parser, index };
+        match self {
+            Shape::Table(columns) => {
+                let index = columns.iter().position(|column| column.name == name);
+                index.map(|index| Ok(field(index, columns[index].describe()?))).transpose()
+            }
+            Shape::Message(members) => {
+                let index = members.iter().position(|(member, _)| member == name);
+                Ok(index.map(|index| field(index, (Parser::Text, members[index].1.clone()))))
+            }
+        }
+    }
+
+    /// Finds the field that the configuration key `key` names.
+    pub(super) fn require(&self, name: &str, key: &str) -> Result<Field, String> {
+        self.find(name)?.ok_or_else(|| match self {
+            Shape::Table(columns) => {
+                let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
+                format!("the table has no column {name:?}; hint: set `{key}` to one of {}", names.join(", "))
+            }
+            Shape::Message(_) => {
+                format!("the message has no member {name:?}, or the member is null; hint: add it, or change `{key}`")
+            }
+        })
+    }
+}
+
+impl Field {
+    /// Fails unless the field has the type `of`, which PostgreSQL calls `described`.
+    pub(super) fn of_type(self, of: &Type, described: &str, key: &str) -> Result<Field, String> {
+        if self.schema.of == *of {
+            return Ok(self);
+        }
+        Err(format!("{:?} is not {described}, which Debezium requires; hint: change `{key}`", self.name))
+    }
+
+    /// Reads the field as it is stored.
+    pub(super) fn stored<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
+        let value = match row {
+            Row::Table(values) => match values.get(self.index) {
+                Some(Some(output)) => self.parser.parse(output),
+                Some(None) => Some(Value::Null),
+                None => None,
+            },
+            Row::Message(members) => members.get(self.index).map(|(_, value)| value.clone()),
+        };
+        value.ok_or_else(|| {
+            format!(
+                "cannot convert column {:?}: text must be UTF-8, and a time must be in the years 1 to 9999; \
+                 hint: publish a corrected event and discard this one",
+                self.name
+            )
+        })
+    }
+
+    /// Reads the field, and replaces NULL with the column's default as Kafka Connect does.
+    pub(super) fn read<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
+        self.stored(row).map(|value| if matches!(value, Value::Null) { self.schema.default.clone() } else { value })
+    }
+
+    /// Reads an integer field as it is stored.
+    pub(super) fn integer(&self, row: &Row<'_>) -> Result<Option<i64>, String> {
+        self.stored(row).map(|value| if let Value::Integer(number) = value { Some(number) } else { None })
+    }
+}

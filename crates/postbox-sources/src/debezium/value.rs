@@ -1,0 +1,117 @@
+//! Builds a record's value: the payload, optionally expanded, and optionally in an envelope with further fields.
+
+use super::DebeziumOptions;
+use super::converter::{Encoder, Serializer};
+use super::data::{Schema, Type, Value};
+use super::expand::{Expansion, expand};
+use super::row::{Field, Row, Shape};
+use std::borrow::Cow;
+
+pub(super) struct ValueRule {
+    payload: Field,
+    serializer: Serializer,
+    /// Prepared for the payload as it is stored. `None` with an envelope, whose schema depends on the row.
+    encoder: Option<Encoder>,
+    envelope: Option<Envelope>,
+    expands: bool,
+    keeps_nulls: bool,
+    tombstone_on_empty: bool,
+}
+
+pub(super) struct Envelope {
+    /// The members after `payload`, with their aliases.
+    pub(super) members: Vec<(String, Field)>,
+    pub(super) version: Option<Field>,
+    /// The text before and after the routing value in the name of the schema.
+    pub(super) name: (String, &'static str),
+}
+
+impl ValueRule {
+    pub(super) fn new(
+        options: &DebeziumOptions,
+        shape: &Shape<'_>,
+        envelope: Option<Envelope>,
+    ) -> Result<ValueRule, String> {
+        let (payload, serializer) =
+            (shape.require(options.fields().payload, "payload_column")?, options.value_serializer()?);
+        let encoder = serializer.encoder(&payload.name, Some(&payload.schema))?;
+        if let Some(envelope) = &envelope {
+            let serializer = serializer.for_envelope();
+            for field in envelope.members.iter().map(|(_, field)| field).chain([&payload]) {
+                serializer.encoder(&field.name, Some(&field.schema))?;
+            }
+        }
+        Ok(ValueRule {
+            payload,
+            serializer,
+            encoder: envelope.is_none().then_some(encoder),
+            envelope,
+            expands: options.expand_json_payload,
+            keeps_nulls: options.keep_payload_nulls,
+            tombstone_on_empty: options.tombstone_on_empty_payload,
+        })
+    }
+
+    /// Returns the serialized value, or `None` for a tombstone.
+    pub(super) fn value(&self, row: &Row<'_>, route: &str) -> Result<Option<Vec<u8>>, String> {
+        let (name, payload) = (&self.payload.name, self.payload.read(row)?);
+        if self.tombstone_on_empty && is_empty(&payload) {
+            return Ok(None);
+        }
+        let expansion = match &payload {
+            Value::Text(text) if self.expands => expand(text, Some(name), self.keeps_nulls)?,
+            _ => Expansion::Unchanged,
+        };
+        if let (Expansion::Unchanged, Some(encoder)) = (&expansion, &self.encoder) {
+            return Ok(encoder.encode(payload).map(Cow::into_owned));
+        }
+        let (schema, value) = match (expansion, &self.envelope) {
+            (Expansion::Object(schema, value), None) => (Some(schema), value),
+            (Expansion::Object(schema, value), Some(envelope)) => envelope.wrap(schema, value, row, route)?,
+            (Expansion::Unchanged, Some(envelope)) => {
+                envelope.wrap(self.payload.schema.clone(), payload, row, route)?
+            }
+            (Expansion::Schemaless, None) => (None, payload),
+            (Expansion::Mismatch, None) if self.serializer.ignores_schemas() => (None, payload),
+            _ => {
+                return Err(format!(
+                    "cannot expand {name:?}, and neither can Debezium: it is an array, has an integer beyond 64 bits, \
+                     or has an array of objects whose members differ in type; \
+                     hint: publish a corrected event and discard this one"
+                ));
+            }
+        };
+        Ok(self.serializer.encoder(name, schema.as_ref())?.encode(value).map(Cow::into_owned))
+    }
+}
+
+/// Whether a payload is NULL, or blank in the sense of Java's `trim`.
+fn is_empty(payload: &Value<'_>) -> bool {
+    match payload {
+        Value::Text(text) => text.bytes().all(|byte| byte <= b' '),
+        other => *other == Value::Null,
+    }
+}
+
+impl Envelope {
+    fn wrap<'a>(
+        &'a self,
+        schema: Schema,
+        payload: Value<'a>,
+        row: &Row<'a>,
+        route: &str,
+    ) -> Result<(Option<Schema>, Value<'a>), String> {
+        let (mut fields, mut members) = (vec![("payload".into(), schema)], vec![("payload".into(), payload)]);
+        for (alias, field) in &self.members {
+            fields.push((alias.clone(), field.schema.clone()));
+            members.push((alias.into(), field.read(row)?));
+        }
+        let schema = Schema {
+            optional: false,
+            name: Some(format!("{}{route}{}", self.name.0, self.name.1)),
+            version: self.version.as_ref().map(|field| field.integer(row)).transpose()?.flatten(),
+            ..Schema::optional(Type::Struct(fields))
+        };
+        Ok((Some(schema), Value::Struct(members)))
+    }
+}
