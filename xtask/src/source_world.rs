@@ -1,4 +1,4 @@
-//! The environment for crash runs and benchmarks of the table, event store and MySQL sources. Successive runs share one
+//! The environment for crash runs and benchmarks of the table, event store, WAL and MySQL sources. Successive runs share one
 //! Kafka broker and one server per database. Each run gets new tables and a new topic.
 
 mod catalog;

@@ -20,6 +20,12 @@ pub(crate) enum Shape {
     EventStore,
     /// The table that `postbox migrate` creates.
     Outbox,
+    /// Debezium's default table, read from the WAL. Writers delete their rows before they commit.
+    Wal,
+    /// The same fields in logical messages.
+    WalMessages,
+    /// A serial id, read from the WAL. The rows stay, and the first of them are older than the slot.
+    WalRetained,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,7 +35,7 @@ pub(crate) struct Source {
     pub(crate) shape: Shape,
 }
 
-pub(crate) const SOURCES: [Source; 8] = [
+pub(crate) const SOURCES: [Source; 11] = [
     Source::TABLE,
     Source { name: "table-sequence", database: Postgres, shape: Shape::Sequence },
     Source { name: "table-timestamp", database: Postgres, shape: Shape::Timestamp },
@@ -38,11 +44,15 @@ pub(crate) const SOURCES: [Source; 8] = [
     Source::MYSQL_TABLE,
     Source { name: "mysql-table-delete", database: Mysql, shape: Shape::SerialDeleted },
     Source { name: "mysql", database: Mysql, shape: Shape::Outbox },
+    Source::WAL,
+    Source { name: "wal-messages", database: Postgres, shape: Shape::WalMessages },
+    Source { name: "wal-retained", database: Postgres, shape: Shape::WalRetained },
 ];
 
 impl Source {
     pub(crate) const TABLE: Source = Source { name: "table", database: Postgres, shape: Shape::Serial };
     pub(crate) const MYSQL_TABLE: Source = Source { name: "mysql-table", database: Mysql, shape: Shape::Serial };
+    pub(crate) const WAL: Source = Source { name: "wal", database: Postgres, shape: Shape::Wal };
 
     pub(crate) fn table(self) -> &'static str {
         match self.shape {
@@ -62,14 +72,19 @@ impl Source {
         match self.shape {
             Shape::Serial | Shape::Sequence | Shape::Timestamp => Some("published_at IS NULL"),
             Shape::SerialDeleted => Some("true"),
-            Shape::EventStore | Shape::Outbox => None,
+            Shape::EventStore | Shape::Outbox | Shape::Wal | Shape::WalMessages | Shape::WalRetained => None,
         }
     }
 
     /// The lines of `postbox.toml` that follow the source's URL.
     pub(super) fn config(self) -> String {
         let section = |kind: &str| format!("type = \"{kind}\"\n[source.{kind}]\nname = \"{}\"\n", self.table());
+        let wal = |keys: &str| format!("type = \"wal\"\n[source.wal]\n{keys}\n");
         match self.shape {
+            Shape::Wal => wal("table = 'app.outbox_events'\nslot = 'outbox'\npublication = 'outbox'"),
+            Shape::WalMessages => wal("message_prefix = 'outbox'\nslot = 'outbox'\npublication = 'outbox'"),
+            // The low limit lets the backlog of a takeover go through the spool.
+            Shape::WalRetained => wal("table = 'app.outbox_events'\nallow_unbounded_wal = true\nwal_bytes_max = '1MB'"),
             Shape::Outbox => String::new(),
             Shape::EventStore => section("event_store"),
             Shape::SerialDeleted => section("table") + "done = \"delete\"\n",
@@ -100,6 +115,12 @@ impl Source {
             }
             (Shape::EventStore, _) => &[EVENT_STORE],
             (Shape::Outbox, _) => &[],
+            (Shape::Wal | Shape::WalMessages, _) => &[
+                DEBEZIUM,
+                "CREATE PUBLICATION outbox FOR TABLE app.outbox_events WITH (publish = 'insert')",
+                "DO $$ BEGIN PERFORM pg_create_logical_replication_slot('outbox', 'pgoutput'); END $$",
+            ],
+            (Shape::WalRetained, _) => &[SERIAL],
         }
     }
 }
@@ -131,3 +152,7 @@ const EVENT_STORE: &str = "CREATE TABLE app.events (
     global_position bigserial PRIMARY KEY, stream_id text NOT NULL, stream_version bigint NOT NULL, type text NOT NULL,
     data jsonb NOT NULL, metadata jsonb NOT NULL DEFAULT '{}', created_at timestamptz NOT NULL DEFAULT now(),
     UNIQUE (stream_id, stream_version))";
+
+const DEBEZIUM: &str = "CREATE TABLE app.outbox_events (
+    id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype varchar(255) NOT NULL, aggregateid varchar(255) NOT NULL,
+    type varchar(255) NOT NULL, payload jsonb)";

@@ -8,7 +8,7 @@ use crate::service::Service;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A renamed or removed stream keeps its progress in case it returns. Until you retire it, retention keeps every event that
-the stream has not delivered.
+the stream has not delivered, and its replication slot retains WAL. A slot that postbox created is dropped.
 
 Examples:
   postbox retire old-billing")]
@@ -23,9 +23,20 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let stream = &args.stream;
     let plan = service.plan_retire(stream).await?;
     let about = if plan.pending_is_estimate { "about " } else { "" };
+    let consequence = match &plan.slot {
+        None => "retention will no longer wait for it".into(),
+        Some(slot) if slot.created_by_postbox => {
+            format!("replication slot {} will be dropped, with any further events in it", slot.name)
+        }
+        Some(slot) => format!(
+            "replication slot {0} stays, because postbox did not create it. Unless something else reads it, it retains \
+             WAL until you run SELECT pg_drop_replication_slot('{0}')",
+            slot.name
+        ),
+    };
     args.confirm.ask(&format!(
         "Stream {stream} has {about}{} events pending, which it will never deliver. Its progress will be deleted, and \
-         retention will no longer wait for it.",
+         {consequence}.",
         plan.pending
     ))?;
     service.retire(plan).await?;

@@ -5,7 +5,7 @@ use crate::config::{DeadName, show_duration};
 use crate::failure::Failure;
 use crate::service::{Partial, Service, ShardStatus};
 use crate::{console, escape};
-use postbox_sources::admin::StreamStatus;
+use postbox_sources::admin::{SlotStatus, StreamStatus};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ Reads the tables, so it works while no relay is running. There is one row per sh
 Columns:
   RELAY          The relay that holds the lease
   LAG            Age of the oldest event that is neither published nor dead
-  PENDING        Events that the stream has not reached yet; an estimate above 10,000
+  PENDING        Events that the stream has not reached yet; an estimate above 10,000, and for a change log
   RETRY          Events that failed and will be retried
   WAITING        Events behind a failed or slow event of their aggregate
   DELAYED        Events that are scheduled for later
@@ -56,7 +56,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 }
 
 /// The lines below the table.
-fn remarks(ShardStatus { database, status }: &ShardStatus<'_>) -> Vec<String> {
+fn remarks(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Vec<String> {
     let (name, stream, source) = (name(status), &status.stream, database.section);
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
     let retention = status.retention_waits(source.retention).map(roughly).map(|time| {
@@ -75,7 +75,20 @@ fn remarks(ShardStatus { database, status }: &ShardStatus<'_>) -> Vec<String> {
             limit.unwrap_or_default()
         )
     });
-    error.into_iter().chain(retention).chain(dead).collect()
+    let slot = slot.as_ref().filter(|slot| !slot.lost).map(|slot| {
+        let unknown =
+            if status.owner.is_none() { "; the events in it are not counted while no relay runs" } else { "" };
+        format!("{name}: {}{unknown}\n", describe_slot(slot))
+    });
+    error.into_iter().chain(slot).chain(retention).chain(dead).collect()
+}
+
+fn describe_slot(slot: &SlotStatus) -> String {
+    let size = |bytes: u64| format!("{:.1} MB", bytes as f64 / f64::from(1 << 20));
+    let spool =
+        if slot.spool_bytes > 0 { format!("the spool has {}, and ", size(slot.spool_bytes)) } else { String::new() };
+    let limit = slot.safe_bytes.map_or("no limit".into(), |bytes| format!("{} until its limit", size(bytes)));
+    format!("{spool}slot {} retains {} of WAL, with {limit}", slot.name, size(slot.retained_bytes))
 }
 
 const NAMES: [&str; 13] = [
@@ -133,7 +146,7 @@ fn roughly(age: Duration) -> String {
     show_duration(Duration::from_secs(seconds - seconds % unit))
 }
 
-fn to_json(ShardStatus { database, status }: &ShardStatus<'_>) -> Value {
+fn to_json(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Value {
     let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
     json!({
         "source": database.name,
@@ -155,6 +168,7 @@ fn to_json(ShardStatus { database, status }: &ShardStatus<'_>) -> Value {
         "oldest_bin_s": seconds(status.oldest_bin),
         "retention_waits_s": seconds(status.retention_waits(database.section.retention)),
         "last_error": status.last_error,
+        "slot": slot,
     })
 }
 

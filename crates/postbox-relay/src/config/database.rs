@@ -88,12 +88,20 @@ impl<'a> Database<'a> {
 
     /// The existing table that the source reads. `None` for postbox's own outbox.
     fn table(self) -> Result<Option<Table>, SourceError> {
+        if let Some(wal) = &self.section.wal {
+            return Table::wal(&self.location(), wal.wal_options(), self.section.retention).map(Some);
+        }
         let kind = if self.section.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
         self.table_options().map(|options| Table::new(&self.location(), kind, options)).transpose()
     }
 
     pub(crate) fn is_own_outbox(self) -> bool {
         self.section.kind == SourceType::Log
+    }
+
+    /// Whether the source reads a change log, and therefore stores only the events that it could not send at once.
+    pub(crate) fn is_change_log(self) -> bool {
+        matches!(self.section.kind, SourceType::Wal | SourceType::Dynamodb)
     }
 
     /// Whether this is postbox's own outbox on PostgreSQL or SQLite, whose retention waits for every stream.

@@ -4,7 +4,7 @@ use super::dynamodb::DynamodbSection;
 use super::secret::{DatabaseUrl, Secret};
 use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
 use super::stream::StreamSettings;
-use super::table::{EventStoreSection, SourceType, TableSection};
+use super::table::{EventStoreSection, SourceType, TableSection, WalSection};
 use super::units;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -70,6 +70,7 @@ pub(crate) struct SourceSettings {
     pub(crate) kind: SourceType,
     pub(crate) table: Option<TableSection>,
     pub(crate) event_store: Option<EventStoreSection>,
+    pub(crate) wal: Option<WalSection>,
     pub(crate) dynamodb: Option<DynamodbSection>,
 }
 
@@ -88,6 +89,7 @@ impl Default for SourceSettings {
             kind: SourceType::Log,
             table: None,
             event_store: None,
+            wal: None,
             dynamodb: None,
         }
     }

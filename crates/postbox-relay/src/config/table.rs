@@ -1,7 +1,8 @@
-//! `[source.table]` and `[source.event_store]`, and the key `type` that selects one of them.
+//! `[source.table]`, `[source.event_store]` and `[source.wal]`, and the key `type` that selects one of them.
 
 use super::units;
-use postbox_sources::table::TableOptions;
+use postbox_sources::debezium::DebeziumOptions;
+use postbox_sources::table::{TableOptions, WalOptions};
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -31,10 +32,11 @@ impl SourceType {
     }
 }
 
-/// Defines a section with the keys that both types have, and its own. `default.toml` describes the keys.
+/// Defines a section with the keys that all types have, its own keys of [`TableOptions`], and any other fields. The first
+/// literal is the key that names the table. `source.toml` and `wal.toml` describe the keys.
 macro_rules! section {
-    ($section:ident { $($(#[$attribute:meta])* $own:ident: $type:ty),* }) => {
-        section!(@all $section {
+    ($section:ident $name:literal { $($(#[$attribute:meta])* $own:ident: $type:ty),* } $($other:tt)*) => {
+        section!(@all $section $name {
             $($(#[$attribute])* $own: $type,)*
             event_id: Option<String>,
             aggregate_type: Option<String>,
@@ -49,18 +51,17 @@ macro_rules! section {
             created_at: Option<String>,
             available_at: Option<String>,
             id_header: Option<String>,
-            time_zone: Option<String>,
-            #[serde(default, deserialize_with = "units::some_duration")]
-            poll_interval: Option<Duration>
-        });
+            time_zone: Option<String>
+        } $($other)*);
     };
-    (@all $section:ident { $($(#[$attribute:meta])* $key:ident: $type:ty),* }) => {
+    (@all $section:ident $name:literal { $($(#[$attribute:meta])* $key:ident: $type:ty),* } $($other:tt)*) => {
         #[derive(Clone, Debug, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub(crate) struct $section {
-            #[serde(default)]
+            #[serde(default, rename = $name)]
             name: String,
-            $($(#[$attribute])* $key: $type),*
+            $($(#[$attribute])* $key: $type,)*
+            $($other)*
         }
 
         impl $section {
@@ -73,7 +74,7 @@ macro_rules! section {
     };
 }
 
-section!(TableSection {
+section!(TableSection "name" {
     key: Option<String>,
     order: Option<String>,
     done: Option<String>,
@@ -86,14 +87,49 @@ section!(TableSection {
     attempts: Option<String>,
     last_error: Option<String>,
     #[serde(default, deserialize_with = "units::some_duration")]
-    delete_after: Option<Duration>
+    delete_after: Option<Duration>,
+    #[serde(default, deserialize_with = "units::some_duration")]
+    poll_interval: Option<Duration>
 });
 
-section!(EventStoreSection {
+section!(EventStoreSection "name" {
     #[serde(rename = "position")]
     key: Option<String>,
-    sequence: Option<String>
+    sequence: Option<String>,
+    #[serde(default, deserialize_with = "units::some_duration")]
+    poll_interval: Option<Duration>
 });
+
+section!(WalSection "table" {
+    order: Option<String>,
+    pending: Option<String>
+}
+    message_prefix: Option<String>,
+    slot: Option<String>,
+    publication: Option<String>,
+    #[serde(default, deserialize_with = "units::some_size")]
+    wal_bytes_max: Option<usize>,
+    #[serde(default, deserialize_with = "units::some_size")]
+    spool_bytes_max: Option<usize>,
+    #[serde(default)]
+    allow_unbounded_wal: bool,
+    debezium: Option<DebeziumOptions>,
+);
+
+impl WalSection {
+    pub(crate) fn wal_options(&self) -> WalOptions {
+        let mut options = WalOptions::new(&self.name);
+        options.mapping = self.options();
+        options.message_prefix.clone_from(&self.message_prefix);
+        options.slot.clone_from(&self.slot);
+        options.publication.clone_from(&self.publication);
+        options.wal_bytes_max = self.wal_bytes_max.map_or(options.wal_bytes_max, |bytes| bytes as u64);
+        options.spool_bytes_max = self.spool_bytes_max.map_or(options.spool_bytes_max, |bytes| bytes as u64);
+        options.allow_unbounded_wal = self.allow_unbounded_wal;
+        options.debezium.clone_from(&self.debezium);
+        options
+    }
+}
 
 /// A value of a status column, which may be numeric.
 #[derive(Deserialize)]

@@ -5,7 +5,7 @@ use super::error::{ConfigError, invalid, suggest};
 use super::sections::{DeadName, RelaySection, RetrySection};
 use super::settings::Settings;
 use super::stream::{Routing, StreamSettings};
-use super::table::SourceType;
+use super::table::{SourceType, WalSection};
 use super::units::{show_duration, show_size};
 use postbox_sinks::connector::{RelayContext, check_range};
 use postbox_sinks::notify;
@@ -107,6 +107,7 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
     let tables = [
         (SourceType::Table, section.table.is_some()),
         (SourceType::EventStore, section.event_store.is_some()),
+        (SourceType::Wal, section.wal.is_some()),
         (SourceType::Dynamodb, section.dynamodb.is_some()),
     ];
     for (other, is_present) in tables {
@@ -137,6 +138,16 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
     }
     let has_marker = section.kind == SourceType::Table || database.location().is_mysql();
     let readers: Vec<&String> = settings.stream.keys().filter(|name| database.stream(name).is_some()).collect();
+    if let Some(wal) = section.wal.as_ref().map(WalSection::wal_options) {
+        for (name, bytes) in [("wal_bytes_max", wal.wal_bytes_max), ("spool_bytes_max", wal.spool_bytes_max)] {
+            check_range(&format!("{key}.wal.{name}"), bytes as usize, 1 << 20..=1 << 40, show_size)?;
+        }
+        if let (Some(slot), [first, second, ..]) = (&wal.slot, &readers[..]) {
+            let problem =
+                format!("streams {first} and {second} both read [{key}], but the slot {slot} serves one stream");
+            return Err(invalid(problem, "remove the key slot; a stream that has run keeps its slot"));
+        }
+    }
     if let (true, [first, second, ..]) = (has_marker, &readers[..]) {
         return Err(invalid(
             format!(
@@ -153,9 +164,13 @@ fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
     let all = settings.databases();
     for (n, one) in all.iter().enumerate() {
         let reads = |database: &Database<'_>| {
-            database
-                .table_options()
-                .map(|options| (options.name, options.done, options.pending, options.pending_values))
+            let wal = database.section.wal.as_ref().map(WalSection::wal_options);
+            let table = database.table_options();
+            (
+                // Sources that differ only in their messages would claim each other's streams.
+                wal.map(|wal| Some(wal.mapping.name).filter(|name| !name.is_empty()).or(wal.message_prefix)),
+                table.map(|options| (options.name, options.done, options.pending, options.pending_values)),
+            )
         };
         let is_same = |other: &&Database<'_>| match (&one.section.dynamodb, &other.section.dynamodb) {
             (None, None) => other.location().is_same(&one.location()) && reads(other) == reads(one),

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use postbox_engine::{Counters, Histogram, Snapshot, SourceMeter};
-use postbox_sources::admin::StreamStatus;
+use postbox_sources::admin::{SlotStatus, StreamStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
@@ -24,6 +24,7 @@ type Metric<F> = (&'static str, &'static str, F);
 type ReadCounter = fn(&Snapshot) -> u64;
 type ReadHistogram = for<'a> fn(&'a LocalShard<'_>) -> &'a Histogram;
 type ReadShardGauge = fn(&StreamStatus) -> f64;
+type ReadSlotGauge = fn(&SlotStatus) -> Option<u64>;
 type ReadOutboxGauge = fn(&Database<'_>) -> Option<Duration>;
 
 /// Counters since this relay started, exported with the suffix `_total`. Labels: stream, shard and sink.
@@ -81,6 +82,22 @@ const SHARD_GAUGES: &[Metric<ReadShardGauge>] = &[
     ("postbox_owned_shards", "1 while any relay holds the shard's lease", |s| flag(s.owner.is_some())),
 ];
 
+/// Gauges of a WAL source's replication slots. Labels: stream, and source if named.
+const SLOT_GAUGES: &[Metric<ReadSlotGauge>] = &[
+    ("postbox_slot_retained_bytes", "WAL that the server keeps for the stream's replication slot", |slot| {
+        Some(slot.retained_bytes)
+    }),
+    (
+        "postbox_slot_safe_bytes",
+        "WAL that can still be written before the server may invalidate the slot; omitted without max_slot_wal_keep_size",
+        |slot| slot.safe_bytes,
+    ),
+    ("postbox_lost_slots", "1 while the stream is stopped until `postbox recover` runs", |slot| Some(slot.lost.into())),
+    ("postbox_spool_bytes", "Size of the unsent events that were moved from the WAL into the spool table", |slot| {
+        Some(slot.spool_bytes)
+    }),
+];
+
 /// A shard that this relay serves or has served.
 struct LocalShard<'a> {
     served: &'a MonitoredStream,
@@ -118,8 +135,11 @@ struct Database<'a> {
 impl Database<'_> {
     /// The status of each shard, or nothing if the last successful poll is stale.
     fn statuses(&self) -> impl Iterator<Item = &StreamStatus> {
-        let fresh = self.observations.polled_at.is_some_and(|at| at.elapsed() < STALE_AFTER);
-        self.observations.streams.iter().filter(move |_| fresh)
+        self.observations.streams.iter().filter(|_| self.is_fresh())
+    }
+
+    fn is_fresh(&self) -> bool {
+        self.observations.polled_at.is_some_and(|at| at.elapsed() < STALE_AFTER)
     }
 
     /// A named database gets a `source` label, because two outboxes can contain streams with the same name.
@@ -246,6 +266,13 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
     let help =
         "How long this shard has blocked retention because its cursor has not passed an expired event; otherwise 0";
     gauges(encoder, "postbox_retention_wait_seconds", help, waits)?;
+    for (name, help, value) in SLOT_GAUGES {
+        let values = databases.iter().filter(|database| database.is_fresh()).flat_map(|database| {
+            let labels = |slot: &SlotStatus| [database.labels(), vec![("stream", slot.stream.clone())]].concat();
+            database.observations.slots.iter().filter_map(move |slot| Some((labels(slot), value(slot)? as f64)))
+        });
+        gauges(encoder, name, help, values)?;
+    }
     for (name, help, value) in OUTBOX_GAUGES {
         let values = databases.iter().filter_map(|d| Some((d.labels(), value(d)?.as_secs_f64())));
         gauges(encoder, name, help, values)?;

@@ -5,7 +5,7 @@ use super::reason::Reason;
 use crate::config::{Database, Secret};
 use crate::service::Service;
 use postbox_engine::StreamCounters;
-use postbox_sources::admin::{Admin, Finding, StreamStatus};
+use postbox_sources::admin::{Admin, Finding, SlotStatus, StreamStatus};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -45,6 +45,8 @@ pub(crate) struct Monitor {
 pub(crate) struct Observations {
     /// The status of every shard of every stream, from the last successful poll.
     pub(crate) streams: Vec<StreamStatus>,
+    /// The replication slots, from the same poll.
+    pub(crate) slots: Vec<SlotStatus>,
     /// The time of the last successful poll, or of startup until then. `None` for the in-memory source.
     pub(crate) polled_at: Option<Instant>,
     /// One reason for each served stream that is not ready.

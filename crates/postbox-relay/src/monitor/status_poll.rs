@@ -3,6 +3,7 @@
 
 use super::reason::Reason;
 use super::state::{Monitor, MonitoredStream, POLL_INTERVAL};
+use postbox_engine::SourceError;
 use postbox_sources::admin::{Admin, StreamStatus};
 use std::time::{Duration, Instant};
 
@@ -22,13 +23,15 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     let mut warned = false;
     loop {
         let started = Instant::now();
-        let result = tokio::time::timeout(POLL_TIMEOUT, admin.poll_status()).await;
+        let poll = async { Ok::<_, SourceError>((admin.poll_status().await?, admin.slots().await?)) };
+        let result = tokio::time::timeout(POLL_TIMEOUT, poll).await;
         let elapsed = started.elapsed();
         {
             let mut observations = monitor.lock();
             let result = result.map_err(|_| format!("no response within {POLL_TIMEOUT:?}"));
             match result.and_then(|result| result.map_err(|error| error.to_string())) {
-                Ok(streams) => {
+                Ok((streams, slots)) => {
+                    observations.slots = slots;
                     (observations.streams, observations.polled_at, observations.poll_failed) =
                         (streams, Some(Instant::now()), false);
                     observations.polls += 1;

@@ -102,6 +102,16 @@ impl Service {
         Ok(destinations)
     }
 
+    /// What the source knows about one stream, and the message that one of its events would become.
+    async fn check_stream(&self, name: &str, stream: &StreamSettings, route: &Route) -> Result<Vec<Finding>, Failure> {
+        let admin = self.admin(self.settings.database_of(stream))?;
+        let mut findings = admin.check_stream(name).await?;
+        findings.iter_mut().for_each(|finding| finding.what = format!("stream {name}: {}", finding.what));
+        findings
+            .extend(admin.preview(name).await?.map(|next| preview::describe(name, route, &next)).unwrap_or_default());
+        Ok(findings)
+    }
+
     async fn check_sink(&self, name: &str, stream: &StreamSettings, sample: bool) -> Result<Vec<Finding>, Failure> {
         let key = name.to_owned();
         let (sink, route) =
@@ -116,9 +126,8 @@ impl Service {
             what: format!("stream {name}: sink {}: {message}", stream.sink.name()),
             remedy: None,
         };
-        let next = if sample { self.admin(self.settings.database_of(stream))?.preview(name).await? } else { None };
-        let previewed = next.map(|next| preview::describe(name, &route, &next)).unwrap_or_default();
-        Ok(previewed.into_iter().chain(warning.into_iter().chain(results).map(finding)).collect())
+        let of_source = if sample { self.check_stream(name, stream, &route).await? } else { Vec::new() };
+        Ok(of_source.into_iter().chain(warning.into_iter().chain(results).map(finding)).collect())
     }
 }
 

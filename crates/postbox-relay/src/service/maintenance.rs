@@ -3,7 +3,7 @@
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
-use postbox_sources::admin::{Migrated, Resend, Roles, StatusUpdates};
+use postbox_sources::admin::{Migrated, Resend, Roles, SlotStatus, StatusUpdates};
 
 const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
 
@@ -12,6 +12,7 @@ pub(crate) struct RetirePlan<'a> {
     /// The events that the stream will never deliver.
     pub(crate) pending: u64,
     pub(crate) pending_is_estimate: bool,
+    pub(crate) slot: Option<SlotStatus>,
     database: Database<'a>,
     stream: &'a str,
 }
@@ -77,7 +78,14 @@ impl Service {
         if let Some(owner) = status.owner {
             return Err(Error::refused(format!("relay {owner} serves stream {stream}"), REMOVE_FIRST));
         }
-        Ok(RetirePlan { pending: status.pending, pending_is_estimate: status.pending_is_estimate, database, stream })
+        let slot = self.admin(database)?.slots().await?.into_iter().find(|slot| slot.stream == stream);
+        Ok(RetirePlan {
+            pending: status.pending,
+            pending_is_estimate: status.pending_is_estimate,
+            slot,
+            database,
+            stream,
+        })
     }
 
     /// Deletes the stream's progress, unless the stream holds events that were never sent.
@@ -95,7 +103,7 @@ impl Service {
             hint += &format!(", with a configuration that has stream {stream} in {}", database.key());
         }
         let problem =
-            format!("stream {stream} holds events that were never sent ({held}), which retention would then delete");
+            format!("stream {stream} holds events that were never sent ({held}), which would then be deleted");
         Err(Error::refused(problem, hint))
     }
 }

@@ -7,8 +7,11 @@ use postbox_sources::admin::{Finding, Preview};
 const SHOWN_CHARS_MAX: usize = 200;
 
 pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending, .. }: &Preview) -> Vec<Finding> {
-    let row = if *is_pending { "the oldest pending row" } else { "no row is pending; the newest row" };
-    let row = format!("{row} ({})", event.origin().unwrap_or_default());
+    let row = match event.origin().unwrap_or_default() {
+        "" => "a row of the table".into(),
+        key if *is_pending => format!("the oldest pending row ({key})"),
+        key => format!("no row is pending; the newest row ({key})"),
+    };
     let finding = |what: String| Finding { ok: true, what: format!("stream {stream}: {what}"), remedy: None };
     let message = match route.message(event, false) {
         Ok(Some(message)) => message,
@@ -19,7 +22,7 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
     let lines = [
         format!("{row} would become this message"),
         format!("  destination: {}", message.destination),
-        format!("  key: {}", shown(event.aggregate_id().as_bytes())),
+        format!("  key: {}", message.key().map_or("none".into(), shown)),
         format!("  headers: {}", headers.join(", ")),
         format!("  body: {}", message.body().map_or("none (a tombstone)".into(), shown)),
     ];

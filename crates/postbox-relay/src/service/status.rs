@@ -2,7 +2,7 @@
 
 use super::sources::{Partial, Service};
 use crate::config::Database;
-use postbox_sources::admin::StreamStatus;
+use postbox_sources::admin::{SlotStatus, StreamStatus};
 
 #[derive(Default)]
 pub(crate) struct Status<'a> {
@@ -14,15 +14,18 @@ pub(crate) struct Status<'a> {
 pub(crate) struct ShardStatus<'a> {
     pub(crate) database: Database<'a>,
     pub(crate) status: StreamStatus,
+    pub(crate) slot: Option<SlotStatus>,
 }
 
 impl Service {
     /// The value is `None` if no database answered.
     pub(crate) async fn status(&self) -> Partial<Option<Status<'_>>> {
-        let results = self.query_each(self.settings.databases(), async |admin| Ok(admin.status().await?)).await;
+        let results = self
+            .query_each(self.settings.databases(), async |admin| Ok((admin.status().await?, admin.slots().await?)))
+            .await;
         results.map(|results| {
             let mut all = None;
-            for (database, stored) in results {
+            for (database, (stored, slots)) in results {
                 let Status { shards, unstarted } = all.get_or_insert_default();
                 let streams = self.settings.stream.keys().map(String::as_str);
                 let configured = streams.filter(|name| database.stream(name).is_some());
@@ -30,7 +33,8 @@ impl Service {
                 shards.extend(stored.iter().map(|shard| {
                     let last_error =
                         shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &stored));
-                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() } }
+                    let slot = slots.iter().find(|slot| slot.stream == shard.stream).cloned();
+                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() }, slot }
                 }));
             }
             all

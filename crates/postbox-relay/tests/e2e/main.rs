@@ -52,6 +52,7 @@ mod tables;
 #[cfg(feature = "webhook")]
 mod troubles;
 mod upgrade;
+mod wal;
 mod watching;
 #[cfg(feature = "webhook")]
 mod webhook;

@@ -72,6 +72,11 @@ pub trait Admin: Send + Sync {
         self.check().await.into_iter().find(|finding| !finding.ok)
     }
 
+    /// Like [`Admin::check`], for what only one stream needs, whether or not it has run.
+    async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
+        Ok(Vec::new())
+    }
+
     /// The distinct routing attributes of the stream's failed events, followed by those of the newest events.
     async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
         Ok(Vec::new())

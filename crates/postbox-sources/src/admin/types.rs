@@ -147,7 +147,7 @@ pub struct RoutingSample {
 pub struct Preview {
     /// The event as a relay would read it.
     pub event: postbox_engine::Event,
-    /// True for the oldest pending row. If no row is pending, the event is the newest row.
+    /// True for the oldest pending row. Otherwise the event is a row that may have been sent.
     pub is_pending: bool,
 }
 

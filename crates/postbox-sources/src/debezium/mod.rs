@@ -3,7 +3,6 @@
 //! The WAL source passes each row to a `Router`. `column` turns the row into Kafka Connect's typed values (`data`),
 //! `expand` parses JSON payloads, `topic` names the topic, and `converter` serializes keys, values and headers. Nothing
 //! here does I/O. Where Debezium would stop at a row, the router returns an error and the event becomes dead.
-#![allow(dead_code, reason = "the WAL source is the only caller")]
 
 mod column;
 mod converter;
@@ -17,9 +16,7 @@ mod value;
 
 pub use converter::Converter;
 pub use options::DebeziumOptions;
-#[allow(unused_imports, reason = "the WAL source is the only caller")]
 pub(crate) use {
     column::Column,
-    options::Fields,
     router::{Routed, Router},
 };

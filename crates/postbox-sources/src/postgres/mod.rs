@@ -19,6 +19,7 @@ mod state;
 pub(crate) use admin::PostgresAdmin;
 pub use connection::address::{Address, Connection};
 pub(crate) use connection::error::{failed, sqlstate};
+pub(crate) use connection::replication::{Received, Replication};
 pub(crate) use connection::session::{Role, Session, connect};
 pub(crate) use connection::target::database_address;
 pub(crate) use log::SharedResources;

@@ -1,10 +1,12 @@
 //! A validated table source: its server, its table and the names of its side tables. Nothing here connects.
 
-use super::options::TableOptions;
+use super::catalog;
+use super::options::{TableOptions, WalOptions};
 use super::sql::{Connection, Dialect, Purpose, Server};
 use crate::error::refused;
 use crate::location::Location;
 use postbox_engine::SourceError;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How a table tells which events are still to be published.
@@ -15,6 +17,8 @@ pub enum TableKind {
     Outbox,
     /// An append-only table with a global position. The relay never writes to it.
     EventStore,
+    /// A table whose inserts are read from the WAL. Use [`Table::wal`].
+    Wal,
 }
 
 /// A table to relay. Pass it to [`Databases::open_table`](crate::Databases::open_table) and
@@ -39,6 +43,30 @@ pub struct Table {
     pub(super) options: TableOptions,
     /// Whether this is the outbox that `postbox migrate` creates on MySQL.
     pub(super) is_own: bool,
+    /// Set for a WAL source. The table is then `wal_event`, which has the copies of its events.
+    pub(super) wal: Option<Arc<Wal>>,
+}
+
+/// What a WAL source reads.
+pub(super) struct Wal {
+    pub(super) options: WalOptions,
+    /// The user's table. Its name is empty if the source reads only messages.
+    pub(super) outbox: Arc<Table>,
+}
+
+impl Wal {
+    pub(super) fn has_table(&self) -> bool {
+        !self.outbox.options.name.is_empty()
+    }
+
+    /// The table, or else the messages' prefix. It is known without connecting.
+    pub(super) fn subject(&self) -> String {
+        if !self.has_table() {
+            return self.options.message_prefix.clone().unwrap_or_default();
+        }
+        let (schema, table) = catalog::split(&self.outbox.options.name);
+        schema.filter(|schema| schema != "public").map_or(table.clone(), |schema| format!("{schema}.{table}"))
+    }
 }
 
 impl Table {
@@ -47,8 +75,11 @@ impl Table {
     /// # Errors
     /// The URL or an option is invalid, or the database does not support this kind of table.
     pub fn new(location: &Location, kind: TableKind, options: TableOptions) -> Result<Table, SourceError> {
+        if kind == TableKind::Wal {
+            return Err(refused("a WAL source needs further options; hint: use `Table::wal`"));
+        }
         let server = Server::new(location)?;
-        let table = Table { location: location.clone(), server, kind, options, is_own: false };
+        let table = Table { location: location.clone(), server, kind, options, is_own: false, wal: None };
         if kind == TableKind::EventStore && table.dialect() == Dialect::MySql {
             return Err(refused(
                 "type = \"event_store\" needs PostgreSQL, because MySQL cannot show whether a missing position may \
@@ -69,6 +100,26 @@ impl Table {
         Ok(Table { is_own: true, ..Table::new(location, TableKind::Outbox, options)? })
     }
 
+    /// A source that reads PostgreSQL's WAL. Copies of events that were held are kept for `retention` once published.
+    ///
+    /// # Errors
+    /// The URL or an option is invalid, or the database is not PostgreSQL.
+    pub fn wal(location: &Location, options: WalOptions, retention: Duration) -> Result<Table, SourceError> {
+        if location.is_mysql() || location.sqlite_path().is_some() {
+            return Err(refused("type = \"wal\" needs PostgreSQL; hint: use a postgres:// URL, or type = \"table\""));
+        }
+        let copies = TableOptions {
+            order: Some("number".into()),
+            delete_after: Some(retention),
+            time_zone: options.mapping.time_zone.clone(),
+            ..TableOptions::new(format!("{}.wal_event", Dialect::Postgres.identifier(&location.schema)))
+        };
+        let copies = Table::new(location, TableKind::Outbox, copies)?;
+        let outbox = Table { kind: TableKind::Wal, options: options.validated_mapping()?, ..copies.clone() };
+        outbox.validate_id_header()?;
+        Ok(Table { wal: Some(Arc::new(Wal { options, outbox: Arc::new(outbox) })), ..copies })
+    }
+
     fn validate_options(&self) -> Result<(), SourceError> {
         let (options, section) = (&self.options, self.section());
         if options.name.trim().is_empty() {
@@ -86,7 +137,9 @@ impl Table {
             ("delete_after", options.delete_after.is_some()),
         ];
         let (unused, why) = match self.kind {
-            TableKind::Outbox => (options.sequence.as_ref().map(|_| "sequence"), "it is only for an event store"),
+            TableKind::Outbox | TableKind::Wal => {
+                (options.sequence.as_ref().map(|_| "sequence"), "it is only for an event store")
+            }
             TableKind::EventStore => (
                 outbox_only.into_iter().find_map(|(key, is_set)| is_set.then_some(key)),
                 "an event store is read in position order and never written",
@@ -95,6 +148,11 @@ impl Table {
         if let Some(key) = unused {
             return Err(refused(format!("{section}: {key} does not apply, because {why}; hint: remove the key")));
         }
+        self.validate_id_header()
+    }
+
+    fn validate_id_header(&self) -> Result<(), SourceError> {
+        let (options, section) = (&self.options, self.section());
         let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         match &options.id_header {
             Some(name) if name.is_empty() || !name.bytes().all(is_token) => Err(refused(format!(
@@ -107,7 +165,8 @@ impl Table {
     /// The configuration table, for messages.
     pub(super) fn section(&self) -> &'static str {
         match self.kind {
-            TableKind::Outbox => "[source.table]",
+            TableKind::Outbox if self.wal.is_none() => "[source.table]",
+            TableKind::Outbox | TableKind::Wal => "[source.wal]",
             TableKind::EventStore => "[source.event_store]",
         }
     }
@@ -119,6 +178,11 @@ impl Table {
     /// The quoted name of the side table `table_NAME`.
     pub(super) fn side_table(&self, name: &str) -> String {
         format!("{}.table_{name}", self.dialect().identifier(&self.location.schema))
+    }
+
+    /// The quoted name of the WAL source's table `wal_NAME`.
+    pub(super) fn wal_table(&self, name: &str) -> String {
+        format!("{}.wal_{name}", self.dialect().identifier(&self.location.schema))
     }
 
     pub(super) async fn connect(&self, purpose: Purpose) -> Result<Connection, SourceError> {

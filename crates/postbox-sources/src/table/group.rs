@@ -85,11 +85,21 @@ impl Group for TableGroup {
 }
 
 fn refuse_unsupported(table: &Table, config: &SourceConfig) -> Result<(), SourceError> {
-    let (stream, is_outbox) = (&config.stream, table.kind == TableKind::Outbox);
+    let (stream, is_outbox) = (&config.stream, table.kind == TableKind::Outbox && table.wal.is_none());
     let problem = if config.shards.is_some_and(|shards| shards != 1) {
         format!("stream.{stream}.shards: this source has only one shard; hint: remove the key")
     } else if config.archive.is_some() {
         "archive: this source cannot archive events; hint: remove the key".into()
+    } else if table.wal.is_some() && config.halts {
+        format!(
+            "stream.{stream}.dead: a halted stream reads no WAL, so its slot would grow until it is lost; hint: use \
+             \"block\", which holds up only the dead event's aggregate"
+        )
+    } else if table.wal.is_some() && config.told == Told::Nothing {
+        format!(
+            "stream {stream} has no sink, so its events would be printed and then be gone from the slot; hint: set sink \
+             under [stream.{stream}], to \"stdout\" if that is what you want"
+        )
     } else if is_outbox && config.begin.is_some() {
         format!(
             "stream.{stream}.begin: this source sends every pending row; hint: remove the key, and mark the rows that \

@@ -1,9 +1,10 @@
 //! Sources that poll a table: an existing outbox on PostgreSQL or MySQL, postbox's own outbox on MySQL, and an event
-//! store on PostgreSQL. They share everything except the way in which they find new rows.
+//! store on PostgreSQL. They share everything except the way in which they find new rows. The WAL source builds on them:
+//! it maps columns in the same way, and keeps the events that it cannot send at once in a table.
 //!
 //! The layers, lowest first: `sql` (connections and dialects), `catalog` (describes the table), `definition` (the
 //! settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
-//! in side tables), `read` (finds new rows), `maintenance`, `log`, `group` and `admin`.
+//! in side tables), `read` (finds new rows), `wal`, `maintenance`, `log`, `group` and `admin`.
 
 mod admin;
 mod catalog;
@@ -18,9 +19,10 @@ mod read;
 mod rows;
 mod sql;
 mod state;
+mod wal;
 
 pub use definition::{Table, TableKind};
-pub use options::TableOptions;
+pub use options::{TableOptions, WalOptions};
 
 pub(crate) use admin::TableAdmin;
 pub(crate) use group::TableGroup;

@@ -1,5 +1,8 @@
-//! The settings that describe a table, as `[source.table]` and `[source.event_store]` give them.
+//! The settings that describe a table, as `[source.table]`, `[source.event_store]` and `[source.wal]` give them.
 
+use crate::debezium::DebeziumOptions;
+use crate::error::refused;
+use postbox_engine::SourceError;
 use std::time::Duration;
 
 /// Names a table, and overrides the columns that postbox would recognize by their names.
@@ -80,5 +83,89 @@ impl TableOptions {
     /// Whether `done` is the keyword `delete` instead of a column.
     pub(super) fn deletes_when_done(&self) -> bool {
         self.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"))
+    }
+}
+
+/// Describes what a WAL source reads: the inserts into a table, logical messages, or both.
+///
+/// ```
+/// let mut options = postbox_sources::table::WalOptions::new("public.outbox");
+/// options.mapping.aggregate_type = Some("'order'".into());
+/// options.slot = Some("debezium".into());
+/// ```
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct WalOptions {
+    /// The table and its event fields. An empty name means no table. `pending` selects the existing rows that a new
+    /// stream sends first, and `order` sorts them. The other options for marking and polling do not apply.
+    pub mapping: TableOptions,
+    /// Reads transactional logical messages with this prefix. Their content is a JSON object, mapped like a row.
+    pub message_prefix: Option<String>,
+    /// The replication slot. An existing slot is taken over. Defaults to a name derived from the stream.
+    pub slot: Option<String>,
+    /// The publication, which is created if neither it nor the slot exists. Defaults to a name derived from the table.
+    pub publication: Option<String>,
+    /// If the sink falls behind by more WAL than this, the relay moves the events into its spool table.
+    pub wal_bytes_max: u64,
+    /// The most that the spool holds per stream.
+    pub spool_bytes_max: u64,
+    /// Allows creating a slot on a server without `max_slot_wal_keep_size`.
+    pub allow_unbounded_wal: bool,
+    /// Builds the records that Debezium's outbox event router would.
+    pub debezium: Option<DebeziumOptions>,
+}
+
+impl WalOptions {
+    /// Options that leave every column to be recognized by its name.
+    pub fn new(table: impl Into<String>) -> WalOptions {
+        WalOptions {
+            mapping: TableOptions::new(table),
+            message_prefix: None,
+            slot: None,
+            publication: None,
+            wal_bytes_max: 1 << 30,
+            spool_bytes_max: 2 << 30,
+            allow_unbounded_wal: false,
+            debezium: None,
+        }
+    }
+
+    /// Checks the options, and returns the mapping that they imply.
+    pub(super) fn validated_mapping(&self) -> Result<TableOptions, SourceError> {
+        let refuse = |problem: &str| Err(refused(format!("[source.wal]: {problem}")));
+        let mut mapping = TableOptions { name: self.mapping.name.trim().into(), ..self.mapping.clone() };
+        let is_slot_name = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
+        let fits = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
+        if mapping.name.is_empty() && self.message_prefix.as_ref().is_none_or(String::is_empty) {
+            return refuse("there is nothing to read; hint: set table, message_prefix or both");
+        }
+        if let Some(slot) = self.slot.as_ref().filter(|slot| !fits(slot) || !is_slot_name(slot)) {
+            return refuse(&format!("invalid slot {slot:?}; hint: use 1 to 63 lower-case letters, digits and _"));
+        }
+        if let Some(name) = self.publication.as_ref().filter(|name| !fits(name)) {
+            return refuse(&format!("invalid publication {name:?}; hint: use a name of 1 to 63 bytes"));
+        }
+        let Some(debezium) = &self.debezium else { return Ok(mapping) };
+        debezium.validate().map_err(|problem| refused(format!("[source.wal.debezium]: {problem}")))?;
+        let fields = debezium.fields();
+        for (key, option, column) in [
+            ("event_id", &mut mapping.event_id, fields.id),
+            ("aggregate_id", &mut mapping.aggregate_id, fields.key),
+            ("aggregate_type", &mut mapping.aggregate_type, fields.route_by),
+            ("payload", &mut mapping.payload, fields.payload),
+            ("headers", &mut mapping.headers, ""),
+            ("destination", &mut mapping.destination, ""),
+        ] {
+            if option.replace(column.into()).is_some() {
+                return refuse(&format!(
+                    "{key} conflicts with [source.wal.debezium], which builds the records; hint: remove the key"
+                ));
+            }
+        }
+        // Debezium gives no meaning to such columns.
+        for option in [&mut mapping.available_at, &mut mapping.aggregate_seq, &mut mapping.schema_version] {
+            option.get_or_insert_default();
+        }
+        Ok(mapping)
     }
 }

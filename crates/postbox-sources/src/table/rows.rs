@@ -5,6 +5,7 @@ use super::mapping::{Field, Mapping};
 use super::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::error::refused;
 use crate::size_limit;
+use bytes::Bytes;
 use postbox_engine::{Event, EventParts, HeldId, PageBuilder, SourceError};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -38,6 +39,9 @@ const SIZE: usize = 13;
 const HEADERS: usize = 14;
 const PAYLOAD: usize = 15;
 const PAYLOAD_BINARY: usize = 16;
+// Only in the copies of a WAL source.
+const PROBLEM: usize = 17;
+const VERBATIM: usize = 18;
 
 /// How much of a row is selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -182,9 +186,9 @@ impl Fetcher {
                     .map(|field| at(Detail::Full, content(field))),
             );
         let size = join((HEADERS..=PAYLOAD_BINARY).map(|n| format!("coalesce(octet_length(c{n}), 0)")), " + ");
-        let max = self.event_bytes_max;
+        let (max, more) = (self.event_bytes_max, if mapping.table.wal.is_some() { ", problem, verbatim" } else { "" });
         format!(
-            "SELECT {}, CASE WHEN {size} > {max} THEN {size} END, {} FROM (SELECT {} FROM {}{}) postbox_rows",
+            "SELECT {}, CASE WHEN {size} > {max} THEN {size} END, {}{more} FROM (SELECT {}{more} FROM {}{}) postbox_rows",
             join((KEY..SIZE).map(|n| format!("c{n}")), ", "),
             join((HEADERS..=PAYLOAD_BINARY).map(|n| format!("CASE WHEN {size} <= {max} THEN c{n} END")), ", "),
             join(columns.enumerate().map(|(n, sql)| format!("{sql} AS c{n}")), ", "),
@@ -194,7 +198,57 @@ impl Fetcher {
     }
 }
 
+/// The mapped fields, each with its place among the cells of [`Fetched::from_cells`], and whether it is a time.
+pub(super) fn cell_fields(mapping: &Mapping) -> impl Iterator<Item = (usize, &Field, bool)> {
+    let fields = &mapping.fields;
+    let cells = [
+        (ID, &fields.event_id),
+        (AGGREGATE_TYPE, &fields.aggregate_type),
+        (AGGREGATE_ID, &fields.aggregate_id),
+        (EVENT_TYPE, &fields.event_type),
+        (DESTINATION, &fields.destination),
+        (CONTENT_TYPE, &fields.content_type),
+        (AGGREGATE_SEQ, &fields.aggregate_seq),
+        (SCHEMA_VERSION, &fields.schema_version),
+        (CREATED_AT, &fields.created_at),
+        (AVAILABLE_AT, &fields.available_at),
+        (HEADERS, &fields.headers),
+        (PAYLOAD, &fields.payload),
+        (PAYLOAD_BINARY, &fields.payload_binary),
+    ];
+    cells
+        .into_iter()
+        .filter_map(|(cell, field)| Some((cell, field.as_ref()?, matches!(cell, CREATED_AT | AVAILABLE_AT))))
+}
+
 impl Fetched {
+    /// A row that was not selected, but received. `cells` has text, and times in microseconds; see [`cell_fields`].
+    pub(super) fn from_cells(
+        key: String,
+        cells: impl IntoIterator<Item = (usize, Option<Bytes>)>,
+        failure: Option<String>,
+    ) -> Fetched {
+        let mut row = vec![None; PAYLOAD_BINARY + 1];
+        row[KEY] = Some(key.into());
+        cells.into_iter().for_each(|(cell, value)| row[cell] = value);
+        Fetched { row: Row::Cells(row), failure }
+    }
+
+    /// Gives a received row an event type if it has none.
+    pub(super) fn default_event_type(&mut self, default: &'static str) {
+        if let Row::Cells(cells) = &mut self.row {
+            cells[EVENT_TYPE].get_or_insert(default.into());
+        }
+    }
+
+    pub(super) fn key(&self) -> Cow<'_, str> {
+        self.row.optional_text(KEY).unwrap_or_default()
+    }
+
+    pub(super) fn available_at(&self) -> Option<i64> {
+        self.row.micros(AVAILABLE_AT)
+    }
+
     /// Whether the row still counts as pending. Always true in an event store.
     pub(super) fn is_pending(&self) -> bool {
         self.row.flag(PENDING)
@@ -202,15 +256,31 @@ impl Fetched {
 
     /// The event's due time, if that is in the future.
     pub(super) fn delayed_until(&self) -> Option<i64> {
-        self.row.micros(AVAILABLE_AT).filter(|due| *due > self.row.int(NOW))
+        self.available_at().filter(|due| *due > self.row.int(NOW))
     }
 
     /// Adds the event to a page. `first_read_at` is its time if the row has none.
     pub(super) fn push(&self, mapping: &Mapping, page: &mut PageBuilder, held: HeldId, first_read_at: Option<i64>) {
-        let (fields, table) = (&mapping.fields, &*mapping.description.name);
+        self.with_parts(mapping, held, first_read_at, |parts| page.push(&parts));
+        page.set_last_origin(&self.key());
+        if let Some(Ok(Some(verbatim))) = mapping.table.wal.as_ref().map(|_| self.row.cell(VERBATIM)) {
+            page.set_last_verbatim(&decode_hex(verbatim));
+        }
+    }
+
+    /// Calls `use_parts` with the event that `push` would add.
+    pub(super) fn with_parts(
+        &self,
+        mapping: &Mapping,
+        held: HeldId,
+        first_read_at: Option<i64>,
+        use_parts: impl FnOnce(EventParts<'_>),
+    ) {
+        let (fields, table, key) = (&mapping.fields, &*mapping.description.name, self.key());
         let oversize = self.row.optional_int(SIZE).map(size_limit::reason);
-        let mut cells = Cells { row: &self.row, mapping, problem: self.failure.clone().or(oversize) };
-        let key = self.row.optional_text(KEY).unwrap_or_default();
+        let stored_problem = mapping.table.wal.as_ref().and_then(|_| self.row.optional_string(PROBLEM));
+        let mut cells =
+            Cells { row: &self.row, mapping, problem: self.failure.clone().or(oversize).or(stored_problem) };
         let id = match fields.event_id {
             Some(_) => cells.required(ID, "event_id").unwrap_or_else(|| format!("row {key}").into()),
             None => key.clone(),
@@ -235,7 +305,7 @@ impl Fetched {
         let is_canonical = id == *event_id.hyphenated().encode_lower(&mut [0; 36]);
         let headers = with_id(headers, header.or((!is_canonical).then_some(DEFAULT_ID_HEADER)), &id);
         let time = self.row.micros(CREATED_AT).or(first_read_at).or(self.row.optional_int(NOW));
-        page.push(&EventParts {
+        use_parts(EventParts {
             id: held.0,
             event_id: event_id.into_bytes(),
             aggregate_type: aggregate_type.as_deref().unwrap_or(table),
@@ -252,7 +322,6 @@ impl Fetched {
             unreadable: cells.problem.as_deref(),
             replay: held.1,
         });
-        page.set_last_origin(&key);
     }
 }
 

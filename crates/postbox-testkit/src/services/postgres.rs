@@ -201,6 +201,28 @@ impl Postgres {
         Ok(Postgres { server, port })
     }
 
+    /// Like [`Postgres::standby`], for versions that have no `pg_basebackup`. This server restarts, because its files are
+    /// copied while it is down.
+    ///
+    /// # Errors
+    /// As [`Postgres::start`].
+    pub fn standby_from_copy(&mut self, version: PgVersion, options: &PgOptions) -> Result<Postgres> {
+        let (mut options, port) = (options.clone(), free_port()?);
+        let primary = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port);
+        options.extra.push(("primary_conninfo".into(), primary));
+        let mut server = Postgres::prepare(version, port, &options)?;
+        let data = server.folder().join("data");
+        self.server.end("INT")?;
+        cache::run(Command::new("cp").arg("-a").arg(self.folder().join("data")).arg(&data), "check for a full disk")?;
+        self.restart()?;
+        std::fs::remove_dir_all(data.join("pg_replslot"))?;
+        std::fs::create_dir(data.join("pg_replslot"))?;
+        std::fs::write(data.join("standby.signal"), "")?;
+        chown_to_server_user(server.folder())?;
+        server.start(|| ready(port))?;
+        Ok(Postgres { server, port })
+    }
+
     fn prepare(version: PgVersion, port: u16, options: &PgOptions) -> Result<Supervisor> {
         let bin = version.programs()?;
         let folder = cache::server_folder()?;

@@ -180,7 +180,14 @@ impl Writer {
         let first = self.shared.sequences[key as usize].fetch_add(count, Relaxed) + 1;
         let (shape, sequence) = (self.source.shape, first..first + count);
         let rows = sequence.clone().map(|seq| row(shape, event(shape, key, seq), position.filter(|_| seq == first)));
-        let insert = format!("INSERT INTO {} ({}) VALUES {}", self.source.table(), columns(shape), values(rows));
+        let (table, columns, rows) = (self.source.table(), columns(shape), values(rows));
+        let insert = match shape {
+            Shape::WalMessages => format!(
+                "SELECT count(pg_logical_emit_message(true, 'outbox', to_json(m)::text)) FROM (VALUES {rows}) m ({columns})"
+            ),
+            Shape::Wal => format!("INSERT INTO {table} ({columns}) VALUES {rows}; DELETE FROM {table}"),
+            _ => format!("INSERT INTO {table} ({columns}) VALUES {rows}"),
+        };
         self.session.execute(&insert).await?;
         let entries = values(sequence.map(|seq| format!("{key}, {seq}")));
         self.session.execute(&format!("INSERT INTO app.journal VALUES {entries}")).await
@@ -201,12 +208,15 @@ impl Writer {
 fn event(shape: Shape, key: u64, seq: u64) -> Seen {
     let mut random = Rng::new(key << 32 | seq);
     let uuid = u128::from(random.next()) << 64 | u128::from(random.next());
-    Seen { key, seq, event_id: if matches!(shape, Shape::Sequence | Shape::Timestamp) { uuid } else { 0 } }
+    Seen { key, seq, event_id: if matches!(shape, Shape::Sequence | Shape::Timestamp | Shape::Wal) { uuid } else { 0 } }
 }
 
 fn columns(shape: Shape) -> &'static str {
     match shape {
-        Shape::Serial | Shape::SerialDeleted | Shape::Outbox => "aggregate_type, aggregate_id, event_type, payload",
+        Shape::Serial | Shape::SerialDeleted | Shape::Outbox | Shape::WalMessages | Shape::WalRetained => {
+            "aggregate_type, aggregate_id, event_type, payload"
+        }
+        Shape::Wal => "id, aggregatetype, aggregateid, type, payload",
         Shape::Sequence => "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, payload",
         Shape::Timestamp => "id, aggregate_id, event_type, payload",
         Shape::EventStore => "global_position, stream_id, stream_version, type, data",
@@ -216,7 +226,10 @@ fn columns(shape: Shape) -> &'static str {
 /// The SQL values for [`columns`].
 fn row(shape: Shape, Seen { key, seq, event_id }: Seen, position: Option<u64>) -> String {
     let identity = match shape {
-        Shape::Serial | Shape::SerialDeleted | Shape::Outbox => format!("'order', '{key}'"),
+        Shape::Serial | Shape::SerialDeleted | Shape::Outbox | Shape::WalMessages | Shape::WalRetained => {
+            format!("'order', '{key}'")
+        }
+        Shape::Wal => format!("'{event_id:032x}', 'order', '{key}'"),
         // The aggregate's UUID ends in its decimal number, which the audit reads from the message key.
         Shape::Sequence => format!("'{event_id:032x}', 'order', '{key:032}', {seq}"),
         Shape::Timestamp => format!("'{event_id:032x}', '{key:032}'"),

@@ -44,6 +44,11 @@ pub(crate) struct LogArgs {
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
     let Partial { value: events, errors } = service.list(&args.selection.selection(service).await?, args.limit).await?;
     let failed = report_errors(errors);
+    for database in service.settings.databases().into_iter().filter(|database| database.is_change_log()) {
+        console::notice(
+            &database.label("this source lists only events that it has stored, such as failed and delayed ones"),
+        );
+    }
     if args.format.json {
         print_json(&json!(events))?;
         return failed;

@@ -17,7 +17,7 @@ on_both_servers! {
 
 /// Rejects the body 13 except at `/dead`: first for now, and then for good. Never answers the body 666. Returns the keys of
 /// a stream that sends to it, and the head and body of each request.
-fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
+pub(crate) fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let (url, (seen, requests)) = (format!("http://{}", listener.local_addr().unwrap()), channel());
     std::thread::spawn(move || {
@@ -37,9 +37,14 @@ fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
             });
         }
     });
+    (webhook_keys(&url) + &keys.replace("URL", &url), requests)
+}
+
+/// The keys of a stream that sends to a local receiver.
+pub(crate) fn webhook_keys(url: &str) -> String {
     let webhook =
         format!("{{ url = '{url}/', allow_private = true, secret = 'whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw' }}");
-    (format!("sink = 'webhook'\nwebhook = {webhook}\n{}", keys.replace("URL", &url)), requests)
+    format!("sink = 'webhook'\nwebhook = {webhook}\n")
 }
 
 fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {

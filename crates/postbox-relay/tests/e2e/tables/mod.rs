@@ -20,7 +20,7 @@ macro_rules! on_both_servers {
 
 mod changes;
 #[cfg(feature = "webhook")]
-mod failures;
+pub(crate) mod failures;
 mod mapping;
 mod operations;
 
@@ -119,12 +119,8 @@ impl Shop {
         self.folder.json(&["trace", id, "--json"])[0]["state"].take()
     }
 
-    /// Asserts that `postbox check` ends with `code`, and prints all of these words.
     fn check(&self, code: i32, words: &[&str]) -> String {
-        let check = self.folder.run(&["check"]);
-        let output = format!("{}{}", check.stdout, check.stderr);
-        assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
-        output
+        check(&self.folder, code, words)
     }
 
     /// Runs a relay until it has printed `count` events.
@@ -137,13 +133,21 @@ impl Shop {
     }
 }
 
+/// Asserts that `postbox check` ends with `code`, and prints all of these words.
+pub(crate) fn check(folder: &Folder, code: i32, words: &[&str]) -> String {
+    let check = folder.run(&["check"]);
+    let output = format!("{}{}", check.stdout, check.stderr);
+    assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
+    output
+}
+
 /// Waits for `count` messages on a relay's stdout.
-fn messages(relay: &Running, count: usize) -> Vec<Value> {
+pub(crate) fn messages(relay: &Running, count: usize) -> Vec<Value> {
     relay.stdout.wait_until(|lines| lines.len() >= count).iter().map(|line| line.parse().unwrap()).collect()
 }
 
 /// Waits for `count` messages, and returns their names as `Shop::insert` writes them.
-fn names(relay: &Running, count: usize) -> String {
+pub(crate) fn names(relay: &Running, count: usize) -> String {
     let name = |message: &Value| format!("{}{}", message["aggregate_id"].as_str().unwrap(), message["payload"]);
     Vec::from_iter(messages(relay, count).iter().map(name)).join(" ")
 }

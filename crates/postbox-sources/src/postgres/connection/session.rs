@@ -6,7 +6,7 @@
 use super::error::{POOLER_HINT, STATEMENT_TIMEOUT, failed, refused, unavailable, with_timeout};
 use super::failure::{ConnectFailure, with_hint};
 use super::target::{Target, TlsMode};
-use super::transport::{Connector, SharedStream};
+use super::transport::{Connector, SharedStream, Stream};
 use super::wire::Wire;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
@@ -53,6 +53,8 @@ pub(crate) enum Role {
     Sink,
     /// Reads and marks the rows of an existing table.
     Table,
+    /// Creates a replication slot, and receives its WAL.
+    Replication,
 }
 
 impl Role {
@@ -68,6 +70,7 @@ impl Role {
             Role::Admin => "postbox admin",
             Role::Sink => "postbox sink",
             Role::Table => "postbox table",
+            Role::Replication => "postbox wal",
         }
     }
 }
@@ -85,14 +88,18 @@ pub(crate) struct Session {
 
 impl Session {
     /// Takes the connection over from tokio-postgres, to read rows without allocating.
-    pub(crate) async fn into_wire(mut self) -> Result<Wire, SourceError> {
+    pub(crate) async fn into_wire(self) -> Result<Wire, SourceError> {
+        self.into_stream().await.map(Wire::new)
+    }
+
+    pub(super) async fn into_stream(mut self) -> Result<Stream, SourceError> {
         // The driver closes dropped statements in the background. An empty query waits until those requests finish.
         with_timeout(STATEMENT_TIMEOUT, "finish pending requests", self.batch_execute("")).await?;
         self.driver.abort();
         let _ = (&mut self.driver).await; // the task drops its handle to the stream
         let stream = self.stream.clone();
         drop(self);
-        stream.into_stream().map(Wire::new).ok_or_else(|| unavailable("PostgreSQL: the connection is in use"))
+        stream.into_stream().ok_or_else(|| unavailable("PostgreSQL: the connection is in use"))
     }
 
     /// Escapes characters that the database may be unable to store. Such a character in an error message would fail the
@@ -180,7 +187,8 @@ pub(super) async fn connect_target(
         TlsMode::Plain => None,
         _ => Some(MakeRustlsConnect::new(target.tls()?)),
     };
-    let (connector, action) = (Connector::new(tls, &mut target.config), format!("connect to {}", target.endpoints()));
+    let connector = Connector::new(tls, &mut target.config, role == Role::Replication);
+    let action = format!("connect to {}", target.endpoints());
     let unreachable = |error| with_hint(error, &target);
     match target.socket() {
         None => {
@@ -366,6 +374,14 @@ fn settings(role: Role) -> &'static str {
         Role::Settler => {
             "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
              SET statement_timeout = '10s'; SET synchronous_commit = off; SET default_transaction_isolation = 'read committed'"
+        }
+        // The output settings fix the text form of values. The relay stops reading during a sink outage, which must not
+        // count as a TCP timeout, and an exported snapshot keeps the session in a transaction.
+        Role::Replication => {
+            "SET standard_conforming_strings = on; SET DateStyle = ISO; SET TimeZone = 'UTC'; SET IntervalStyle = postgres; \
+             SET bytea_output = hex; SET extra_float_digits = 1; SET client_min_messages = warning; SET tcp_user_timeout = 0; \
+             SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
+             SET idle_session_timeout = 0; SET wal_sender_timeout = '60s'"
         }
         Role::Listener | Role::Sink => "SET standard_conforming_strings = on; SET statement_timeout = '10s'",
     }

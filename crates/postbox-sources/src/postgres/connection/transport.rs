@@ -4,6 +4,7 @@
 //! tokio-postgres exposes the stream only to its TLS connector. A plain connection is therefore configured as direct
 //! TLS, with a connector that passes the bytes through unchanged.
 
+use super::startup::ReplicationStartup;
 use bytes::BytesMut;
 use postgres_protocol::message::backend::Message;
 use std::error::Error;
@@ -26,16 +27,17 @@ pub(crate) type Stream = Box<dyn TlsStream + Send + Sync + Unpin>;
 pub(crate) struct Connector {
     tls: Option<MakeRustlsConnect>,
     host: String,
+    is_replication: bool,
     last_stream: Arc<Mutex<Option<SharedStream>>>,
 }
 
 impl Connector {
     /// Pass `None` as `tls` for plain text. `config` is then adjusted so that the driver still calls this connector.
-    pub(crate) fn new(tls: Option<MakeRustlsConnect>, config: &mut Config) -> Connector {
+    pub(crate) fn new(tls: Option<MakeRustlsConnect>, config: &mut Config, is_replication: bool) -> Connector {
         if tls.is_none() {
             config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         }
-        Connector { tls, host: String::new(), last_stream: Arc::default() }
+        Connector { tls, host: String::new(), is_replication, last_stream: Arc::default() }
     }
 
     /// Takes the stream of the most recent connection.
@@ -72,6 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> fo
                     Box::new(tls.connect(stream).await?)
                 }
             };
+            let stream = if self.is_replication { Box::new(ReplicationStartup::new(stream)) } else { stream };
             let shared = SharedStream(Arc::new(Mutex::new(stream)), Arc::new(Mutex::new(Some(Vec::new()))));
             *lock(&self.last_stream) = Some(shared.clone());
             Ok(shared)

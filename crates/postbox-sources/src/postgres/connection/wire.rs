@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// temporarily.
 const BUFFER_BYTES: usize = 128 << 10;
 /// PostgreSQL's limit on the size of one message.
-const MESSAGE_BYTES_MAX: usize = 1 << 30;
+pub(super) const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The size of a message's header: its tag and its length.
-const HEADER_BYTES: usize = 5;
+pub(super) const HEADER_BYTES: usize = 5;
 const TEXT: i16 = 0;
 const BINARY: i16 = 1;
 
@@ -172,14 +172,19 @@ fn encode_error(error: impl std::fmt::Display) -> SourceError {
     unavailable(format!("PostgreSQL: could not encode a statement: {error}"))
 }
 
-/// Parses an `ErrorResponse`. Each field is a type byte and a NUL-terminated string, and a NUL ends the list.
 fn parse_error_response(body: &[u8]) -> SourceError {
+    let (code, message) = code_and_message(body);
+    server_error("read events", &code, &message)
+}
+
+/// Parses an error or a notice. Each field is a type byte and a NUL-terminated string, and a NUL ends the list.
+pub(super) fn code_and_message(body: &[u8]) -> (String, String) {
     let field = |kind: u8| {
         let mut fields = body.split(|byte| *byte == 0);
         let text = fields.find(|field| field.first() == Some(&kind)).map(|field| &field[1..]);
         String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
     };
-    server_error("read events", &field(b'C'), &field(b'M'))
+    (field(b'C'), field(b'M'))
 }
 
 /// The columns of a row from left to right, in binary format.

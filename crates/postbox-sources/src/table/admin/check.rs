@@ -15,7 +15,11 @@ use std::sync::Arc;
 
 pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Err(error) = run(table, &mut findings).await {
+    let checked = match &table.wal {
+        Some(wal) => Box::pin(super::wal::check::run(table, wal, &mut findings)).await,
+        None => run(table, &mut findings).await,
+    };
+    if let Err(error) = checked {
         findings.push(failed(&error));
     }
     findings
@@ -66,21 +70,21 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
     Ok(())
 }
 
-fn passed(what: String) -> Finding {
+pub(super) fn passed(what: String) -> Finding {
     Finding { ok: true, what, remedy: None }
 }
 
-fn warning(what: &str, remedy: String) -> Finding {
+pub(super) fn warning(what: &str, remedy: String) -> Finding {
     Finding { ok: true, what: format!("warning: {what}"), remedy: Some(remedy) }
 }
 
-fn failed(error: &SourceError) -> Finding {
+pub(super) fn failed(error: &SourceError) -> Finding {
     let (what, remedy) =
         error.message.split_once("; hint: ").map_or((&*error.message, None), |(what, hint)| (what, Some(hint)));
     Finding { ok: false, what: what.into(), remedy: remedy.map(Into::into) }
 }
 
-async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {
+pub(super) async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {
     const ACTION: &str = "read the server's settings";
     if dialect == Dialect::Postgres {
         return Ok(passed(format!(
@@ -104,11 +108,10 @@ async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, So
     })
 }
 
-fn describe(mapping: &Mapping) -> Vec<Finding> {
+/// One line for each event field, and one for the columns that are not used.
+pub(super) fn describe_columns(mapping: &Mapping) -> Vec<String> {
     let (fields, options, name) = (&mapping.fields, &mapping.table.options, &mapping.description.name);
-    let key = if mapping.marker().is_some() { "key" } else { "position" };
-    let mut lines = vec![format!("table {}: {key} = {}", mapping.description.label(), mapping.key.label)];
-    let id = mapping.id_field();
+    let (id, mut lines) = (mapping.id_field(), Vec::new());
     let header = options.id_header.as_deref().unwrap_or(DEFAULT_ID_HEADER);
     lines.push(match id.kind {
         ColumnKind::Uuid | ColumnKind::BinaryUuid if options.id_header.is_none() => {
@@ -143,6 +146,14 @@ fn describe(mapping: &Mapping) -> Vec<Finding> {
     let unused =
         join(mapping.description.columns.iter().map(|column| &*column.name).filter(|name| !used.contains(name)), ", ");
     lines.extend((!unused.is_empty()).then(|| format!("mapping: other columns: {unused}")));
+    lines
+}
+
+fn describe(mapping: &Mapping) -> Vec<Finding> {
+    let (fields, options) = (&mapping.fields, &mapping.table.options);
+    let key = if mapping.marker().is_some() { "key" } else { "position" };
+    let mut lines = vec![format!("table {}: {key} = {}", mapping.description.label(), mapping.key.label)];
+    lines.extend(describe_columns(mapping));
     let one_line = |sql: &str| sql.replace('\n', "");
     match mapping.marker() {
         None => lines.push("progress: a checkpoint in postbox's own table; the event store is never written".into()),
@@ -244,13 +255,19 @@ async fn other_statuses(
 }
 
 /// Runs each kind of write on no rows.
-async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
+pub(super) async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
     let mut statements = Vec::new();
     for name in &schema::TABLES[1..] {
         let table = mapping.table.side_table(name);
         statements.push(format!("INSERT INTO {table} SELECT * FROM {table} WHERE false"));
         if *name != "operation" {
             statements.push(format!("UPDATE {table} SET stream = stream WHERE false; DELETE FROM {table} WHERE false"));
+        }
+    }
+    if mapping.table.wal.is_some() {
+        for table in ["slot", "event"].map(|name| mapping.table.wal_table(name)) {
+            statements.push(format!("INSERT INTO {table} SELECT * FROM {table} WHERE false"));
+            statements.push(format!("UPDATE {table} SET stream = stream WHERE false"));
         }
     }
     if mapping.table.options.delete_after.is_some() {

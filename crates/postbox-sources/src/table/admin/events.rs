@@ -87,7 +87,8 @@ impl Session {
     /// The newest rows of a selection.
     async fn find(&self, stream: &str, selection: &Selection, limit: usize) -> Result<Vec<Found>, SourceError> {
         let (mapping, state) = (&*self.mapping, self.state_sql(stream)?);
-        let mut condition = self.table_filter(selection, self.connection.now().await?)?;
+        let mut condition =
+            self.table_filter(selection, self.connection.now().await?)? + &mapping.and_in_stream(stream);
         if selection.states == ["pending"] {
             condition += &format!(" AND {}", self.pending_sql(stream)?); // lets the server use the pending index
         }
@@ -171,6 +172,12 @@ impl Session {
             });
             traces.extend(replays.iter().map(HeldRow::trace));
         }
+        if traces.is_empty() && self.is_wal() {
+            return Err(refused(format!(
+                "event {event_id} is neither held nor in the spool; hint: it was published, is still in the WAL, or was never \
+                 committed, and a WAL source keeps no record of which"
+            )));
+        }
         if traces.is_empty() && self.mapping.deletes() {
             return Err(refused(format!(
                 "table {} has no event {event_id}; hint: it was never committed, or it was published and then deleted",
@@ -224,7 +231,8 @@ impl Session {
             None => keys(format!("{} ORDER BY {}", self.unread_rows(stream)?, mapping.order.oldest_first)).await?,
         };
         if pending.is_empty() {
-            return Ok((keys(format!("{} ORDER BY {}", mapping.name, self.newest_first())).await?, false));
+            let rows = format!("{} WHERE true{}", mapping.name, mapping.and_in_stream(stream));
+            return Ok((keys(format!("{rows} ORDER BY {}", self.newest_first())).await?, false));
         }
         Ok((pending, true))
     }
@@ -233,6 +241,9 @@ impl Session {
         lease::find(&self.connection, &self.mapping, stream).await?; // fails if a relay would refuse the stream
         if self.mapping.table.is_own {
             return Ok(None);
+        }
+        if self.is_wal() {
+            return self.preview_row().await;
         }
         let (keys, is_pending) = self.sample_keys(stream, 1).await?;
         let fetcher = Fetcher::new(self.mapping.clone(), Detail::Full, PREVIEW_BYTES_MAX);

@@ -3,11 +3,12 @@
 use super::Session;
 use crate::acts::{Selection, select_streams};
 use crate::error::refused;
-use crate::table::mapping::{Field, Guarantee};
+use crate::table::mapping::{Field, Guarantee, Mapping};
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::sql::{ColumnKind, Dialect, join};
 use crate::table::state::held;
 use postbox_engine::SourceError;
+use std::collections::HashMap;
 use uuid::Uuid;
 
 impl Session {
@@ -19,7 +20,7 @@ impl Session {
     /// The condition for the rows that a stream has not read, or has not marked as published.
     pub(super) fn pending_sql(&self, stream: &str) -> Result<String, SourceError> {
         if let Some(marker) = self.mapping.marker() {
-            return Ok(marker.pending.clone());
+            return Ok(format!("{}{}", marker.pending, self.mapping.and_in_stream(stream)));
         }
         let stored = self.streams.iter().find(|stored| stored.stream == stream);
         Ok(Checkpoint::parse(stored.and_then(|stored| stored.checkpoint.as_deref()))?.unread_sql(&self.mapping.key.sql))
@@ -64,7 +65,19 @@ impl Session {
 
     /// The condition on the source table. It ignores the selection's states and stream.
     pub(super) fn table_filter(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
-        let (mapping, fields, dialect) = (&*self.mapping, &self.mapping.fields, self.mapping.dialect);
+        RowFilter { mapping: &self.mapping, known_ids: &self.known_ids }.condition(selection, now)
+    }
+}
+
+/// Selects the rows of a mapped table.
+pub(super) struct RowFilter<'a> {
+    pub(super) mapping: &'a Mapping,
+    pub(super) known_ids: &'a HashMap<Uuid, String>,
+}
+
+impl RowFilter<'_> {
+    pub(super) fn condition(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
+        let (mapping, fields, dialect) = (self.mapping, &self.mapping.fields, self.mapping.dialect);
         let exact = |field: &Field| dialect.exact(&mapping.text(Some(field)));
         let table = dialect.literal(&mapping.description.name);
         let id = self.id_text();
@@ -100,7 +113,7 @@ impl Session {
 
     /// The condition for the rows whose ids have these UUIDs.
     fn id_filter(&self, uuids: &[Uuid]) -> String {
-        let (mapping, dialect, id) = (&*self.mapping, self.mapping.dialect, self.mapping.id_field());
+        let (mapping, dialect, id) = (self.mapping, self.mapping.dialect, self.mapping.id_field());
         let integers: Vec<i64> = uuids.iter().filter_map(|uuid| mapping.ids.integer(*uuid)).collect();
         match id.kind {
             ColumnKind::Uuid | ColumnKind::BinaryUuid => {

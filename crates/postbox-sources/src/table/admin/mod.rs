@@ -6,6 +6,7 @@ mod filter;
 mod operations;
 mod status;
 mod streams;
+mod wal;
 
 use super::definition::Table;
 use super::mapping::Mapping;
@@ -13,7 +14,9 @@ use super::sql::{Connection, Purpose};
 use super::state::lease::{self, Stored};
 use super::state::schema;
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Admin, Finding, Migrated, Preview, Progress, Roles, RoutingSample, StreamStatus, Trace};
+use crate::admin::{
+    Admin, Finding, Migrated, Preview, Progress, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
+};
 use crate::error::refused;
 use async_trait::async_trait;
 use postbox_engine::SourceError;
@@ -80,8 +83,9 @@ impl Admin for TableAdmin {
     fn name(&self) -> &'static str {
         match self.table.kind {
             _ if self.table.is_own => "MySQL",
-            super::TableKind::Outbox => "type = \"table\"",
+            super::TableKind::Outbox if self.table.wal.is_none() => "type = \"table\"",
             super::TableKind::EventStore => "type = \"event_store\"",
+            super::TableKind::Outbox | super::TableKind::Wal => "type = \"wal\"",
         }
     }
 
@@ -91,6 +95,17 @@ impl Admin for TableAdmin {
 
     async fn check(&self) -> Vec<Finding> {
         Box::pin(check::check(&self.table)).await
+    }
+
+    async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
+        in_session!(self.check_slot(stream))
+    }
+
+    async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
+        if self.table.wal.is_none() {
+            return Ok(Vec::new());
+        }
+        in_session!(self.slots())
     }
 
     async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
@@ -106,7 +121,8 @@ impl Admin for TableAdmin {
             return Ok(None);
         }
         let session = self.open().await?;
-        let uuid = session.mapping.ids.uuid(original_id);
+        let ids = if session.is_wal() { Box::pin(session.wal_ids()).await? } else { session.mapping.ids.clone() };
+        let uuid = ids.uuid(original_id);
         let mut known = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_IDS_MAX {
             known.clear();
@@ -148,7 +164,7 @@ impl Admin for TableAdmin {
             }
             _ => Err(refused(format!(
                 "postbox never inserts into your table {}; hint: write the event as your application does",
-                self.table.options.name
+                self.table.wal.as_ref().map_or(self.table.options.name.clone(), |wal| wal.subject())
             ))),
         }
     }
@@ -158,7 +174,11 @@ impl Admin for TableAdmin {
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
-        Box::pin(schema::migrate(&self.table, part)).await
+        let migrated = Box::pin(schema::migrate(&self.table, part)).await?;
+        if self.table.wal.is_some() && part == "outbox" {
+            in_session!(self.create_publication())?;
+        }
+        Ok(migrated)
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
@@ -177,6 +197,14 @@ impl Admin for TableAdmin {
 
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
         in_session!(self.rebase())
+    }
+
+    async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
+        in_session!(self.plan_recovery(stream, resend))
+    }
+
+    async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        in_session!(self.recover(stream, resend))
     }
 
     async fn retire(&self, stream: &str) -> Result<u64, SourceError> {

@@ -4,13 +4,10 @@ use super::{Session, rfc3339};
 use crate::acts::{self, Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, Record, Verb};
 use crate::admin::Progress;
 use crate::error::refused;
-use crate::table::mapping::Guarantee;
 use crate::table::rows::Detail;
 use crate::table::sql::Row;
 use crate::table::state::operation::{BATCH, Operation};
-use crate::table::state::record::HeldWriter;
-use postbox_engine::{HeldChange, HeldState, PageBuilder, SourceError};
-use std::collections::HashMap;
+use postbox_engine::SourceError;
 
 /// A replay lists all of its keys first, so that its order does not depend on a unique sort key.
 const REPLAY_MAX: usize = 1_000_000;
@@ -19,6 +16,9 @@ impl Session {
     pub(super) async fn count(&self, act: &Act) -> Result<Counts, SourceError> {
         self.refuse_unsupported(act)?;
         let (mapping, now) = (&*self.mapping, self.connection.now().await?);
+        if act.verb == Verb::Replay && self.is_wal() {
+            return self.count_retained(act, now).await;
+        }
         let states = if act.verb == Verb::Replay {
             let (state, filter) = (self.replay_state(act)?.0, self.table_filter(&act.selection, now)?);
             format!("SELECT {state} AS postbox_state FROM {} WHERE {filter}", mapping.name)
@@ -42,7 +42,11 @@ impl Session {
         self.refuse_unsupported(act)?;
         let now = self.connection.now().await?;
         if act.verb == Verb::Replay {
-            return self.replay(act, now, progress).await;
+            return if self.is_wal() {
+                self.replay_retained(act, now, progress).await
+            } else {
+                self.replay(act, now, progress).await
+            };
         }
         let mut total = Done::default();
         for stream in self.stream_names(act.selection.stream.as_deref())? {
@@ -63,7 +67,7 @@ impl Session {
         Ok(total)
     }
 
-    fn operation<'a>(&'a self, stream: &'a str, act: &'a Act) -> Operation<'a> {
+    pub(super) fn operation<'a>(&'a self, stream: &'a str, act: &'a Act) -> Operation<'a> {
         Operation { connection: &self.connection, mapping: &self.mapping, stream, act, done: Done::default() }
     }
 
@@ -118,15 +122,13 @@ impl Session {
 
     async fn replay(&self, act: &Act, now: i64, progress: Progress<'_>) -> Result<Done, SourceError> {
         let (mapping, (state, stream)) = (&*self.mapping, self.replay_state(act)?);
-        let sequence = mapping.fields.aggregate_seq.as_ref().filter(|_| mapping.order.guarantee == Guarantee::Sequence);
         let sql = format!(
-            "SELECT {} AS postbox_key FROM {} WHERE {} AND {state} IN {} ORDER BY {}{} LIMIT {}",
+            "SELECT {} AS postbox_key FROM {} WHERE {} AND {state} IN {} ORDER BY {} LIMIT {}",
             mapping.key_text(),
             mapping.name,
             self.table_filter(&act.selection, now)?,
             mapping.dialect.literals(act.states()),
-            sequence.map(|field| format!("{}, ", field.sql)).unwrap_or_default(),
-            mapping.order.oldest_first,
+            mapping.replay_order(),
             REPLAY_MAX + 1,
         );
         let keys: Vec<String> =
@@ -140,28 +142,7 @@ impl Session {
         let mut operation = self.operation(&stream, act);
         for keys in keys.chunks(BATCH) {
             let events = self.events(keys, Detail::Names).await?;
-            let id = operation.begin().await?;
-            let (request, first) = (operation.request(id), operation.done.events);
-            let (mut page, mut due_times) = (PageBuilder::default(), HashMap::new());
-            for (n, event) in (first..).zip(&events) {
-                let number = n.cast_signed() + 1;
-                due_times.insert(number, now + acts::due(n, act.rate));
-                page.push(&postbox_engine::EventParts {
-                    id: number,
-                    replay: request,
-                    event_id: event.event_id(),
-                    aggregate_type: event.aggregate_type(),
-                    aggregate_id: event.aggregate_id(),
-                    event_type: event.event_type(),
-                    created_at: event.created_at(),
-                    ..Default::default()
-                });
-                page.set_last_origin(event.origin().unwrap_or_default());
-            }
-            let change = |event| HeldChange { act: id, ..HeldChange::new(event, HeldState::Replay) };
-            let changes: Vec<HeldChange> = page.finish().into_iter().map(change).collect();
-            let statements = HeldWriter { mapping, stream: &stream, relay: None }.upsert(&changes, &due_times);
-            operation.commit(id, changes.len(), statements).await?;
+            operation.replay(&events, now, Vec::new()).await?;
             progress(operation.done.events);
         }
         Ok(operation.done)

@@ -51,7 +51,7 @@ impl Session {
         let overdue = age(state("delayed").and_then(|row| row.optional_int(3)));
         let oldest_pending = age(self.oldest_pending(&stored.stream, now).await?).max(overdue);
         let oldest_held = oldest("retry").max(oldest("waiting"));
-        Ok(StreamStatus {
+        let mut status = StreamStatus {
             stream: stored.stream.clone(),
             owner: stored.live_owner().map(Into::into),
             oldest_unpublished: oldest_pending.max(oldest_held),
@@ -67,7 +67,9 @@ impl Session {
             last_settled: age(stored.settled_at.map(|time| time.min(now))),
             last_error: stored.error.clone().or(summary.optional_string(2)),
             ..StreamStatus::default()
-        })
+        };
+        self.add_slot_status(&mut status, now).await?;
+        Ok(status)
     }
 
     /// Since when the oldest pending event has been ready. `None` if there is none, or the table has no such time.

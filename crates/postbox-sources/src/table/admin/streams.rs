@@ -20,16 +20,19 @@ impl Session {
         {
             return Err(refused(format!("stream {stream} is in use by relay {owner}")));
         }
-        let still_pending = if self.mapping.marker().is_some() { " AND marked = 1" } else { "" };
+        let still_pending = if self.mapping.marker().is_some() && !self.is_wal() { " AND marked = 1" } else { "" };
         let unsent = format!(
             "SELECT count(*) FROM {held} WHERE {this} AND replay = 0 AND state IN ('retry', 'waiting', 'delayed', 'dead'){still_pending}"
         );
         let unsent = self.connection.query_one(ACTION, unsent).await?.int(0).unsigned_abs();
         let end = match unsent {
-            0 => format!("DELETE FROM {held} WHERE {this}; DELETE FROM {leases} WHERE {this}; COMMIT"),
-            _ => "ROLLBACK".into(),
+            0 => {
+                let delete = format!("DELETE FROM {held} WHERE {this}; DELETE FROM {leases} WHERE {this}");
+                [vec![delete], self.retire_slot(stream).await?, vec!["COMMIT".into()]].concat()
+            }
+            _ => vec!["ROLLBACK".into()],
         };
-        self.connection.query(ACTION, end).await?;
+        self.connection.batch(ACTION, end).await?;
         Ok(unsent)
     }
 

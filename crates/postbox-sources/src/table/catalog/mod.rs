@@ -3,7 +3,7 @@
 mod mysql;
 mod postgres;
 
-pub(super) use postgres::named_sequence;
+pub(super) use postgres::{kind as postgres_kind, named_sequence};
 
 use super::sql::{ColumnKind, Connection, Dialect, Row, join};
 use crate::error::refused;
@@ -12,6 +12,7 @@ use postbox_engine::SourceError;
 const ACTION: &str = "describe the table";
 const NOT_A_TABLE: &str = "is not a table; hint: name the table behind it, and map its columns with SQL expressions";
 
+#[derive(Clone)]
 pub(super) struct Description {
     pub(super) schema: String,
     pub(super) name: String,
@@ -34,6 +35,14 @@ pub(super) struct Column {
     pub(super) labels: Option<String>,
     /// Set for a serial, identity or auto-increment column.
     pub(super) sequence: Option<Sequence>,
+}
+
+impl Column {
+    /// A column of which only the type is known.
+    pub(super) fn new(name: &str, type_name: &str, kind: ColumnKind) -> Column {
+        let (name, type_name) = (name.into(), type_name.into());
+        Column { name, type_name, kind, nullable: true, default: None, chars_max: None, labels: None, sequence: None }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -142,7 +151,7 @@ pub(super) fn sql_name(dialect: Dialect, name: &str) -> String {
 }
 
 /// Splits a name at the first dot outside quotes.
-fn split(name: &str) -> (Option<String>, String) {
+pub(super) fn split(name: &str) -> (Option<String>, String) {
     let mut quoted = false;
     let dot = name.find(|c| {
         quoted ^= matches!(c, '"' | '`');

@@ -52,8 +52,9 @@ pub(super) async fn columns_and_indexes(
     Ok((columns, indexes(&connection.query(ACTION, index_columns).await?)))
 }
 
-fn column(row: &Row) -> Column {
-    let kind = match (&*row.text(2), &*row.text(3)) {
+/// Classifies a type by its `typname` and `typcategory`.
+pub(in crate::table) fn kind(name: &str, category: &str) -> ColumnKind {
+    match (name, category) {
         ("int2" | "int4" | "int8" | "numeric", _) => ColumnKind::Integer,
         ("bool", _) => ColumnKind::Boolean,
         ("timestamp" | "timestamptz", _) => ColumnKind::Timestamp,
@@ -62,7 +63,11 @@ fn column(row: &Row) -> Column {
         ("bytea", _) => ColumnKind::Binary,
         (_, "S" | "E") => ColumnKind::Text,
         _ => ColumnKind::Other,
-    };
+    }
+}
+
+fn column(row: &Row) -> Column {
+    let kind = kind(&row.text(2), &row.text(3));
     Column {
         name: row.text(0),
         type_name: row.text(1),

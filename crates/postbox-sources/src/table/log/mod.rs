@@ -8,12 +8,13 @@ use super::read::checkpoint::Checkpoint;
 use super::read::{Mark, pending, positions};
 use super::rows::{Detail, Fetcher};
 use super::sql::{Connection, Purpose};
-use super::state::lease::{self, Candidate, Stored};
+use super::state::lease::{self, Candidate, Lease, Stored};
 use super::state::{record, schema};
 use crate::SourceConfig;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -134,9 +135,27 @@ impl TableLog {
         let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? else {
             return stand_by((connection, mapping), RETRY_PAUSE);
         };
-        let term = Term::start(self, (connection, reading), mapping, lease, &stored).await?;
-        *lock(&self.term) = Some(Arc::new(term));
+        let (writing, lease) = (Arc::new(connection), Arc::new(lease));
+        let starting = Term::start(self, (writing.clone(), Arc::new(reading)), mapping.clone(), lease.clone(), &stored);
+        let started = tokio::select! {
+            biased; // a term that has started needs no renewal yet
+            started = Box::pin(starting) => started,
+            Err(error) = self.keep_renewing(&lease, &writing) => Err(error),
+        };
+        if let Err(error) = &started {
+            // The relay may exit now. Left to expire, the lease would count as a crash.
+            let _ = lease::release(&writing, table, &self.holder, &mapping.stored(&error.message)).await;
+        }
+        *lock(&self.term) = Some(Arc::new(started?));
         Ok(Ok(config.lease))
+    }
+
+    /// Keeps the lease while a term starts. Creating a replication slot can take any time.
+    async fn keep_renewing(&self, lease: &Lease, connection: &Connection) -> Result<Infallible, SourceError> {
+        loop {
+            tokio::time::sleep(self.settings.config.lease / 3).await;
+            lease.renew(connection, "NULL").await?;
+        }
     }
 
     /// The current error, as SQL.
@@ -164,6 +183,7 @@ impl Log for TableLog {
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         let (term, asked) = (self.term()?, Instant::now());
         let (operation, now) = term.guard(term.lease.renew(&term.writing, &self.error_sql(&term)).await)?;
+        term.require_running()?; // after the renewal, which tells if another relay has taken the slot
         self.meter.clock_was(asked, now);
         Ok((self.settings.config.lease, operation))
     }

@@ -6,14 +6,17 @@ use crate::table::maintenance::Maintenance;
 use crate::table::mapping::{Mapping, Progress};
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::positions::Positions;
-use crate::table::read::{Mark, Numbering, Reader, Shared, Unrecorded};
+use crate::table::read::{Mark, Numbering, PageRequest, Reader, Shared, Unrecorded};
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::sql::Connection;
 use crate::table::state::held::HeldRows;
 use crate::table::state::lease::{Lease, Stored};
 use crate::table::state::record::{HeldWriter, write_back_failures};
+use crate::table::wal;
 use crate::{SourceConfig, crashes};
-use postbox_engine::{Changes, Crashes, HeldId, HeldPage, HeldQuery, HeldState, LogPage, SourceError, SourceErrorKind};
+use postbox_engine::{
+    Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, HeldState, LogPage, SourceError, SourceErrorKind,
+};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -21,6 +24,8 @@ use tokio::task::JoinSet;
 
 /// A page is at most this large, unless it has only one event.
 const PAGE_BYTES_MAX: usize = 4 << 20;
+/// A page from the WAL has at most this many events, so that sending starts while more of them arrive.
+const WAL_PAGE_EVENTS_MAX: usize = 2_000;
 /// Precedes the stored key of a suspect that has no held row. The id of such an event is valid only in its term.
 const ROW_PREFIX: &str = "row:";
 
@@ -29,13 +34,13 @@ type PageResult = Result<LogPage<Mark>, SourceError>;
 pub(super) struct Term {
     pub(super) mapping: Arc<Mapping>,
     config: Arc<SourceConfig>,
-    pub(super) lease: Lease,
+    pub(super) lease: Arc<Lease>,
     pub(super) crashes: Crashes,
     /// Writes the lease and the results, so that a slow read delays neither.
-    pub(super) writing: Connection,
+    pub(super) writing: Arc<Connection>,
     reading: Arc<Connection>,
-    unrecorded: Arc<Unrecorded>,
-    page_requests: mpsc::UnboundedSender<(usize, oneshot::Sender<PageResult>)>,
+    input: Input,
+    page_requests: mpsc::UnboundedSender<PageRequest>,
     /// The reply to a cancelled read. The next read takes it, which makes `read` cancel-safe.
     requested_page: Mutex<Option<oneshot::Receiver<PageResult>>>,
     held_fetcher: Fetcher,
@@ -44,52 +49,64 @@ pub(super) struct Term {
     _tasks: JoinSet<()>,
 }
 
+/// Where new events come from.
+enum Input {
+    Table(Arc<Unrecorded>),
+    Wal(wal::Feed),
+}
+
 impl Term {
     pub(super) async fn start(
         log: &TableLog,
-        (writing, reading): (Connection, Connection),
+        (writing, reading): (Arc<Connection>, Arc<Connection>),
         mapping: Arc<Mapping>,
-        lease: Lease,
+        lease: Arc<Lease>,
         stored: &Stored,
     ) -> Result<Term, SourceError> {
-        let (config, reading, unrecorded) =
-            (log.settings.config.clone(), Arc::new(reading), Arc::<Unrecorded>::default());
-        let first_id = HeldRows { connection: &reading, mapping: &mapping, stream: &config.stream }.next_id().await?;
-        let history = &lease.crashes;
+        let (config, event_bytes_max, history) =
+            (log.settings.config.clone(), log.settings.event_bytes_max, &lease.crashes);
         let mut crashes =
             crashes::from_columns(history.relays as i32, history.suspect.as_deref(), history.blamed as i32);
-        let reserved = history
-            .suspect
-            .as_deref()
-            .and_then(|text| text.strip_prefix(ROW_PREFIX))
-            .map(|key| (key.to_owned(), first_id));
-        if reserved.is_some() {
-            crashes.suspect = Some((first_id, 0));
-        }
-        let positions = match &mapping.progress {
-            Progress::Position(sequence) => {
-                Some(Positions::new(sequence.clone(), Checkpoint::parse(stored.checkpoint.as_deref())?))
+        let fetcher = || Fetcher::new(mapping.clone(), Detail::Full, event_bytes_max);
+        let bytes_max = PAGE_BYTES_MAX.min(log.window.bytes_max);
+        let ((page_requests, mut requests), mut tasks) = (mpsc::unbounded_channel::<PageRequest>(), JoinSet::new());
+        let input = if mapping.table.wal.is_some() {
+            let (copies, config, lease) = (mapping.clone(), config.clone(), lease.clone());
+            let (writing, reading) = (writing.clone(), reading.clone());
+            let context = wal::Context { copies, config, lease, writing, reading, event_bytes_max };
+            let limit = ClaimLimit { events_max: WAL_PAGE_EVENTS_MAX.min(log.window.events_max), bytes_max };
+            Input::Wal(wal::Feed::start(context, limit, requests, &mut tasks).await?)
+        } else {
+            let first_id =
+                HeldRows { connection: &reading, mapping: &mapping, stream: &config.stream }.next_id().await?;
+            let suspect = history.suspect.as_deref().and_then(|text| text.strip_prefix(ROW_PREFIX));
+            if suspect.is_some() {
+                crashes.suspect = Some((first_id, 0));
             }
-            Progress::Marker(_) => None,
+            let positions = match &mapping.progress {
+                Progress::Position(sequence) => {
+                    Some(Positions::new(sequence.clone(), Checkpoint::parse(stored.checkpoint.as_deref())?))
+                }
+                Progress::Marker(_) => None,
+            };
+            let unrecorded = Arc::<Unrecorded>::default();
+            let shared = Shared {
+                connection: reading.clone(),
+                mapping: mapping.clone(),
+                stream: config.stream.clone(),
+                unrecorded: unrecorded.clone(),
+                meter: log.meter.clone(),
+            };
+            let ids = Numbering { next: first_id + 1, reserved: suspect.map(|key| (key.to_owned(), first_id)) };
+            let mut reader = Reader::new(shared, fetcher(), positions, ids, bytes_max);
+            tasks.spawn(async move {
+                while let Some((events_max, reply)) = requests.recv().await {
+                    let _ = reply.send(reader.next_page(events_max).await); // the receiver lives as long as the term
+                }
+            });
+            Input::Table(unrecorded)
         };
-        let fetcher = || Fetcher::new(mapping.clone(), Detail::Full, log.settings.event_bytes_max);
-        let shared = Shared {
-            connection: reading.clone(),
-            mapping: mapping.clone(),
-            stream: config.stream.clone(),
-            unrecorded: unrecorded.clone(),
-            meter: log.meter.clone(),
-        };
-        let ids = Numbering { next: first_id + 1, reserved };
-        let mut reader = Reader::new(shared, fetcher(), positions, ids, PAGE_BYTES_MAX.min(log.window.bytes_max));
-        let (page_requests, mut requests) = mpsc::unbounded_channel::<(usize, oneshot::Sender<PageResult>)>();
         let (orphans, reported) = mpsc::channel(1);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move {
-            while let Some((events_max, reply)) = requests.recv().await {
-                let _ = reply.send(reader.next_page(events_max).await); // the receiver lives as long as the term
-            }
-        });
         tasks.spawn(Maintenance::new(mapping.clone(), config.clone()).run(reported, log.meter.clone()));
         let (held_fetcher, requested_page) = (fetcher(), Mutex::default());
         Ok(Term {
@@ -99,13 +116,21 @@ impl Term {
             crashes,
             writing,
             reading,
-            unrecorded,
+            input,
             page_requests,
             requested_page,
             held_fetcher,
             orphans,
             _tasks: tasks,
         })
+    }
+
+    /// Fails if the WAL is no longer being read.
+    pub(super) fn require_running(&self) -> Result<(), SourceError> {
+        match &self.input {
+            Input::Table(_) => Ok(()),
+            Input::Wal(feed) => feed.require_running(),
+        }
     }
 
     /// Tells the engine when renewing the lease cannot help.
@@ -131,7 +156,10 @@ impl Term {
         });
         let page = receiver.await; // if cancelled here, the reply stays for the next call
         *requested = None;
-        page.unwrap_or_else(|_| Err(SourceError::new(SourceErrorKind::Disconnected, "the table's reader has stopped")))
+        page.or_else(|_| {
+            self.require_running()?;
+            Err(SourceError::new(SourceErrorKind::Disconnected, "the table's reader has stopped"))
+        })?
     }
 
     pub(super) async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
@@ -139,6 +167,9 @@ impl Term {
         if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
             page.next_due =
                 Some(page.next_due.map_or(crate::orphans::INTERVAL, |due| due.min(crate::orphans::INTERVAL)));
+        }
+        if let Input::Wal(feed) = &self.input {
+            feed.revise(&mut page).await?;
         }
         Ok(page)
     }
@@ -148,7 +179,10 @@ impl Term {
         let assignments = match event {
             None => "in_flight = NULL, crashes = 0, suspect = NULL, suspect_crashes = 0".into(),
             Some(id) => {
-                let key = self.unrecorded.key_of(id.0).filter(|_| id.1 == 0);
+                let key = match &self.input {
+                    Input::Table(unrecorded) if id.1 == 0 => unrecorded.key_of(id.0),
+                    _ => None,
+                };
                 let stored = key.map_or_else(|| crashes::format_id(id), |key| format!("{ROW_PREFIX}{key}"));
                 format!("in_flight = {}", self.mapping.dialect.literal(&stored))
             }
@@ -160,8 +194,12 @@ impl Term {
 
     /// Marks the published rows and writes the held rows, in one transaction.
     pub(super) async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
+        let unrecorded = match &self.input {
+            Input::Table(unrecorded) => unrecorded,
+            Input::Wal(feed) => return feed.record(changes).await,
+        };
         let (mapping, last_page) = (&*self.mapping, changes.mark.as_ref().map(|mark| mark.page));
-        let pages = last_page.map(|last| self.unrecorded.through(last)).unwrap_or_default();
+        let pages = last_page.map(|last| unrecorded.through(last)).unwrap_or_default();
         let passed = || pages.iter().flat_map(|page| page.iter());
         let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
         let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
@@ -190,7 +228,7 @@ impl Term {
         }
         let statements = statements.into_iter().flatten().collect();
         self.lease.write(&self.writing, "record delivery progress", &assignments, statements).await?;
-        self.unrecorded.recorded(last_page, published.first().copied());
+        unrecorded.recorded(last_page, published.first().copied());
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use super::names::{Names, normalize};
 use crate::error::refused;
 use crate::table::catalog::{Column, Description};
-use crate::table::definition::Table;
+use crate::table::definition::{Table, TableKind};
 use crate::table::sql::{ColumnKind, join};
 use postbox_engine::SourceError;
 
@@ -96,7 +96,9 @@ impl Columns<'_> {
         configured: Option<&str>,
         names: Names,
     ) -> Result<Option<Field>, SourceError> {
-        let field = self.find(key, configured, names, |_| true)?;
+        // In the WAL, the commit time can stand in for the time of creation.
+        let is_optional = key == "created_at" && self.table.kind == TableKind::Wal;
+        let field = self.find(key, configured, names, |column| !is_optional || column.kind == ColumnKind::Timestamp)?;
         match field.as_ref().and_then(|field| field.column.as_ref()) {
             Some(column) if column.kind != ColumnKind::Timestamp => Err(self.refuse(
                 &format!("{key} must be a timestamp, but the column {} has the type {}", column.name, column.type_name),

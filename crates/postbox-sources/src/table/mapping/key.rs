@@ -7,6 +7,23 @@ use crate::table::definition::TableKind;
 use crate::table::sql::ColumnKind;
 use postbox_engine::SourceError;
 
+/// The id of a row in the WAL. It needs no index, because the relay never looks a row up.
+pub(super) fn choose_for_wal(columns: &Columns<'_>) -> Result<Field, SourceError> {
+    let table = columns.description;
+    if let Some(configured) = columns.table.options.event_id.as_deref().map(str::trim).filter(|id| !id.is_empty()) {
+        return columns.configured("event_id", configured);
+    }
+    let primary = table.primary_key().filter(|index| index.columns.len() == 1);
+    let column = match primary.and_then(|index| table.column(&index.columns[0])).or_else(|| table.column("id")) {
+        Some(column) => Some(column),
+        None => columns.only("event_id", |column| names::is_event_id(&column.name))?,
+    };
+    column.map(|column| columns.field(column)).ok_or_else(|| {
+        let problem = format!("no id column was recognized among {}", columns.all());
+        columns.refuse(&problem, "set event_id to a column or a SQL expression that is unique for each row")
+    })
+}
+
 /// Returns the key and the index that finds rows by it.
 pub(super) fn choose<'a>(columns: &'a Columns<'_>) -> Result<(Field, &'a Index), SourceError> {
     let (table, is_store) = (columns.description, columns.table.kind == TableKind::EventStore);

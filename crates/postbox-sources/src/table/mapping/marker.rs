@@ -3,6 +3,7 @@
 use super::columns::{Columns, Field, expression};
 use super::names;
 use crate::table::catalog::Column;
+use crate::table::definition::TableKind;
 use crate::table::sql::{ColumnKind, Dialect};
 use postbox_engine::SourceError;
 
@@ -28,6 +29,14 @@ impl Marker {
 pub(super) fn find(columns: &Columns<'_>) -> Result<Marker, SourceError> {
     let options = &columns.table.options;
     let pending = options.pending.as_deref().map(expression);
+    if columns.table.kind == TableKind::Wal {
+        return Ok(Marker {
+            pending: pending.unwrap_or("true".into()),
+            published: None,
+            assignments: None,
+            field: None,
+        });
+    }
     let assignments = options.done_set.as_ref().map(|text| format!("{text}\n"));
     let field = match options.done.as_deref().map(str::trim) {
         _ if options.deletes_when_done() => {

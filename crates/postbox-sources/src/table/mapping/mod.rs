@@ -6,11 +6,13 @@ mod key;
 mod marker;
 mod names;
 mod order;
+mod recognized;
 mod statements;
 pub(super) mod time_zone;
 
 pub(super) use columns::Field;
 pub(super) use marker::Marker;
+pub(super) use names::{is_event_id, usual_kind};
 pub(super) use order::{Guarantee, Order};
 
 use super::catalog::{self, Column, Description, Sequence};
@@ -34,6 +36,8 @@ pub(super) struct Mapping {
     pub(super) order: Order,
     pub(super) progress: Progress,
     pub(super) ids: Ids,
+    /// The namespace of derived ids.
+    pub(super) namespace: String,
     /// Whether the database can store all of Unicode.
     pub(super) stores_unicode: bool,
 }
@@ -76,35 +80,13 @@ impl Mapping {
         let dialect = table.dialect();
         let description = catalog::describe(connection, dialect, &table.options.name).await?;
         let columns = Columns { table, description: &description };
-        let (key, key_index) = key::choose(&columns).map(|(key, index)| (key, index.name.clone()))?;
-        let fields = Fields::find(&columns, &key)?;
-        let (progress, order) = match table.kind {
-            TableKind::Outbox => {
-                let aggregate_seq = fields.aggregate_seq.as_ref().filter(|_| fields.aggregate_id.is_some());
-                let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
-                (Progress::Marker(Box::new(marker::find(&columns)?)), order::choose(&columns, &candidates)?)
-            }
-            TableKind::EventStore => {
-                let (oldest_first, leading, label) = (key.sql.clone(), Some(key.clone()), key.label.clone());
-                let order = Order { guarantee: Guarantee::Serial, oldest_first, leading, label };
-                (Progress::Position(position_sequence(connection, &columns, &key).await?), order)
-            }
+        let sequence = match table.kind {
+            TableKind::EventStore => Some(position_sequence(connection, &columns, &key::choose(&columns)?.0).await?),
+            TableKind::Outbox | TableKind::Wal => None,
         };
         let stores_unicode = dialect == Dialect::MySql
             || connection.query_one("read the encoding", "SHOW server_encoding".into()).await?.text(0) == "UTF8";
-        let mut mapping = Mapping {
-            table: table.clone(),
-            name: format!("{}.{}", dialect.identifier(&description.schema), dialect.identifier(&description.name)),
-            ids: Ids::new(namespace, &description.label()),
-            description,
-            dialect,
-            key,
-            key_index,
-            fields,
-            order,
-            progress,
-            stores_unicode,
-        };
+        let mut mapping = Mapping { stores_unicode, ..Mapping::new(table, description, namespace, sequence)? };
         mapping.check_expressions(connection).await?;
         mapping.expired_condition(0)?;
         match time_zone::ambiguity(connection, &mapping).await? {
@@ -113,6 +95,46 @@ impl Mapping {
             }
             _ => Ok(mapping),
         }
+    }
+
+    /// Maps a described table, without checking its expressions. `sequence` is that of an event store.
+    pub(super) fn new(
+        table: &Arc<Table>,
+        description: Description,
+        namespace: &str,
+        sequence: Option<Sequence>,
+    ) -> Result<Mapping, SourceError> {
+        let (dialect, columns) = (table.dialect(), Columns { table, description: &description });
+        let (key, key_index) = match table.kind {
+            TableKind::Wal => (key::choose_for_wal(&columns)?, String::new()),
+            _ => key::choose(&columns).map(|(key, index)| (key, index.name.clone()))?,
+        };
+        let fields = Fields::find(&columns, &key)?;
+        let (progress, order) = match sequence {
+            None => {
+                let aggregate_seq = fields.aggregate_seq.as_ref().filter(|_| fields.aggregate_id.is_some());
+                let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
+                (Progress::Marker(Box::new(marker::find(&columns)?)), order::choose(&columns, &candidates)?)
+            }
+            Some(sequence) => {
+                let (oldest_first, leading, label) = (key.sql.clone(), Some(key.clone()), key.label.clone());
+                (Progress::Position(sequence), Order { guarantee: Guarantee::Serial, oldest_first, leading, label })
+            }
+        };
+        Ok(Mapping {
+            table: table.clone(),
+            name: format!("{}.{}", dialect.identifier(&description.schema), dialect.identifier(&description.name)),
+            ids: Ids::new(namespace, &description.label()),
+            namespace: namespace.into(),
+            description,
+            dialect,
+            key,
+            key_index,
+            fields,
+            order,
+            progress,
+            stores_unicode: true,
+        })
     }
 
     /// Runs each configured expression on no rows, so that an error can name its key.
@@ -157,6 +179,12 @@ impl Mapping {
             Progress::Marker(marker) => Some(marker),
             Progress::Position(_) => None,
         }
+    }
+
+    /// The condition for the rows of a stream, preceded by `AND`. Empty unless each stream has rows of its own.
+    pub(super) fn and_in_stream(&self, stream: &str) -> String {
+        let has_own_rows = self.table.wal.is_some() && !stream.is_empty();
+        if has_own_rows { format!(" AND stream = {}", self.dialect.literal(stream)) } else { String::new() }
     }
 
     /// The id that consumers see.
@@ -210,7 +238,7 @@ impl Fields {
         };
         let written = |name, configured: &Option<String>, names, kind| match columns.table.kind {
             TableKind::Outbox => columns.find_column(name, configured.as_deref(), names, kind),
-            TableKind::EventStore => Ok(None),
+            TableKind::EventStore | TableKind::Wal => Ok(None),
         };
         // Consumers drop a second event with the same id, so a column that may repeat is not taken by its name alone.
         let is_id = |column: &Column| {
@@ -235,8 +263,12 @@ impl Fields {
         let event_id = columns.find("event_id", options.event_id.as_deref(), names::EVENT_ID, |column| {
             is_other(column) && is_id(column)
         })?;
+        let event_id = match columns.table.kind {
+            TableKind::Wal => event_id.or_else(|| Some(key.clone())), // the event's key is that of its copy
+            _ => event_id.filter(|field| field.sql != key.sql),
+        };
         Ok(Fields {
-            event_id: event_id.filter(|field| field.sql != key.sql),
+            event_id,
             aggregate_type: any("aggregate_type", &options.aggregate_type, names::AGGREGATE_TYPE)?,
             aggregate_id: any("aggregate_id", &options.aggregate_id, names::AGGREGATE_ID)?,
             aggregate_seq: number("aggregate_seq", &options.aggregate_seq, names::AGGREGATE_SEQ)?,

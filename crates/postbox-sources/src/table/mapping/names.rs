@@ -1,6 +1,8 @@
 //! The usual names of outbox columns. A name is compared in lower case and without separators, so `event_type`,
 //! `eventType` and `EventType` are the same.
 
+use crate::table::sql::ColumnKind;
+
 pub(super) type Names = &'static [&'static str];
 
 pub(super) const POSITION: Names = &["position", "globalposition", "globalindex", "globalsequence", "seqid"];
@@ -66,6 +68,23 @@ pub(super) fn is_done_marker(name: &str) -> bool {
     let verb = name.strip_prefix("is").unwrap_or(&name);
     let verb = ["at", "on", "date", "time"].iter().find_map(|suffix| verb.strip_suffix(suffix)).unwrap_or(verb);
     STATUS.contains(&&*name) || DONE_VERBS.contains(&verb)
+}
+
+pub(in crate::table) fn is_event_id(name: &str) -> bool {
+    EVENT_ID.contains(&&*normalize(name))
+}
+
+/// The kind of value that a field with this name has, if the name tells.
+pub(in crate::table) fn usual_kind(name: &str) -> Option<ColumnKind> {
+    let name = normalize(name);
+    let kinds = [
+        (CREATED_AT, ColumnKind::Timestamp),
+        (AVAILABLE_AT, ColumnKind::Timestamp),
+        (AGGREGATE_SEQ, ColumnKind::Integer),
+        (SCHEMA_VERSION, ColumnKind::Integer),
+        (PAYLOAD_BINARY, ColumnKind::Binary),
+    ];
+    kinds.into_iter().find_map(|(names, kind)| names.contains(&&*name).then_some(kind))
 }
 
 pub(super) fn is_status(name: &str) -> bool {

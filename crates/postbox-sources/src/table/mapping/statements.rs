@@ -1,6 +1,6 @@
 //! The SQL that addresses rows of the mapped table by key, and the only statements that ever write to that table.
 
-use super::{Field, Mapping};
+use super::{Field, Guarantee, Mapping};
 use crate::acts::Moment;
 use crate::error::refused;
 use crate::table::sql::{Dialect, join};
@@ -41,6 +41,14 @@ impl Mapping {
     /// A time in microseconds, or NULL if it is not mapped.
     pub(in crate::table) fn micros(&self, field: Option<&Field>) -> String {
         field.map_or("NULL".into(), |field| self.dialect.micros(&field.sql))
+    }
+
+    /// The `ORDER BY` list that keeps the events of each aggregate in order, over any number of rows.
+    pub(in crate::table) fn replay_order(&self) -> String {
+        match self.fields.aggregate_seq.as_ref().filter(|_| self.order.guarantee == Guarantee::Sequence) {
+            Some(sequence) => format!("{}, {}", sequence.sql, self.order.oldest_first),
+            None => self.order.oldest_first.clone(),
+        }
     }
 
     /// Marks or deletes published rows. There are no such statements for an event store.

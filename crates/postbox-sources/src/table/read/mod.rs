@@ -19,6 +19,7 @@ use positions::Positions;
 use postbox_engine::{LogPage, PageBuilder, SourceError, SourceMeter};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use unrecorded::ReadRow;
 
@@ -33,6 +34,9 @@ pub(crate) struct Mark {
     /// An event store's checkpoint after the page.
     pub(super) checkpoint: Option<Arc<str>>,
 }
+
+/// The engine's request for a page of at most this many events, and where to send it.
+pub(super) type PageRequest = (usize, oneshot::Sender<Result<LogPage<Mark>, SourceError>>);
 
 /// The reader of one lease term.
 pub(super) struct Reader {

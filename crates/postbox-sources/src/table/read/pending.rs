@@ -83,7 +83,8 @@ pub(in crate::table) async fn list(
 pub(in crate::table) fn unheld_rows(mapping: &Mapping, marker: &Marker, stream: &str) -> String {
     let index =
         pending_index(mapping, marker).map(|index| mapping.dialect.force_index(&index.name)).unwrap_or_default();
-    format!("{}{index} WHERE {} AND {}", mapping.name, marker.pending, held::is_not_held(mapping, stream))
+    let (pending, in_stream) = (&marker.pending, mapping.and_in_stream(stream));
+    format!("{}{index} WHERE {pending}{in_stream} AND {}", mapping.name, held::is_not_held(mapping, stream))
 }
 
 async fn query(connection: &Connection, mapping: &Mapping, sql: String) -> Result<Vec<String>, SourceError> {

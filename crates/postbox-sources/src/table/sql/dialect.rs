@@ -2,6 +2,7 @@
 //!
 //! Both kinds of session treat a backslash as an ordinary character, so a literal needs only its quotes doubled.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use std::fmt::{Display, Write as _};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +34,15 @@ impl Dialect {
 
     pub(in crate::table) fn optional(self, text: Option<&str>) -> String {
         text.map_or("NULL".into(), |text| self.literal(text))
+    }
+
+    /// Binary data as an SQL value.
+    pub(in crate::table) fn bytes(self, bytes: &[u8]) -> String {
+        let text = BASE64_STANDARD.encode(bytes);
+        match self {
+            Dialect::Postgres => format!("decode('{text}', 'base64')"),
+            Dialect::MySql => format!("from_base64('{text}')"),
+        }
     }
 
     /// `('a', 'b')`, for a list that is not empty.

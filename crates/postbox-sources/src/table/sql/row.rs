@@ -6,6 +6,8 @@ pub(in crate::table) enum Row {
     Postgres(tokio_postgres::SimpleQueryRow),
     #[cfg(feature = "mysql")]
     MySql(Vec<mysql_async::Value>),
+    /// Values that came from the WAL.
+    Cells(Vec<Option<bytes::Bytes>>),
 }
 
 /// 9999-12-31, in microseconds since the Unix epoch. Later times, including `infinity`, are clamped to it.
@@ -21,6 +23,7 @@ impl Row {
                 mysql_async::Value::Bytes(bytes) => Some(bytes),
                 _ => None,
             }),
+            Row::Cells(cells) => Ok(cells[column].as_deref()),
         }
     }
 
@@ -63,6 +66,7 @@ impl Row {
             Row::Postgres(row) => row.len(),
             #[cfg(feature = "mysql")]
             Row::MySql(row) => row.len(),
+            Row::Cells(cells) => cells.len(),
         };
         (0..columns).filter_map(|column| self.cell(column).ok()?).map(<[u8]>::len).sum()
     }

@@ -5,7 +5,7 @@
 use crate::error::{refused, sink_not_configured};
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Row, join};
+use crate::table::sql::{Connection, Row};
 use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -154,41 +154,18 @@ fn remaining(mapping: &Mapping) -> String {
 }
 
 fn source_table(mapping: &Mapping) -> String {
+    if let Some(wal) = &mapping.table.wal {
+        return format!("{} in the WAL", wal.subject());
+    }
     let kind = if mapping.table.kind == TableKind::EventStore { "position" } else { "key" };
     format!("{} ({kind} {})", mapping.description.label(), mapping.key.label)
 }
 
+/// `None` if any number of streams can read the table.
 fn marker(mapping: &Mapping) -> Option<String> {
-    let hash = postbox_engine::key_of(&mapping.description.label(), &mapping.marker()?.pending);
+    let marker = mapping.marker().filter(|_| mapping.table.wal.is_none())?;
+    let hash = postbox_engine::key_of(&mapping.description.label(), &marker.pending);
     Some(format!("{hash:016x}"))
-}
-
-/// The fields that the configuration leaves to be recognized, and that have a column.
-fn recognized_fields(mapping: &Mapping) -> String {
-    let recognized =
-        mapping.fields.all().into_iter().filter(|(key, field)| field.is_some() && is_left_open(mapping, key));
-    join(recognized.map(|(key, _)| key), " ")
-}
-
-/// Whether the configuration says nothing about a field that the message depends on.
-fn is_left_open(mapping: &Mapping, key: &str) -> bool {
-    let options = &mapping.table.options;
-    let configured = match key {
-        "event_id" => &options.event_id,
-        "aggregate_type" => &options.aggregate_type,
-        "aggregate_id" => &options.aggregate_id,
-        "aggregate_seq" => &options.aggregate_seq,
-        "event_type" => &options.event_type,
-        "schema_version" => &options.schema_version,
-        "payload" | "payload_binary" => &options.payload,
-        "content_type" => &options.content_type,
-        "headers" => &options.headers,
-        "destination" => &options.destination,
-        "created_at" => &options.created_at,
-        "available_at" => &options.available_at,
-        _ => return false,
-    };
-    configured.is_none()
 }
 
 impl Stored {
@@ -215,19 +192,7 @@ impl Stored {
                 mapping.dialect.literal(stream),
             )));
         }
-        let is_lost = |(key, field): &(&str, Option<_>)| {
-            field.is_none() && is_left_open(mapping, key) && self.mapped_fields.split(' ').any(|before| before == *key)
-        };
-        match mapping.fields.all().into_iter().find(is_lost) {
-            None => Ok(()),
-            Some((field, _)) => Err(refused(format!(
-                "table {}: the column for {field} was dropped or renamed; hint: in {}, set {} to the new column, or to \
-                 \"\" to continue without it",
-                mapping.description.label(),
-                mapping.table.section(),
-                field.trim_end_matches("_binary"),
-            ))),
-        }
+        mapping.require_fields(&self.mapped_fields)
     }
 }
 
@@ -316,7 +281,7 @@ impl Candidate<'_> {
             dialect.optional(marker(mapping).as_deref()),
             dialect.optional(mapping.marker().map(|marker| &*marker.pending)),
             u8::from(mapping.deletes()),
-            recognized_fields(mapping),
+            mapping.recognized_fields(),
             u8::from(stored.has_sink || self.config.told == Told::Place),
             crashes.relays,
             dialect.optional(crashes.suspect.as_deref()),

@@ -6,11 +6,12 @@
 
 use super::FINISHED;
 use super::held::with_ids;
-use crate::acts::{Act, Done, Verb};
+use super::record::HeldWriter;
+use crate::acts::{self, Act, Done, Verb};
 use crate::error::refused;
 use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Row};
-use postbox_engine::{HeldId, SourceError};
+use postbox_engine::{Event, EventParts, HeldChange, HeldId, HeldState, PageBuilder, SourceError};
 use std::collections::HashMap;
 
 const ACTION: &str = "change held events";
@@ -113,6 +114,38 @@ impl Operation<'_> {
             }
         };
         self.commit(id, targets.len(), statements).await
+    }
+
+    /// Queues the next events of a replay that began at `now`, in one batch together with `statements`.
+    pub(in crate::table) async fn replay(
+        &mut self,
+        events: &[Event],
+        now: i64,
+        mut statements: Vec<String>,
+    ) -> Result<(), SourceError> {
+        let id = self.begin().await?;
+        let (mut page, mut due_times) = (PageBuilder::default(), HashMap::new());
+        for (n, event) in (self.done.events..).zip(events) {
+            let number = n.cast_signed() + 1;
+            due_times.insert(number, now + acts::due(n, self.act.rate));
+            page.push(&EventParts {
+                id: number,
+                replay: self.request(id),
+                event_id: event.event_id(),
+                aggregate_type: event.aggregate_type(),
+                aggregate_id: event.aggregate_id(),
+                event_type: event.event_type(),
+                created_at: event.created_at(),
+                ..EventParts::default()
+            });
+            page.set_last_origin(event.origin().unwrap_or_default());
+        }
+        let change = |event| HeldChange { act: id, ..HeldChange::new(event, HeldState::Replay) };
+        let changes: Vec<HeldChange> = page.finish().into_iter().map(change).collect();
+        statements.extend(
+            HeldWriter { mapping: self.mapping, stream: self.stream, relay: None }.upsert(&changes, &due_times),
+        );
+        self.commit(id, changes.len(), statements).await
     }
 
     /// Discards those of `candidates` whose row was deleted, or was marked as published by someone else. Returns the

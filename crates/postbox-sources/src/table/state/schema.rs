@@ -16,6 +16,10 @@ const POSTGRES: Part = Part {
     name: "table_source",
     steps: &[Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") }],
 };
+const WAL: Part = Part {
+    name: "wal_source",
+    steps: &[Migration { version: 1, template: include_str!("../../../schema/postgres/0001_wal_source.sql") }],
+};
 const MYSQL: Part = Part {
     name: "table_source",
     steps: &[Migration { version: 1, template: include_str!("../../../schema/mysql/0001_table_source.sql") }],
@@ -34,6 +38,7 @@ fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
     };
     Ok(match name {
         "outbox" if table.is_own => vec![find_part(own, name)?, side_tables],
+        "outbox" if table.wal.is_some() => vec![side_tables, &WAL],
         "outbox" => vec![side_tables],
         _ => vec![find_part(own, name)?],
     })
@@ -143,10 +148,17 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
             .zip(["SELECT", WRITE, WRITE, "SELECT, INSERT"])
             .map(|(name, privileges)| format!("GRANT {privileges} ON {} TO {relay};", table.side_table(name))),
     );
+    if let Some(wal) = &table.wal {
+        lines.push(format!("GRANT {WRITE} ON {}, {} TO {relay};", table.wal_table("slot"), table.wal_table("event")));
+        let outbox = catalog::sql_name(dialect, &wal.outbox.options.name);
+        lines.extend(wal.has_table().then(|| format!("GRANT SELECT ON {outbox} TO {relay};")));
+        lines.push(format!("ALTER ROLE {relay} REPLICATION; -- on Amazon RDS: GRANT rds_replication TO {relay};"));
+        return Ok(lines.join("\n") + "\n");
+    }
     let deletes = options.deletes_when_done();
     let privileges = match table.kind {
         _ if table.is_own => WRITE, // heartbeats are events
-        TableKind::EventStore => "SELECT",
+        TableKind::EventStore | TableKind::Wal => "SELECT",
         TableKind::Outbox if deletes || options.delete_after.is_some() => "SELECT, UPDATE, DELETE",
         TableKind::Outbox => "SELECT, UPDATE",
     };

@@ -1,8 +1,9 @@
-//! Existing tables, event stores and the MySQL outbox, on real servers.
+//! Existing tables, event stores, the WAL and the MySQL outbox, on real servers.
 
 mod event_store;
 mod outbox;
 mod suite;
+mod wal;
 
 use crate::postgres::DEADLINE;
 use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Group, Settlement, Source, Verdict};

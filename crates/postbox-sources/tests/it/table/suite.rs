@@ -7,7 +7,9 @@ use postbox_sources::{BoxSource, Databases, SourceConfig, open_admin};
 use postbox_testkit::services::PgVersion;
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
 
-const POSTGRES: &str =
+pub(super) const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
+    payload_binary, content_type, headers, destination, available_at";
+pub(super) const POSTGRES: &str =
     "CREATE TABLE outbox (id bigserial PRIMARY KEY, event_id uuid NOT NULL DEFAULT gen_random_uuid(),
     aggregate_type text, aggregate_id text, aggregate_seq bigint, event_type text, schema_version int, payload json,
     payload_binary bytea, content_type text, headers jsonb, destination text, available_at timestamptz,
@@ -56,13 +58,7 @@ impl Outbox for Source {
     type Source = BoxSource;
 
     async fn source(&self, setup: Setup) -> BoxSource {
-        let config = SourceConfig {
-            relay: setup.relay.into(),
-            stream: setup.stream.into(),
-            lease: setup.lease,
-            policy: setup.policy,
-            ..self.db.config()
-        };
+        let config = config(&self.db, setup);
         let (mut options, mut kind) = (TableOptions::new("outbox"), TableKind::Outbox);
         match (self.kind, setup.stream) {
             (Kind::Own, "main") => return Databases::default().open(&config, 16 << 20).unwrap().source(0, 1, WINDOW),
@@ -78,54 +74,63 @@ impl Outbox for Source {
     }
 
     async fn write(&self, drafts: &[Draft], end: End) {
-        let rows = Vec::from_iter(drafts.iter().map(|draft| self.values(draft))).join(", ");
+        let rows = Vec::from_iter(
+            drafts.iter().map(|draft| values(draft, self.db.location.is_mysql(), self.kind == Kind::Own)),
+        )
+        .join(", ");
         let tables: &[&str] = if self.kind == Kind::Deleted { &["outbox", "audit_outbox"] } else { &["outbox"] };
         let mut client = self.db.client().await;
         client.run("BEGIN").await;
         for table in tables {
-            let columns = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
-                           payload_binary, content_type, headers, destination, available_at";
-            client.run(&format!("INSERT INTO {table} ({columns}) VALUES {rows}")).await;
+            client.run(&format!("INSERT INTO {table} ({COLUMNS}) VALUES {rows}")).await;
         }
         client.run(if end == End::Commit { "COMMIT" } else { "ROLLBACK" }).await;
     }
 }
 
-impl Source {
-    fn values(&self, draft: &Draft) -> String {
-        let is_mysql = self.db.location.is_mysql();
-        let text = |text: &str| {
-            format!("'{}'", if is_mysql { text.replace('\\', "\\\\") } else { text.into() }.replace('\'', "''"))
-        };
-        let (json, binary) = match &draft.payload {
-            Payload::Null => (None, None),
-            Payload::Json(json) => (Some(text(json)), None),
-            Payload::Binary(bytes) => {
-                let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
-                (None, Some(if is_mysql { format!("X'{hex}'") } else { format!("'\\x{hex}'") }))
-            }
-        };
-        let due = draft.delay.map(|delay| match self.kind {
-            Kind::Own => format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
-            _ if is_mysql => format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
-            _ => format!("clock_timestamp() + interval '{} microseconds'", delay.as_micros()),
-        });
-        let values = [
-            Some(text(&draft.event_id.map_or_else(uuid::Uuid::now_v7, uuid::Uuid::from_bytes).to_string())),
-            Some(text(&draft.aggregate_type)),
-            Some(text(&draft.aggregate_id)),
-            draft.aggregate_seq.map(|seq| seq.to_string()),
-            Some(text(&draft.event_type)),
-            Some(draft.schema_version.to_string()),
-            json,
-            binary,
-            Some(text(&draft.content_type)),
-            Some(text(&draft.headers)),
-            draft.destination.as_deref().map(text),
-            due,
-        ];
-        format!("({})", values.map(|value| value.unwrap_or("NULL".into())).join(", "))
+pub(super) fn config(db: &Db, setup: Setup) -> SourceConfig {
+    SourceConfig {
+        relay: setup.relay.into(),
+        stream: setup.stream.into(),
+        lease: setup.lease,
+        policy: setup.policy,
+        ..db.config()
     }
+}
+
+/// The SQL values for `COLUMNS`. `is_own` stands for postbox's own outbox on MySQL.
+pub(super) fn values(draft: &Draft, is_mysql: bool, is_own: bool) -> String {
+    let text = |text: &str| {
+        format!("'{}'", if is_mysql { text.replace('\\', "\\\\") } else { text.into() }.replace('\'', "''"))
+    };
+    let (json, binary) = match &draft.payload {
+        Payload::Null => (None, None),
+        Payload::Json(json) => (Some(text(json)), None),
+        Payload::Binary(bytes) => {
+            let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+            (None, Some(if is_mysql { format!("X'{hex}'") } else { format!("'\\x{hex}'") }))
+        }
+    };
+    let due = draft.delay.map(|delay| match is_own {
+        true => format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
+        _ if is_mysql => format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
+        _ => format!("clock_timestamp() + interval '{} microseconds'", delay.as_micros()),
+    });
+    let values = [
+        Some(text(&draft.event_id.map_or_else(uuid::Uuid::now_v7, uuid::Uuid::from_bytes).to_string())),
+        Some(text(&draft.aggregate_type)),
+        Some(text(&draft.aggregate_id)),
+        draft.aggregate_seq.map(|seq| seq.to_string()),
+        Some(text(&draft.event_type)),
+        Some(draft.schema_version.to_string()),
+        json,
+        binary,
+        Some(text(&draft.content_type)),
+        Some(text(&draft.headers)),
+        draft.destination.as_deref().map(text),
+        due,
+    ];
+    format!("({})", values.map(|value| value.unwrap_or("NULL".into())).join(", "))
 }
 
 macro_rules! suites {

@@ -1,0 +1,75 @@
+//! A standby is promoted. From PostgreSQL 17 on, it can have a copy of the slot.
+
+use super::{Shop, insert, options};
+use crate::harness::until;
+use crate::tables::names;
+use postbox_testkit::services::{PgVersion, Postgres};
+
+const LIMIT: &str = "max_slot_wal_keep_size=1GB";
+
+/// Lets relays find whichever of the two servers accepts writes.
+fn with_both(shop: Shop, standby: &Postgres) -> Shop {
+    let hosts = [&shop.server, standby].map(|server| format!("127.0.0.1:{}", server.port())).join(",");
+    let url = format!("postgres://postgres@{hosts}/postgres?target_session_attrs=read-write");
+    Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop }
+}
+
+/// Crashes the primary once the standby has its WAL, and promotes the standby.
+fn fail_over(mut shop: Shop, standby: Postgres) -> Shop {
+    let received = format!("SELECT pg_last_wal_receive_lsn() >= '{}'", shop.sql("SELECT pg_current_wal_lsn()"));
+    until("the standby has the WAL", || standby.execute("postgres", &received).unwrap()[0][0].as_deref() == Some("t"));
+    shop.server.crash().unwrap();
+    standby.execute("postgres", "SELECT pg_promote(true, 180)").unwrap();
+    Shop { server: standby, folder: shop.folder }
+}
+
+#[test]
+fn full_tier_a_failover_slot_survives_a_promotion() {
+    for version in [PgVersion::V17, PgVersion::V18] {
+        let mut shop = Shop::on(version, LIMIT);
+        shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+        let settings = format!("{LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on");
+        let standby = shop.server.standby_from_copy(version, &options(&settings)).unwrap();
+        let shop = with_both(shop, &standby);
+        shop.install("", "routes = [{ aggregate_type = 'order', topic = 'orders' }]");
+        shop.check(0, &["synchronized_standby_slots"]);
+        shop.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
+        shop.sql("SELECT pg_reload_conf()");
+        let relay = shop.folder.leading_relay();
+        shop.sql(&format!("{}; DELETE FROM outbox", insert("d1").replace("'order',", "'unrouted',")));
+        shop.publish("a1");
+        let synchronized = "SELECT count(*) FROM pg_replication_slots WHERE synced AND NOT temporary";
+        until("the standby has the slot", || {
+            shop.sql("SELECT pg_log_standby_snapshot()");
+            standby.execute("postgres", synchronized).unwrap()[0][0].as_deref() == Some("1")
+        });
+        shop.wait_for_status("dead", 1);
+        shop.check(0, &["the slot follows"]);
+        relay.stop();
+        shop.publish("a2"); // only the slot has this event
+        let shop = fail_over(shop, standby);
+        shop.publish("a3");
+        shop.configure("", "");
+        let relay = shop.folder.leading_relay();
+        shop.expect(&relay, "a2 a3");
+        shop.folder.ok(&["events", "retry", "--yes"]);
+        assert_eq!(names(&relay, 4), "a2 a3 z0 d1");
+    }
+}
+
+#[test]
+fn a_promotion_without_the_slot_stops_the_stream() {
+    let shop = Shop::on(PgVersion::V15, "");
+    shop.sql("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'");
+    shop.sql("SELECT pg_reload_conf()");
+    let standby = shop.server.standby(None).unwrap();
+    let shop = with_both(shop, &standby);
+    shop.install("", "");
+    shop.check(0, &["may not survive a failover"]);
+    let relay = shop.folder.leading_relay();
+    let shop = fail_over(shop, standby);
+    shop.sql(&insert("a1"));
+    relay.stderr.wait_for("did not survive a failover");
+    shop.folder.ok(&["recover", "main", "--yes"]);
+    shop.expect(&relay, "a1");
+}

@@ -1,0 +1,116 @@
+//! The WAL source, through the command line. Each test has its own server, because a slot sees all of a server's WAL and
+//! waits for all of its transactions.
+
+mod failover;
+#[cfg(feature = "webhook")]
+mod failures;
+mod mapping;
+mod recovery;
+mod slot;
+
+use crate::harness::{Folder, Running, until};
+use crate::tables::{messages, names};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+
+/// Debezium's default table.
+const OUTBOX: &str =
+    "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype varchar(255) NOT NULL,
+    aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb)";
+/// Writes about 20 MB of WAL that has no events.
+const OTHER_WORK: &str = "SELECT pg_logical_emit_message(false, 'other', repeat('x', 20000000)); SELECT txid_current()";
+
+struct Shop {
+    server: Postgres,
+    folder: Folder,
+}
+
+/// `settings` are `name=value` pairs, separated by spaces.
+fn options(settings: &str) -> PgOptions {
+    let pairs = settings.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+    PgOptions { extra: pairs.map(|(name, value)| (name.into(), value.into())).collect(), ..PgOptions::default() }
+}
+
+/// The statement that inserts one row for each name such as `a1`: the aggregate `a`, and the payload 1.
+fn insert(names: &str) -> String {
+    let rows = names.split(' ').map(|name| format!("('order', '{}', 'order.placed', '{}')", &name[..1], &name[1..]));
+    format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES {}", Vec::from_iter(rows).join(", "))
+}
+
+impl Shop {
+    fn new() -> Shop {
+        Shop::on(PgVersion::V15, "max_slot_wal_keep_size=1GB")
+    }
+
+    fn on(version: PgVersion, settings: &str) -> Shop {
+        let server = Postgres::start_with(version, &options(settings)).unwrap();
+        let folder = Folder::new().env("DATABASE_URL", &server.admin_url()).env("POSTBOX__RELAY__LEASE", "3s");
+        Shop { server, folder }
+    }
+
+    /// Returns the first cell.
+    fn sql(&self, sql: &str) -> String {
+        self.server.execute("postgres", sql).unwrap().first().and_then(|row| row[0].clone()).unwrap_or_default()
+    }
+
+    /// `wal` has further keys of `[source.wal]`, and `stream` those of a stream that prints.
+    fn configure(&self, wal: &str, stream: &str) {
+        let sink = if stream.contains("sink =") { "" } else { "sink = 'stdout'" };
+        let table = if wal.contains("table =") { "" } else { "table = 'outbox'" };
+        self.write_config(&format!(
+            "[source]\ntype = 'wal'\n[source.wal]\n{table}\n{wal}\n[stream.main]\n{sink}\n{stream}"
+        ));
+    }
+
+    fn write_config(&self, text: &str) {
+        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
+    }
+
+    /// Creates `OUTBOX` and postbox's tables.
+    fn install(&self, wal: &str, stream: &str) {
+        self.sql(OUTBOX);
+        self.configure(wal, stream);
+        self.folder.ok(&["migrate"]);
+    }
+
+    /// Writes events that exist only in the WAL.
+    fn publish(&self, names: &str) {
+        self.sql(&format!("{}; DELETE FROM outbox WHERE xmin = pg_current_xact_id()::xid", insert(names)));
+    }
+
+    fn status(&self) -> serde_json::Value {
+        self.folder.json(&["status", "--json"])[0].take()
+    }
+
+    fn wait_for_status(&self, count: &str, value: u64) {
+        until(&format!("{count} is {value}"), || self.status()[count] == value);
+    }
+
+    fn wait_for_sql(&self, sql: &str, value: &str) {
+        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+    }
+
+    /// Waits until the slot has passed everything that is written now.
+    fn wait_for_slot(&self) {
+        let now = self.sql("SELECT pg_current_wal_lsn()");
+        self.sql(OTHER_WORK); // the checkpoint of an idle stream follows sooner
+        self.wait_for_sql(&format!("SELECT bool_and(confirmed_flush_lsn >= '{now}') FROM pg_replication_slots"), "t");
+    }
+
+    /// Asserts that `postbox check` ends with `code`, and prints all of these words.
+    fn check(&self, code: i32, words: &[&str]) {
+        crate::tables::check(&self.folder, code, words);
+    }
+
+    /// Asserts that a relay exits with an error that has all of these words.
+    fn refused(&self, words: &[&str]) {
+        crate::postgres::refused(&self.folder, words);
+    }
+
+    /// Asserts that the relay prints exactly these events, and then a new one.
+    fn expect(&self, relay: &Running, expected: &str) {
+        let count = expected.split_whitespace().count();
+        messages(relay, count);
+        self.publish("z0");
+        assert_eq!(names(relay, count + 1), format!("{expected} z0").trim());
+    }
+}

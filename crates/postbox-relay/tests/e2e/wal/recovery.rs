@@ -1,0 +1,86 @@
+//! Each way in which a slot can miss events stops the stream, until `postbox recover` restarts it.
+
+use super::{OTHER_WORK, OUTBOX, Shop, insert};
+use crate::harness::until;
+use crate::tables::names;
+use crate::watching::{address, metrics};
+use postbox_testkit::services::PgVersion;
+
+/// Lets a stream send `a1`, stops it, and writes the retained row `a2` and the deleted row `b1`.
+fn interrupted(settings: &str) -> Shop {
+    let shop = Shop::on(PgVersion::V15, settings);
+    shop.install("", "");
+    let relay = shop.folder.leading_relay();
+    shop.sql(&insert("a1"));
+    names(&relay, 1);
+    relay.stop();
+    shop.wait_for_sql("SELECT active FROM pg_replication_slots", "f");
+    shop.sql(&insert("a2"));
+    shop.publish("b1");
+    shop
+}
+
+fn assert_recovers(shop: &Shop, cause: &str) {
+    shop.refused(&[cause, "postbox recover main"]);
+    shop.check(3, &[cause]);
+    let status = shop.status();
+    assert!(status["slot"]["lost"] == true && status["last_error"].as_str().unwrap().contains(cause), "{status}");
+    shop.folder.run(&["recover", "main"]).failed_with(2, &["2 of the 2 rows", "Cannot be recovered", "--yes"]);
+    shop.folder.ok(&["recover", "main", "--yes"]);
+    shop.expect(&shop.folder.leading_relay(), "a1 a2");
+    assert!(shop.folder.ok(&["recover", "main", "--yes"]).stderr.contains("nothing to do"));
+}
+
+#[test]
+fn a_dropped_slot() {
+    let shop = interrupted("max_slot_wal_keep_size=1GB");
+    shop.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots");
+    assert_recovers(&shop, "does not exist");
+}
+
+#[test]
+fn an_invalidated_slot() {
+    let shop = interrupted("max_slot_wal_keep_size=48MB");
+    until("the server invalidates the slot", || {
+        [OTHER_WORK, "CHECKPOINT"].into_iter().for_each(|sql| drop(shop.sql(sql)));
+        shop.sql("SELECT wal_status FROM pg_replication_slots") == "lost"
+    });
+    assert_recovers(&shop, "was invalidated");
+}
+
+#[test]
+fn a_slot_that_another_client_has_read() {
+    let shop = interrupted("max_slot_wal_keep_size=1GB");
+    shop.sql("SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) FROM pg_replication_slots");
+    assert_recovers(&shop, "is ahead of the stream's checkpoint");
+}
+
+#[test]
+fn a_recreated_table_loses_only_the_rows_after_it() {
+    let shop = interrupted("max_slot_wal_keep_size=1GB");
+    shop.sql(&format!("DROP TABLE outbox; {OUTBOX}; {}", insert("c1")));
+    shop.check(3, &["events may be missing", "does not include the table"]);
+    let relay = shop.folder.leading_relay();
+    relay.stderr.wait_for("postbox recover main");
+    let address = address(&relay);
+    until("the metric shows it", || metrics(&address).get("postbox_lost_slots{stream=\"main\"}") == Some(&1.0));
+    assert!(shop.folder.ok(&["recover", "main", "--yes"]).stderr.contains("ADD TABLE"));
+    shop.expect(&relay, "a2 b1 c1");
+}
+
+#[test]
+fn a_dropped_publication() {
+    for version in PgVersion::tested() {
+        let shop = Shop::on(version, "max_slot_wal_keep_size=1GB");
+        shop.install("", "");
+        shop.folder.leading_relay().stop();
+        shop.publish("a1");
+        shop.sql("DROP PUBLICATION postbox_outbox");
+        shop.sql(&insert("a2"));
+        let relay = shop.folder.leading_relay();
+        relay.stderr.wait_for("postbox recover main");
+        shop.folder.run(&["recover", "main", "--since", "1h", "--yes"]).failed_with(1, &["has no created_at"]);
+        shop.folder.ok(&["recover", "main", "--no-resend", "--yes"]);
+        shop.expect(&relay, "a1");
+    }
+}

@@ -1,0 +1,114 @@
+//! `postbox check` for a WAL source: the server's settings, the mapping, and what each stream's slot does.
+
+use super::super::Session;
+use super::super::check::{check_privileges, describe_columns, failed, passed, server, warning};
+use crate::admin::Finding;
+use crate::size_limit::UNLIMITED;
+use crate::table::definition::{Table, Wal};
+use crate::table::mapping::Mapping;
+use crate::table::mapping::time_zone::{self, Ambiguity};
+use crate::table::sql::Purpose;
+use crate::table::state::schema;
+use crate::table::wal::decode::Decoder;
+use crate::table::wal::plan::{self, Plan, Start};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+pub(in crate::table::admin) async fn run(
+    table: &Arc<Table>,
+    wal: &Wal,
+    findings: &mut Vec<Finding>,
+) -> Result<(), SourceError> {
+    let connection = table.connect(Purpose::Relay).await?;
+    findings.push(server(&connection, table.dialect()).await?);
+    let replication = plan::connect(&connection, table).await;
+    findings
+        .push(replication.map_or_else(|error| failed(&error), |_| passed("replication: the relay can connect".into())));
+    if wal.has_table() {
+        let outbox = Mapping::load(&connection, &wal.outbox, "").await?;
+        findings.push(passed(format!("table {}: its inserts are read from the WAL", outbox.description.label())));
+        findings.extend(describe_columns(&outbox).into_iter().map(passed));
+        if let Some(Ambiguity { problem, hint, .. }) = time_zone::ambiguity(&connection, &outbox).await? {
+            findings.push(warning(&problem, hint));
+        }
+        let sql = format!("SELECT FROM {} LIMIT 0", outbox.name);
+        connection.query("read the table", sql).await?;
+    }
+    findings.extend(
+        wal.options.message_prefix.iter().map(|prefix| {
+            passed(format!("messages: transactional logical messages with the prefix {prefix:?} are read"))
+        }),
+    );
+    findings.extend(
+        wal.options.debezium.iter().map(|_| passed("format: records as Debezium's event router writes them".into())),
+    );
+    findings.push(passed("order: exact per aggregate, in commit order".into()));
+    let copies = schema::open(&connection, table).await?;
+    Decoder::open(&connection, &copies, UNLIMITED).await?;
+    check_privileges(&connection, &copies).await?;
+    findings.push(passed(format!("schema {}: postbox's tables are installed and writable", table.location.schema)));
+    Ok(())
+}
+
+impl Session {
+    pub(in crate::table::admin) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
+        if !self.is_wal() {
+            return Ok(Vec::new());
+        }
+        let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
+        let (slot, publication) = (&plan.slot.name, &plan.publication.name);
+        let mut findings = vec![match (plan.verify(&self.connection, &self.mapping).await, plan.start) {
+            (Err(error), _) => return Ok(vec![failed(&error)]),
+            (_, Start::Resume) => passed(format!("slot {slot}: intact, with publication {publication}")),
+            (_, Start::TakeOver) => passed(format!(
+                "slot {slot}: will be taken over at its confirmed position, with publication {publication}"
+            )),
+            (_, Start::Create) => passed(format!(
+                "slot {slot}: the relay will create it, with publication {publication}, and first send the existing rows \
+                 that begin and pending select"
+            )),
+        }];
+        if let (Start::Resume, Some(stored)) = (plan.start, &plan.slot.stored) {
+            let change =
+                plan.publication.change(&plan.publication.membership(&self.connection).await?, &stored.membership);
+            findings.extend(change.map(|what| Finding {
+                ok: false,
+                what: format!("events may be missing, because {what}"),
+                remedy: Some(format!(
+                    "let a relay save what the slot still has, and then run `postbox recover {stream}`"
+                )),
+            }));
+        }
+        if plan.slot.server.keep_bytes.is_none() {
+            let remedy = "set max_slot_wal_keep_size to what the disk can spare".into();
+            findings.push(warning("a stopped relay's slot can fill the server's disk", remedy));
+        }
+        findings.extend(self.check_failover(&plan).await?);
+        Ok(findings)
+    }
+
+    /// Only the primary's settings can be seen from here.
+    async fn check_failover(&self, plan: &Plan) -> Result<Option<Finding>, SourceError> {
+        let sql = "SELECT (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') OR EXISTS (
+                     SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT coalesce(active_pid, 0) FROM pg_replication_slots)))::int,
+                   current_setting('synchronized_standby_slots', true)";
+        let row = self.connection.query_one("find the standbys", sql.into()).await?;
+        let hint = match &plan.slot.live {
+            _ if !row.flag(0) => return Ok(None),
+            _ if !plan.slot.server.has_failover_slots => {
+                "upgrade to PostgreSQL 17, or plan for `postbox recover` after each failover".into()
+            }
+            Some(live) if !live.is_failover => format!(
+                "stop the relays, and run ALTER_REPLICATION_SLOT {} (FAILOVER) in a replication connection",
+                plan.slot.name
+            ),
+            _ if row.text(1).is_empty() => "list the standbys' physical slots in synchronized_standby_slots".into(),
+            _ => {
+                return Ok(Some(passed(
+                    "failover: the slot follows each standby that has sync_replication_slots on".into(),
+                )));
+            }
+        };
+        Ok(Some(warning("the server has a standby, but the slot may not survive a failover", hint)))
+    }
+}

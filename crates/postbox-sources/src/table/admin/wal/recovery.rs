@@ -1,0 +1,105 @@
+//! `postbox recover` for a stream whose slot is lost. It drops what is left of the slot, and tells the next relay to create
+//! a new one and to send the chosen rows first.
+
+use super::super::Session;
+use crate::admin::Resend;
+use crate::error::refused;
+use crate::size_limit::UNLIMITED;
+use crate::table::sql::Dialect;
+use crate::table::wal::plan::Plan;
+use crate::table::wal::publication::Membership;
+use crate::table::wal::{scan, slot};
+use postbox_engine::SourceError;
+
+const ACTION: &str = "recover the stream";
+
+struct Recovery {
+    plan: Plan,
+    loss: String,
+    /// The SQL condition for the rows to send again.
+    existing: String,
+    /// The statement that puts the table back into the publication.
+    fix: Option<String>,
+}
+
+impl Session {
+    async fn recovery(&self, stream: &str, resend: Resend) -> Result<Option<Recovery>, SourceError> {
+        if !self.is_wal() {
+            return Err(refused(
+                "this source has no position that can be lost; hint: `postbox check` finds other problems",
+            ));
+        }
+        self.stream_names(Some(stream))?;
+        let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
+        let unfinished = plan.slot.is_recovering().then(|| "an earlier recovery has not finished".into());
+        let Some(loss) = plan.slot.loss().or(unfinished) else { return Ok(None) };
+        plan.require_bounded()?;
+        let existing = match (resend, &plan.decoder.outbox) {
+            (Resend::Nothing, _) | (_, None) => "false".into(),
+            (Resend::All, Some(outbox)) => scan::existing_rows(&outbox.mapping, None, 0)?,
+            (Resend::Since(time), Some(outbox)) => {
+                scan::existing_rows(&outbox.mapping, Some(time), self.connection.now().await?)?
+            }
+        };
+        let fix = match plan.publication.membership(&self.connection).await? {
+            Membership::Broken(_, fix) => Some(fix),
+            Membership::Intact(_) | Membership::NoPublication => None,
+        };
+        Ok(Some(Recovery { plan, loss, existing, fix }))
+    }
+
+    pub(in crate::table::admin) async fn plan_recovery(
+        &self,
+        stream: &str,
+        resend: Resend,
+    ) -> Result<Option<String>, SourceError> {
+        let Some(Recovery { plan, loss, existing, fix }) = self.recovery(stream, resend).await? else {
+            return Ok(None);
+        };
+        let mut lines = vec![format!("Stream {stream} has stopped: {loss}.")];
+        if let Some(outbox) = &plan.decoder.outbox {
+            let (table, name) = (outbox.mapping.description.label(), &outbox.mapping.name);
+            let sql = format!("SELECT count(*) FILTER (WHERE {existing}), count(*) FROM {name}");
+            let rows = self.connection.query_one(ACTION, sql).await?;
+            lines.push(format!(
+                "Can be recovered: {} of the {} rows in {table} will be sent again, with the same event ids. Consumers may \
+                 have seen them, and their order is approximate.",
+                rows.int(0),
+                rows.int(1)
+            ));
+        }
+        lines.push("Kept: events that are held or in the spool.".into());
+        lines.push(
+            "Cannot be recovered: unsent rows that were deleted or are not selected, and unsent logical messages. Their \
+             number is unknown. That gap lasts until a relay has created the new slot."
+                .into(),
+        );
+        lines.extend(fix.map(|fix| format!("This runs {fix}.")));
+        lines.push(format!("This drops replication slot {} if it still exists.", plan.slot.name));
+        Ok(Some(lines.join("\n")))
+    }
+
+    pub(in crate::table::admin) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        let sql = format!("stream = {}", Dialect::Postgres.literal(stream));
+        // A new epoch fences the relay that has the lease. The check comes after it, under the row's lock.
+        let leases = self.mapping.table.side_table("lease");
+        let fence = format!(
+            "BEGIN; UPDATE {leases} SET epoch = epoch + 1, owner = NULL, holder = NULL, expires_at = NULL WHERE {sql}"
+        );
+        self.connection.query(ACTION, fence).await?;
+        let Some(Recovery { plan, existing, fix, .. }) = self.recovery(stream, resend).await? else {
+            return Err(refused(format!("stream {stream} has not lost its position, so nothing was changed")));
+        };
+        if let Some(fix) = fix {
+            self.connection.query(ACTION, fix).await?;
+        }
+        plan.publication.create(&self.connection).await?;
+        let assignments = format!(
+            "slot = {}, is_own = true, existing = {}, problem = NULL, waiting = 0, waiting_since = NULL",
+            Dialect::Postgres.literal(plan.slot.replacement()?),
+            Dialect::Postgres.literal(&existing),
+        );
+        let statements = [slot::update(&self.mapping, stream, &assignments), plan.slot.drop(), "COMMIT".into()];
+        self.connection.batch(ACTION, statements).await.map(drop)
+    }
+}

@@ -1,0 +1,93 @@
+//! The SQL for `wal_event`, the table of full copies. A copy is a pending row until its event is published. It is either
+//! in the spool, from which it is read in order, or it belongs to a held event.
+
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, join};
+use postbox_engine::{Event, SourceError};
+
+const COLUMNS: &str = "row_key, stream, number, spool_bytes, event_id, aggregate_type, aggregate_id, aggregate_seq, \
+     event_type, schema_version, payload, content_type, headers, destination, verbatim, problem, created_at, available_at, published_at";
+
+/// Why an event is copied.
+#[derive(Clone, Copy, PartialEq)]
+pub(in crate::table) enum Reason {
+    Held,
+    Spooled,
+    Replayed,
+}
+
+/// The copies of one stream.
+#[derive(Clone, Copy)]
+pub(in crate::table) struct Copies<'a> {
+    pub(in crate::table) mapping: &'a Mapping,
+    pub(in crate::table) stream: &'a str,
+}
+
+/// The size that an event counts for in the spool.
+pub(super) fn spool_bytes(event: &Event) -> u64 {
+    event.bytes().min(i32::MAX as usize) as u64
+}
+
+impl Copies<'_> {
+    /// The key of the stream's event with this number.
+    pub(in crate::table) fn key(self, number: impl std::fmt::Display) -> String {
+        format!("{number}/{}", self.stream)
+    }
+
+    /// Copies events, each with its due time if it is delayed. `None` if there are none. A copy that exists stays as it
+    /// is, so the statement can be repeated.
+    pub(in crate::table) fn insert<'e>(
+        self,
+        events: impl IntoIterator<Item = (&'e Event, Option<i64>)>,
+        reason: Reason,
+    ) -> Option<String> {
+        let rows = join(events.into_iter().map(|(event, due)| self.values(event, due, reason)), ", ");
+        let table = &self.mapping.name;
+        (!rows.is_empty()).then(|| format!("INSERT INTO {table} ({COLUMNS}) VALUES {rows} ON CONFLICT DO NOTHING"))
+    }
+
+    fn values(self, event: &Event, due: Option<i64>, reason: Reason) -> String {
+        let (mapping, dialect) = (self.mapping, self.mapping.dialect);
+        // The names of an unreadable event can be anything, and its payload has the originals.
+        let text = |text: &str| if event.unreadable().is_some() { mapping.stored(text) } else { dialect.literal(text) };
+        let values = [
+            Some(dialect.literal(event.origin().unwrap_or_default())),
+            Some(dialect.literal(self.stream)),
+            Some(if reason == Reason::Replayed { 0 } else { event.id() }.to_string()),
+            (reason == Reason::Spooled).then(|| spool_bytes(event).to_string()),
+            Some(format!("'{}'", uuid::Uuid::from_bytes(event.event_id()))),
+            Some(text(event.aggregate_type())),
+            Some(text(event.aggregate_id())),
+            event.aggregate_seq().map(|seq| seq.to_string()),
+            Some(text(event.event_type())),
+            Some(event.schema_version().to_string()),
+            event.payload().map(|bytes| dialect.bytes(bytes)),
+            Some(text(event.content_type())),
+            Some(text(event.headers())),
+            event.destination().map(text),
+            event.verbatim_bytes().map(|bytes| dialect.bytes(bytes)),
+            event.unreadable().map(text),
+            Some(dialect.timestamp(event.created_at())),
+            due.map(|due| dialect.timestamp(due)),
+            (reason == Reason::Replayed).then(|| "now()".into()),
+        ];
+        format!("({})", join(values.iter().map(|value| value.as_deref().unwrap_or("NULL")), ", "))
+    }
+
+    /// `wal_event WHERE ..` for the spool.
+    pub(in crate::table) fn spool(self) -> String {
+        let (table, stream) = (&self.mapping.name, self.mapping.dialect.literal(self.stream));
+        format!("{table} WHERE stream = {stream} AND published_at IS NULL AND spool_bytes IS NOT NULL")
+    }
+
+    pub(in crate::table) async fn spool_bytes(self, connection: &Connection) -> Result<u64, SourceError> {
+        let sql = format!("SELECT sum(spool_bytes) FROM {}", self.spool());
+        Ok(connection.query_one("measure the spool", sql).await?.int(0).unsigned_abs())
+    }
+
+    /// Takes the events numbered `first` to `last` out of the spool. The copies with the keys in `held` remain.
+    pub(super) fn unspool(self, first: i64, last: i64, held: &[&str]) -> impl Iterator<Item = String> {
+        let keep = (!held.is_empty()).then(|| self.mapping.update("spool_bytes = NULL", held));
+        keep.into_iter().chain([format!("DELETE FROM {} AND number BETWEEN {first} AND {last}", self.spool())])
+    }
+}

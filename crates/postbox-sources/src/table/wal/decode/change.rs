@@ -1,0 +1,118 @@
+//! A row or message as the server sent it, and its JSON form. An event that cannot be mapped keeps that form as its
+//! payload, so that nothing is lost and a retry can map it again.
+
+use crate::table::wal::pgoutput::{Attribute, Relation};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use postbox_engine::HeldId;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+pub(in crate::table) struct Change {
+    pub(in crate::table) id: HeldId,
+    /// The key that a copy of the event has in `wal_event`.
+    pub(in crate::table) key: String,
+    /// In microseconds since the Unix epoch.
+    pub(in crate::table) committed_at: i64,
+    /// The server's time when the change was read, which decides whether its event is due.
+    pub(in crate::table) read_at: i64,
+    pub(in crate::table) content: Content,
+}
+
+pub(in crate::table) enum Content {
+    /// Values in PostgreSQL's text form.
+    Row { relation: Arc<Relation>, values: Vec<Option<Bytes>> },
+    /// `position` identifies a message that has no id of its own.
+    Message { position: String, content: Bytes },
+}
+
+/// This is a stored format.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Original {
+    Row(Vec<OriginalColumn>),
+    Message { position: String, content: Value },
+}
+
+#[derive(Serialize, Deserialize)]
+struct OriginalColumn {
+    #[serde(flatten)]
+    attribute: Attribute,
+    value: Option<Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Value {
+    Text(String),
+    Binary { base64: String },
+}
+
+impl Value {
+    fn new(bytes: &Bytes) -> Value {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => Value::Text(text.into()),
+            Err(_) => Value::Binary { base64: BASE64_STANDARD.encode(bytes) },
+        }
+    }
+
+    fn into_bytes(self) -> Option<Bytes> {
+        match self {
+            Value::Text(text) => Some(text.into()),
+            Value::Binary { base64 } => BASE64_STANDARD.decode(base64).ok().map(Into::into),
+        }
+    }
+}
+
+impl Content {
+    pub(in crate::table) fn bytes(&self) -> usize {
+        match self {
+            Content::Row { values, .. } => values.iter().flatten().map(Bytes::len).sum(),
+            Content::Message { content, .. } => content.len(),
+        }
+    }
+
+    pub(super) fn to_json(&self) -> Vec<u8> {
+        let original = match self {
+            Content::Row { relation, values } => {
+                let column = |(attribute, value): (&Attribute, &Option<Bytes>)| OriginalColumn {
+                    attribute: attribute.clone(),
+                    value: value.as_ref().map(Value::new),
+                };
+                Original::Row(relation.columns.iter().zip(values).map(column).collect())
+            }
+            Content::Message { position, content } => {
+                Original::Message { position: position.clone(), content: Value::new(content) }
+            }
+        };
+        serde_json::to_vec(&original).expect("strings and numbers always serialize")
+    }
+
+    pub(super) fn from_json(json: &[u8]) -> Option<Content> {
+        Some(match serde_json::from_slice(json).ok()? {
+            Original::Row(originals) => {
+                let (mut columns, mut values) = (Vec::new(), Vec::new());
+                for OriginalColumn { attribute, value } in originals {
+                    columns.push(attribute);
+                    values.push(value.map_or(Some(None), |value| value.into_bytes().map(Some))?);
+                }
+                Content::Row { relation: Arc::new(Relation { columns, ..Relation::default() }), values }
+            }
+            Original::Message { position, content } => Content::Message { position, content: content.into_bytes()? },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Content;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let column = |value| format!(r#"{{"name":"a","type_id":25,"type_modifier":-1,"value":{value}}}"#);
+        let row = format!(r#"{{"row":[{}]}}"#, [r#""text""#, "null", r#"{"base64":"/w=="}"#].map(column).join(","));
+        for json in [&*row, r#"{"message":{"position":"0/1:2","content":"{}"}}"#] {
+            assert_eq!(Content::from_json(json.as_bytes()).unwrap().to_json(), json.as_bytes());
+        }
+    }
+}

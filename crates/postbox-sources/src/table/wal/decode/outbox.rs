@@ -1,0 +1,92 @@
+//! The user's table as the catalog has it now, and the description of its earlier versions, which the WAL still has.
+
+use crate::debezium;
+use crate::table::catalog::{Column, Description, postgres_kind};
+use crate::table::definition::Wal;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Dialect, Row, join};
+use crate::table::wal::pgoutput::{Attribute, Relation};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+const ACTION: &str = "describe the table";
+const SQL: Dialect = Dialect::Postgres;
+
+pub(in crate::table) struct Outbox {
+    pub(in crate::table) mapping: Arc<Mapping>,
+    id: u32,
+    /// The columns that the WAL carries, which excludes generated ones.
+    pub(in crate::table::wal) relation: Arc<Relation>,
+}
+
+impl Outbox {
+    pub(super) async fn load(connection: &Connection, wal: &Wal, namespace: &str) -> Result<Outbox, SourceError> {
+        let mapping = Box::pin(Mapping::load(connection, &wal.outbox, namespace)).await?;
+        let sql = format!(
+            "SELECT attname, atttypid, atttypmod, attrelid FROM pg_attribute
+             WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
+            SQL.literal(&mapping.name)
+        );
+        let rows = connection.query(ACTION, sql).await?;
+        let attribute =
+            |row: &Row| Attribute { name: row.text(0), type_id: row.int(1) as u32, type_modifier: row.int(2) as i32 };
+        let Description { schema, name, .. } = &mapping.description;
+        let relation =
+            Relation { schema: schema.clone(), name: name.clone(), columns: rows.iter().map(attribute).collect() };
+        let id = rows.first().map_or(0, |row| row.int(3) as u32);
+        Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation) })
+    }
+
+    /// Whether a relation of the WAL is this table, an earlier table of its name, or one of its partitions.
+    pub(super) async fn includes(
+        &self,
+        connection: &Connection,
+        id: u32,
+        relation: &Relation,
+    ) -> Result<bool, SourceError> {
+        if id == self.id || (&relation.schema, &relation.name) == (&self.relation.schema, &self.relation.name) {
+            return Ok(true);
+        }
+        if !self.mapping.description.is_partitioned {
+            return Ok(false);
+        }
+        let sql = format!("SELECT 1 FROM pg_partition_ancestors({id}) WHERE relid = {}::oid", self.id);
+        // A partition that was detached or dropped since is known only by its columns and the start of its name.
+        let was_partition = relation.name.starts_with(&self.relation.name) && relation.columns == self.relation.columns;
+        Ok(was_partition || !connection.query(ACTION, sql).await?.is_empty())
+    }
+
+    /// Describes the table as it was when it had these columns.
+    pub(super) async fn describe(
+        &self,
+        connection: &Connection,
+        columns: &[Attribute],
+    ) -> Result<(Description, Vec<debezium::Column>), SourceError> {
+        let values = columns.iter().enumerate().map(|(n, Attribute { name, type_id, type_modifier })| {
+            format!("({n}, {}, {type_id}::oid, {type_modifier})", SQL.literal(name))
+        });
+        let sql = format!(
+            "SELECT format_type(coalesce(own.oid, 'text'::regtype), c.modifier), t.typname, t.typcategory, a.attnotnull::int,
+               pg_get_expr(d.adbin, d.adrelid)
+             FROM (VALUES {}) c (n, name, type_id, modifier) LEFT JOIN pg_type own ON own.oid = c.type_id
+             JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid, 'text'::regtype)
+             LEFT JOIN pg_attribute a ON a.attrelid = {} AND a.attname = c.name
+             LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum ORDER BY c.n",
+            join(values, ", "),
+            self.id
+        );
+        let rows = if columns.is_empty() { Vec::new() } else { connection.query(ACTION, sql).await? };
+        let current = &self.mapping.description;
+        let described = columns.iter().zip(&rows).map(|(Attribute { name, type_modifier, .. }, row)| {
+            let (type_name, base_type) = (row.text(0), row.text(1));
+            let unchanged = current.columns.iter().find(|column| column.name == *name && column.type_name == type_name);
+            let earlier = || Column::new(name, &type_name, postgres_kind(&base_type, &row.text(2)));
+            let column = unchanged.cloned().unwrap_or_else(earlier);
+            let (name, type_modifier, nullable, default) =
+                (name.clone(), *type_modifier, !row.flag(3), row.optional_string(4));
+            (column, debezium::Column { name, type_name: base_type, type_modifier, nullable, default })
+        });
+        let (columns, for_debezium) = described.unzip();
+        Ok((Description { columns, ..current.clone() }, for_debezium))
+    }
+}

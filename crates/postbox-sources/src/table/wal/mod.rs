@@ -1,0 +1,76 @@
+//! The WAL source: reads committed inserts and logical messages from a replication slot, one slot per stream.
+//!
+//! The slot may pass an event only once it is published, or once `wal_event` has a full copy. That table is an outbox
+//! like any other, so leases, held events, retention and admin operations are those of the table source.
+//!
+//! The layers, lowest first: `position`, `pgoutput` (the wire format), `decode` (changes to events), `copies` (writes
+//! `wal_event`), `scan` (existing rows), `publication`, `slot`, `plan` (what a stream's start would do), `unrecorded`
+//! (checkpoints), `start`, `receiver`, `pump` (the reading task) and `feed`.
+
+pub(super) mod copies;
+pub(super) mod decode;
+mod feed;
+mod pgoutput;
+pub(super) mod plan;
+mod position;
+pub(super) mod publication;
+mod pump;
+mod receiver;
+pub(super) mod scan;
+pub(super) mod slot;
+mod start;
+mod unrecorded;
+
+pub(super) use feed::Feed;
+
+use super::mapping::Mapping;
+use super::sql::Connection;
+use super::state::lease::Lease;
+use crate::SourceConfig;
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+/// What the parts of one lease term share.
+pub(super) struct Context {
+    /// The mapping of `wal_event`.
+    pub(super) copies: Arc<Mapping>,
+    pub(super) config: Arc<SourceConfig>,
+    pub(super) lease: Arc<Lease>,
+    pub(super) writing: Arc<Connection>,
+    pub(super) reading: Arc<Connection>,
+    pub(super) event_bytes_max: i64,
+}
+
+impl Context {
+    /// Runs statements in one transaction that is fenced by the lease, and optionally moves the checkpoint.
+    ///
+    /// The commit is durable. Once the server may have removed an event's WAL, its copy must survive a crash.
+    async fn write(
+        &self,
+        action: &'static str,
+        checkpoint: Option<position::Position>,
+        statements: Vec<String>,
+    ) -> Result<(), SourceError> {
+        self.write_progress(action, checkpoint, false, statements).await
+    }
+
+    /// Like `write`. `has_settled` tells that events were published or became held.
+    async fn write_progress(
+        &self,
+        action: &'static str,
+        checkpoint: Option<position::Position>,
+        has_settled: bool,
+        mut statements: Vec<String>,
+    ) -> Result<(), SourceError> {
+        statements.push("SET LOCAL synchronous_commit = on".into());
+        let checkpoint = checkpoint.map_or("checkpoint".into(), |position| format!("'{position}'"));
+        let settled_at = if has_settled { self.copies.dialect.now() } else { "settled_at" };
+        let assignments = format!("checkpoint = {checkpoint}, settled_at = {settled_at}");
+        self.lease.write(&self.writing, action, &assignments, statements).await
+    }
+
+    /// The statement that changes the stream's row in `wal_slot`.
+    fn update_slot(&self, assignments: &str) -> String {
+        slot::update(&self.copies, &self.config.stream, assignments)
+    }
+}

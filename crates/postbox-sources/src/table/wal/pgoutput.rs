@@ -1,0 +1,146 @@
+//! Parses the messages of `pgoutput`, protocol version 1 with text values. In that version, the server sends a
+//! transaction only after it has committed. This module has no I/O.
+
+use super::position::Lsn;
+use crate::postgres::Replication;
+use bytes::{Buf, Bytes};
+
+pub(super) enum Output {
+    /// `committed_at` is in microseconds since the Unix epoch.
+    Begin {
+        commit: Lsn,
+        committed_at: i64,
+    },
+    Commit {
+        end: Lsn,
+    },
+    /// Precedes the first insert into a table, and the first after each change of its definition.
+    Relation {
+        id: u32,
+        relation: Relation,
+    },
+    /// `tuple` is for [`values`].
+    Insert {
+        relation: u32,
+        tuple: Bytes,
+    },
+    Message {
+        is_transactional: bool,
+        prefix: String,
+        content: Bytes,
+    },
+    /// An update, delete, truncation, origin or type.
+    Other,
+}
+
+/// A table as it was when a row was written.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(in crate::table) struct Relation {
+    pub(super) schema: String,
+    pub(super) name: String,
+    pub(super) columns: Vec<Attribute>,
+}
+
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+pub(super) struct Attribute {
+    pub(super) name: String,
+    pub(super) type_id: u32,
+    pub(super) type_modifier: i32,
+}
+
+/// `None` if the message is malformed or unknown.
+pub(super) fn parse(mut body: Bytes) -> Option<Output> {
+    Some(match body.try_get_u8().ok()? {
+        b'B' => Output::Begin {
+            commit: Lsn(body.try_get_u64().ok()?),
+            committed_at: Replication::unix_micros(body.try_get_i64().ok()?),
+        },
+        b'C' => {
+            take(&mut body, 9)?; // the flags, and the start of the commit record
+            Output::Commit { end: Lsn(body.try_get_u64().ok()?) }
+        }
+        b'R' => Output::Relation { id: body.try_get_u32().ok()?, relation: relation(&mut body)? },
+        b'I' => {
+            let relation = body.try_get_u32().ok()?;
+            (body.try_get_u8().ok()? == b'N').then_some(Output::Insert { relation, tuple: body })?
+        }
+        b'M' => {
+            let is_transactional = take(&mut body, 9)?[0] & 1 == 1; // the flags, and a WAL position
+            Output::Message { is_transactional, prefix: string(&mut body)?, content: counted(&mut body)? }
+        }
+        b'U' | b'D' | b'T' | b'O' | b'Y' => Output::Other,
+        _ => return None,
+    })
+}
+
+/// The values of an inserted row. Unlike an update, an insert always carries its large values.
+pub(super) fn values(mut tuple: Bytes) -> Option<Vec<Option<Bytes>>> {
+    let count = tuple.try_get_u16().ok()?;
+    let mut values = Vec::with_capacity(count.into());
+    for _ in 0..count {
+        values.push(match tuple.try_get_u8().ok()? {
+            b'n' => None,
+            b't' => Some(counted(&mut tuple)?),
+            _ => return None,
+        });
+    }
+    Some(values)
+}
+
+fn relation(body: &mut Bytes) -> Option<Relation> {
+    let (schema, name) = (string(body)?, string(body)?);
+    take(body, 1)?; // the replica identity
+    let columns = (0..body.try_get_u16().ok()?).map(|_| {
+        take(body, 1)?; // whether the column is part of that identity
+        let name = string(body)?;
+        Some(Attribute { name, type_id: body.try_get_u32().ok()?, type_modifier: body.try_get_i32().ok()? })
+    });
+    Some(Relation { schema, name, columns: columns.collect::<Option<_>>()? })
+}
+
+fn take(body: &mut Bytes, length: usize) -> Option<Bytes> {
+    (length <= body.len()).then(|| body.split_to(length))
+}
+
+fn counted(body: &mut Bytes) -> Option<Bytes> {
+    let length = body.try_get_u32().ok()?;
+    take(body, length as usize)
+}
+
+fn string(body: &mut Bytes) -> Option<String> {
+    let length = body.iter().position(|byte| *byte == 0)?;
+    Some(String::from_utf8_lossy(&take(body, length + 1)?[..length]).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Output, parse, values};
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    const INSERT: &[u8] = b"I\0\0\0\x07N\0\x03t\0\0\0\x02hint\0\0\0\0";
+
+    fn inserted(bytes: &[u8]) -> Option<Vec<Option<Bytes>>> {
+        match parse(Bytes::copy_from_slice(bytes))? {
+            Output::Insert { tuple, .. } => values(tuple),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn null_and_empty_values_differ() {
+        assert_eq!(inserted(INSERT), Some(vec![Some("hi".into()), None, Some("".into())]));
+    }
+
+    #[test]
+    fn a_cut_message_is_an_error() {
+        assert!((0..INSERT.len()).all(|length| inserted(&INSERT[..length]).is_none()));
+    }
+
+    proptest! {
+        #[test]
+        fn no_input_panics(tag in prop::sample::select(&b"BCRIM"[..]), rest in prop::collection::vec(0..4u8, 0..40)) {
+            prop_assert!(inserted(&[&[tag], &rest[..]].concat()).is_none());
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Decides how a stream starts to read the WAL, or why it must not. It changes nothing, so `postbox check` uses it too.
+
+use super::decode::Decoder;
+use super::publication::{Membership, Publication};
+use super::slot::Slot;
+use crate::error::refused;
+use crate::postgres::{self, Role, Session};
+use crate::table::definition::Table;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Server};
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::sync::Arc;
+
+pub(in crate::table) struct Plan {
+    pub(in crate::table) decoder: Decoder,
+    pub(in crate::table) publication: Publication,
+    pub(in crate::table) slot: Slot,
+    pub(in crate::table) start: Start,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(in crate::table) enum Start {
+    /// From the stream's checkpoint.
+    Resume,
+    /// From the confirmed position of a slot that something else has read so far.
+    TakeOver,
+    /// From a new slot, after the existing rows.
+    Create,
+}
+
+impl Plan {
+    /// Reads the state without judging it.
+    pub(in crate::table) async fn read(
+        connection: &Connection,
+        copies: &Arc<Mapping>,
+        stream: &str,
+        event_bytes_max: i64,
+    ) -> Result<Plan, SourceError> {
+        let decoder = Decoder::open(connection, copies, event_bytes_max).await?;
+        let slot = Slot::read(connection, copies, stream).await?;
+        let stored = slot.stored.as_ref().map(|stored| &*stored.publication);
+        let publication =
+            Publication::new(&decoder.wal, decoder.outbox.as_ref().map(|outbox| &*outbox.mapping), stored);
+        let start = match (&slot.stored, &slot.live) {
+            (Some(stored), _) if stored.existing.is_none() => Start::Resume,
+            (None, Some(_)) => Start::TakeOver,
+            _ => Start::Create,
+        };
+        Ok(Plan { decoder, publication, slot, start })
+    }
+
+    /// Fails if the stream must not start.
+    pub(in crate::table) async fn verify(&self, connection: &Connection, copies: &Mapping) -> Result<(), SourceError> {
+        self.slot.require_intact()?;
+        self.verify_names(connection, copies).await?;
+        if let (Some(outbox), Some(stored)) = (&self.decoder.outbox, &self.slot.stored) {
+            outbox.mapping.require_fields(&stored.mapped_fields)?;
+        }
+        match (self.start, self.publication.membership(connection).await?) {
+            // The relay first saves the events that the slot has.
+            (Start::Resume, _) => Ok(()),
+            (Start::TakeOver, membership) => self.verify_takeover().and(self.publication.require(membership).map(drop)),
+            (Start::Create, Membership::NoPublication) => self.require_bounded(),
+            (Start::Create, membership) => self.publication.require(membership).and(self.require_bounded()),
+        }
+    }
+
+    async fn verify_names(&self, connection: &Connection, copies: &Mapping) -> Result<(), SourceError> {
+        let (Slot { stream, name, .. }, dialect) = (&self.slot, copies.dialect);
+        let Some(stored) = &self.slot.stored else {
+            let sql =
+                format!("SELECT stream FROM {} WHERE slot = {}", copies.table.wal_table("slot"), dialect.literal(name));
+            let Some(other) = connection.query("find the slot's stream", sql).await?.pop() else { return Ok(()) };
+            return Err(refused(format!(
+                "replication slot {name} belongs to stream {}; hint: keep that name for the stream, or give stream \
+                 {stream} another slot",
+                other.text(0)
+            )));
+        };
+        let (key, before) = match &self.decoder.wal.options.slot {
+            Some(configured) if configured != name => ("slot", name),
+            _ if self.publication.name != stored.publication => ("publication", &stored.publication),
+            _ => return Ok(()),
+        };
+        Err(refused(format!(
+            "stream {stream} has read the {key} {before}, and its position does not apply to another; hint: set {key} = \
+             {before:?} in [source.wal], or give the stream a new name"
+        )))
+    }
+
+    fn verify_takeover(&self) -> Result<(), SourceError> {
+        let problem = match &self.slot.live {
+            Some(live) if !live.is_usable => {
+                "is not a pgoutput slot of this database; hint: correct the URL, or choose another slot".into()
+            }
+            Some(live) if live.restart.is_none() => {
+                "was invalidated by the server; hint: drop it with pg_drop_replication_slot(), and postbox creates a new one".into()
+            }
+            live => match live.as_ref().and_then(|live| live.reader_pid) {
+                Some(pid) => format!("is in use by process {pid}; hint: stop its reader, such as Debezium, first"),
+                None => return Ok(()),
+            },
+        };
+        Err(refused(format!("replication slot {} {problem}", self.slot.name)))
+    }
+
+    /// Applies only to a new slot. Refusing to read an existing one would make it grow.
+    pub(in crate::table) fn require_bounded(&self) -> Result<(), SourceError> {
+        if self.slot.server.keep_bytes.is_some() || self.decoder.wal.options.allow_unbounded_wal {
+            return Ok(());
+        }
+        Err(refused(
+            "max_slot_wal_keep_size is not set, so a stopped relay's slot could fill the server's disk; hint: run ALTER \
+             SYSTEM SET max_slot_wal_keep_size = '10GB' (or what the disk can spare) and SELECT pg_reload_conf(), or set \
+             allow_unbounded_wal = true in [source.wal]",
+        ))
+    }
+}
+
+/// Checks the server's settings, and opens a replication connection.
+pub(in crate::table) async fn connect(connection: &Connection, table: &Table) -> Result<Session, SourceError> {
+    let sql = "SELECT current_setting('wal_level'), current_setting('synchronous_standby_names')";
+    let settings = connection.query_one("read the server's settings", sql.into()).await?;
+    if settings.text(0) != "logical" {
+        return Err(refused(format!(
+            "wal_level is {}, which does not allow logical decoding; hint: run ALTER SYSTEM SET wal_level = logical, and \
+             restart the server",
+            settings.text(0)
+        )));
+    }
+    if settings.text(1).contains('*') {
+        return Err(refused(
+            "synchronous_standby_names contains *, so every commit could wait for the relay; hint: list the standbys by name",
+        ));
+    }
+    let url = match &table.server {
+        Server::Postgres(url) => url,
+        #[cfg(feature = "mysql")]
+        Server::MySql(_) => unreachable!("`Table::wal` refuses MySQL"),
+    };
+    // Another connection to this URL works, so a refusal is about replication.
+    Box::pin(postgres::connect(url, Role::Replication, |_| ())).await.map_err(|error| match error.kind {
+        SourceErrorKind::Refused => {
+            let hint = "the role needs REPLICATION (`postbox migrate --print --roles RELAY` prints the grants), and the \
+                        URL must not go through a pooler";
+            connection.blame(error, "replication", hint)
+        }
+        _ => error,
+    })
+}

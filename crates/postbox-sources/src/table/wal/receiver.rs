@@ -1,0 +1,182 @@
+//! Follows the replication stream, and collects the stream's changes into a batch of bounded size.
+
+use super::Context;
+use super::copies::Copies;
+use super::decode::{Change, Content, Decoder};
+use super::pgoutput::{self, Output, Relation};
+use super::position::{Lsn, Position};
+use crate::postgres::{Received, Replication};
+use bytes::Bytes;
+use postbox_engine::{ClaimLimit, SourceError, SourceErrorKind};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// A change that was sent this long after its commit, in microseconds, is part of a backlog.
+const BACKLOG_AGE: i64 = 100_000;
+/// The server sends each change by itself. In a backlog, this pause between reads lets many arrive together.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(1);
+/// In a backlog, a batch waits this long to fill up.
+const BACKLOG_LINGER: Duration = Duration::from_millis(20);
+/// A smaller change is copied out of the receive buffer, so that a few events cannot keep many buffers in memory.
+const SHARED_BYTES_MIN: usize = 64 << 10;
+
+pub(super) struct Receiver {
+    context: Arc<Context>,
+    replication: Replication,
+    pub(super) decoder: Decoder,
+    /// By their ids. `None` for a table that is not the outbox.
+    relations: HashMap<u32, Option<Arc<Relation>>>,
+    transaction: Option<Transaction>,
+    /// The position after the batch.
+    pub(super) position: Position,
+    pub(super) batch: Vec<Change>,
+    batch_bytes: usize,
+    limit: ClaimLimit,
+    /// When the batch should be handed out, even if it is not full.
+    pub(super) ready_at: Option<Instant>,
+    next_read_at: Option<Instant>,
+    /// The publication did not exist at `position`, so the slot cannot be read any further.
+    pub(super) is_stuck: bool,
+    has_warned: bool,
+}
+
+struct Transaction {
+    commit: Lsn,
+    committed_at: i64,
+    changes: u64,
+}
+
+impl Receiver {
+    pub(super) fn new(
+        context: Arc<Context>,
+        (replication, decoder): (Replication, Decoder),
+        position: Position,
+        limit: ClaimLimit,
+    ) -> Receiver {
+        Receiver {
+            context,
+            replication,
+            decoder,
+            relations: HashMap::new(),
+            transaction: None,
+            position,
+            batch: Vec::new(),
+            batch_bytes: 0,
+            limit,
+            ready_at: None,
+            next_read_at: None,
+            is_stuck: false,
+            has_warned: false,
+        }
+    }
+
+    /// Whether nothing more can be received until the batch is taken.
+    pub(super) fn is_full(&self) -> bool {
+        self.is_stuck || self.batch.len() >= self.limit.events_max || self.batch_bytes >= self.limit.bytes_max
+    }
+
+    pub(super) fn take(&mut self) -> Vec<Change> {
+        (self.batch_bytes, self.ready_at) = (0, None);
+        std::mem::take(&mut self.batch)
+    }
+
+    /// Waits until there is something to process. Cancel-safe.
+    pub(super) async fn wait(&mut self) -> Result<(), SourceError> {
+        if let Some(at) = self.next_read_at {
+            sleep_until(at).await;
+            self.next_read_at = None;
+        }
+        self.replication.fill().await
+    }
+
+    /// Processes the messages that have arrived, until the batch is full. Not cancel-safe.
+    pub(super) async fn process(&mut self) -> Result<(), SourceError> {
+        let before = self.batch.len();
+        while !self.is_full() {
+            match self.replication.buffered()? {
+                None => break,
+                Some(Received::PublicationMissing) => self.is_stuck = true,
+                Some(Received::Keepalive(lsn)) if self.transaction.is_none() => self.position.advance(Lsn(lsn)),
+                Some(Received::Keepalive(_)) => {}
+                Some(Received::Data { sent_at, body }) => match pgoutput::parse(body).ok_or_else(malformed)? {
+                    Output::Relation { id, relation } => {
+                        let is_outbox = Box::pin(self.decoder.recognize(&self.context.reading, id, &relation)).await?;
+                        self.relations.insert(id, is_outbox.then(|| Arc::new(relation)));
+                    }
+                    output => self.apply(output, sent_at)?,
+                },
+            }
+        }
+        if let Some(last) = self.batch[before..].last() {
+            let (now, is_backlog) = (Instant::now(), last.read_at - last.committed_at > BACKLOG_AGE);
+            self.ready_at = if is_backlog { self.ready_at.or(Some(now + BACKLOG_LINGER)) } else { Some(now) };
+            self.next_read_at = (is_backlog && !self.is_full()).then(|| now + BACKLOG_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, output: Output, sent_at: i64) -> Result<(), SourceError> {
+        let is_wanted = |prefix: &String| self.decoder.wal.options.message_prefix.as_ref() == Some(prefix);
+        match output {
+            Output::Begin { commit, committed_at } => {
+                self.transaction = Some(Transaction { commit, committed_at, changes: 0 })
+            }
+            Output::Commit { end } => {
+                self.transaction = None;
+                self.position.advance(end);
+            }
+            Output::Insert { relation, tuple } => {
+                let relation = self.relations.get(&relation).ok_or_else(malformed)?.clone();
+                if let (Some(committed_at), Some(relation)) = (self.pass_change()?, relation) {
+                    let values =
+                        pgoutput::values(detach(tuple)).filter(|values| values.len() == relation.columns.len());
+                    self.add(Content::Row { values: values.ok_or_else(malformed)?, relation }, committed_at, sent_at);
+                }
+            }
+            Output::Message { is_transactional: true, prefix, content } => {
+                let is_wanted = is_wanted(&prefix);
+                if let Some(committed_at) = self.pass_change()?.filter(|_| is_wanted) {
+                    let position = format!("{}:{}:{committed_at}", self.position.lsn, self.position.changes);
+                    self.add(Content::Message { position, content: detach(content) }, committed_at, sent_at);
+                }
+            }
+            Output::Message { prefix, .. } if is_wanted(&prefix) && !self.has_warned => {
+                self.has_warned = true;
+                tracing::warn!(
+                    stream = %self.context.config.stream,
+                    "ignoring non-transactional messages, which survive a rollback; hint: call pg_logical_emit_message(true, ..)"
+                );
+            }
+            Output::Message { .. } | Output::Relation { .. } | Output::Other => {}
+        }
+        Ok(())
+    }
+
+    /// Counts a change of the current transaction. Returns its commit time, unless the checkpoint has already passed it.
+    fn pass_change(&mut self) -> Result<Option<i64>, SourceError> {
+        let transaction = self.transaction.as_mut().ok_or_else(malformed)?;
+        transaction.changes += 1;
+        let next = Position { lsn: transaction.commit, changes: transaction.changes, ..self.position };
+        let is_new = next > self.position;
+        self.position = self.position.max(next);
+        Ok(is_new.then_some(transaction.committed_at))
+    }
+
+    fn add(&mut self, content: Content, committed_at: i64, read_at: i64) {
+        self.position.events += 1;
+        self.batch_bytes += content.bytes();
+        let number = self.position.events;
+        let key = Copies { mapping: &self.context.copies, stream: &self.context.config.stream }.key(number);
+        self.batch.push(Change { id: (number, 0), key, committed_at, read_at, content });
+    }
+}
+
+fn detach(bytes: Bytes) -> Bytes {
+    if bytes.len() < SHARED_BYTES_MIN { Bytes::copy_from_slice(&bytes) } else { bytes }
+}
+
+fn malformed() -> SourceError {
+    SourceError::new(SourceErrorKind::Unavailable, "PostgreSQL sent a replication message that postbox cannot read")
+}

@@ -1,0 +1,247 @@
+//! Reads a stream's replication slot together with what postbox has stored about it, and decides whether it is lost.
+
+use super::position::{Lsn, Position};
+use crate::error::refused;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{Connection, Row};
+use postbox_engine::SourceError;
+
+const ACTION: &str = "read the replication slot";
+
+pub(in crate::table) struct Slot {
+    pub(in crate::table) stream: String,
+    pub(in crate::table) name: String,
+    /// The name that the stream gets if none is configured.
+    pub(super) derived_name: String,
+    is_configured: bool,
+    pub(in crate::table) server: Server,
+    /// `None` if the server has no such slot.
+    pub(in crate::table) live: Option<Live>,
+    /// `None` for a new stream.
+    pub(in crate::table) stored: Option<Stored>,
+    /// Whether the slot's creation had finished before `live` was read.
+    was_created: bool,
+}
+
+pub(in crate::table) struct Server {
+    pub(super) cluster: String,
+    pub(super) timeline: String,
+    pub(in crate::table) current: Lsn,
+    pub(in crate::table) is_standby: bool,
+    /// Whether slots can be synchronized to standbys, which needs PostgreSQL 17.
+    pub(in crate::table) has_failover_slots: bool,
+    /// `max_slot_wal_keep_size`. `None` is unlimited.
+    pub(in crate::table) keep_bytes: Option<u64>,
+}
+
+/// A row of `pg_replication_slots`.
+pub(in crate::table) struct Live {
+    /// Whether it is a `pgoutput` slot of this database.
+    pub(in crate::table) is_usable: bool,
+    pub(in crate::table) reader_pid: Option<i64>,
+    pub(in crate::table) confirmed: Lsn,
+    /// The oldest WAL that the slot keeps. `None` once the server has invalidated the slot.
+    pub(in crate::table) restart: Option<Lsn>,
+    pub(in crate::table) safe_bytes: Option<u64>,
+    pub(in crate::table) is_failover: bool,
+    is_synchronized: bool,
+}
+
+/// A row of `wal_slot`, which describes its columns, and the stream's checkpoint.
+pub(in crate::table) struct Stored {
+    pub(in crate::table) publication: String,
+    pub(in crate::table) is_own: bool,
+    pub(in crate::table) existing: Option<String>,
+    problem: Option<String>,
+    cluster: String,
+    timeline: String,
+    pub(in crate::table) membership: String,
+    pub(super) mapped_fields: String,
+    pub(in crate::table) waiting: u64,
+    pub(in crate::table) waiting_since: Option<i64>,
+    pub(in crate::table) position: Position,
+}
+
+/// A valid name for a slot or a publication. `unique` tells apart the names that would otherwise be the same.
+pub(super) fn derived_name(subject: &str, unique: Option<u64>) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
+    let suffix = unique.map(|hash| format!("_{:08x}", hash as u32)).unwrap_or_default();
+    format!("postbox_{}{suffix}", subject.chars().map(plain).take(46).collect::<String>())
+}
+
+/// The statement that changes a stream's row in `wal_slot`.
+pub(in crate::table) fn update(copies: &Mapping, stream: &str, assignments: &str) -> String {
+    format!(
+        "UPDATE {} SET {assignments} WHERE stream = {}",
+        copies.table.wal_table("slot"),
+        copies.dialect.literal(stream)
+    )
+}
+
+impl Slot {
+    pub(in crate::table) async fn read(
+        connection: &Connection,
+        copies: &Mapping,
+        stream: &str,
+    ) -> Result<Slot, SourceError> {
+        let (table, dialect) = (&copies.table, copies.dialect);
+        let own = format!("{} w WHERE w.stream = {}", table.wal_table("slot"), dialect.literal(stream));
+        let sql = format!(
+            "SELECT (SELECT slot FROM {own}), (SELECT (existing IS NULL)::int FROM {own}), current_database(),
+               (SELECT system_identifier FROM pg_control_system()), pg_is_in_recovery()::int,
+               CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
+               current_setting('server_version_num'), pg_size_bytes(current_setting('max_slot_wal_keep_size'))"
+        );
+        let row = connection.query_one(ACTION, sql).await?;
+        // Slot names are shared by all databases of a server.
+        let place = format!("{}.{}", row.text(2), table.location.schema);
+        let derived = derived_name(stream, Some(postbox_engine::key_of(&place, stream)));
+        let configured = table.wal.as_ref().and_then(|wal| wal.options.slot.clone());
+        let is_configured = configured.is_some();
+        let name = row.optional_string(0).or(configured).unwrap_or(derived.clone());
+        let server = Server {
+            cluster: row.text(3),
+            is_standby: row.flag(4),
+            timeline: row.text(5),
+            current: lsn(&row, 6).unwrap_or_default(),
+            has_failover_slots: row.int(7) >= 170_000,
+            keep_bytes: u64::try_from(row.int(8)).ok(),
+        };
+        // A relay stores its checkpoint before it confirms it. Read in this order, the slot is never ahead by accident.
+        let live = Live::read(connection, &dialect.literal(&name)).await?;
+        let sql = format!(
+            "SELECT publication, is_own::int, existing, problem, cluster, timeline, membership, mapped_fields, waiting,
+               waiting_since, (SELECT checkpoint FROM {} l WHERE l.stream = w.stream) FROM {own}",
+            table.side_table("lease")
+        );
+        let stored = connection.query(ACTION, sql).await?.first().map(Stored::new).transpose()?;
+        Ok(Slot {
+            stream: stream.into(),
+            name,
+            derived_name: derived,
+            is_configured,
+            server,
+            live,
+            stored,
+            was_created: row.flag(1),
+        })
+    }
+
+    /// Why the stream cannot continue without a gap, if so.
+    pub(in crate::table) fn loss(&self) -> Option<String> {
+        let stored = self.stored.as_ref().filter(|stored| self.was_created && stored.existing.is_none())?;
+        let problem = match &self.live {
+            _ if self.server.is_standby => return None,
+            _ if stored.cluster != self.server.cluster => {
+                "belongs to another server, from which this database was restored or upgraded"
+            }
+            None => "does not exist, because it was dropped or did not survive a failover",
+            Some(live) if !live.is_usable => "belongs to another database",
+            Some(Live { restart: None, .. }) => {
+                "was invalidated by the server, usually for exceeding max_slot_wal_keep_size"
+            }
+            Some(live) if live.confirmed > stored.position.lsn && !self.has_failed_over() => {
+                "is ahead of the stream's checkpoint, because it was recreated or another client read it"
+            }
+            Some(_) => return stored.problem.clone(),
+        };
+        Some(format!("replication slot {} {problem}", self.name))
+    }
+
+    /// Whether this is the copy of the slot on a standby that was promoted since the stream last ran. The standby may have
+    /// received the slot's position, but not the checkpoint that was written before it.
+    pub(super) fn has_failed_over(&self) -> bool {
+        self.live.as_ref().is_some_and(|live| live.is_synchronized)
+            && self.stored.as_ref().is_some_and(|stored| stored.timeline != self.server.timeline)
+    }
+
+    /// Whether `postbox recover` has run, and no relay has created the new slot yet.
+    pub(in crate::table) fn is_recovering(&self) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.existing.is_some() && stored.position != Position::default())
+    }
+
+    /// The name of the slot that replaces a lost one.
+    pub(in crate::table) fn replacement(&self) -> Result<&str, SourceError> {
+        match &self.live {
+            Some(live) if !live.is_usable && self.is_configured => Err(refused(format!(
+                "replication slot {} belongs to another database; hint: remove the key slot from [source.wal]",
+                self.name
+            ))),
+            Some(live) if !live.is_usable => Ok(&self.derived_name),
+            _ => Ok(&self.name),
+        }
+    }
+
+    pub(in crate::table) fn require_intact(&self) -> Result<(), SourceError> {
+        self.loss().map_or(Ok(()), |loss| Err(lost(&self.stream, &loss)))
+    }
+
+    /// The statement that disconnects the slot's reader, and waits for it to exit.
+    pub(in crate::table) fn terminate_reader(&self) -> String {
+        format!("SELECT pg_terminate_backend(active_pid, 5000) FROM {}", self.in_this_database())
+    }
+
+    /// The statement that drops the slot if it exists.
+    pub(in crate::table) fn drop(&self) -> String {
+        format!("SELECT pg_drop_replication_slot(slot_name) FROM {}", self.in_this_database())
+    }
+
+    fn in_this_database(&self) -> String {
+        format!(
+            "pg_replication_slots WHERE slot_name = '{}' AND database = current_database()",
+            self.name.replace('\'', "''")
+        )
+    }
+}
+
+/// The error that stops a stream until an operator has recovered it.
+pub(super) fn lost(stream: &str, loss: &str) -> SourceError {
+    refused(format!(
+        "stream {stream} has stopped, because events may be missing: {loss}; hint: run `postbox recover {stream}`, which \
+         explains what can be recovered before it changes anything"
+    ))
+}
+
+impl Live {
+    /// `name` is SQL. The columns that older servers lack are read as JSON.
+    async fn read(connection: &Connection, name: &str) -> Result<Option<Live>, SourceError> {
+        let sql = format!(
+            "SELECT (plugin = 'pgoutput' AND database = current_database())::int, active_pid, confirmed_flush_lsn,
+               CASE WHEN wal_status <> 'lost' AND to_jsonb(s) ->> 'invalidation_reason' IS NULL THEN restart_lsn END,
+               safe_wal_size, (to_jsonb(s) ->> 'failover')::bool::int, (to_jsonb(s) ->> 'synced')::bool::int
+             FROM pg_replication_slots s WHERE slot_name = {name}"
+        );
+        Ok(connection.query(ACTION, sql).await?.first().map(|row| Live {
+            is_usable: row.flag(0),
+            reader_pid: row.optional_int(1),
+            confirmed: lsn(row, 2).unwrap_or_default(),
+            restart: lsn(row, 3),
+            safe_bytes: row.optional_int(4).map(|bytes| bytes.max(0).unsigned_abs()),
+            is_failover: row.flag(5),
+            is_synchronized: row.flag(6),
+        }))
+    }
+}
+
+impl Stored {
+    fn new(row: &Row) -> Result<Stored, SourceError> {
+        Ok(Stored {
+            publication: row.text(0),
+            is_own: row.flag(1),
+            existing: row.optional_string(2),
+            problem: row.optional_string(3),
+            cluster: row.text(4),
+            timeline: row.text(5),
+            membership: row.text(6),
+            mapped_fields: row.text(7),
+            waiting: row.int(8).unsigned_abs(),
+            waiting_since: row.optional_int(9),
+            position: Position::parse(row.optional_text(10).as_deref())?,
+        })
+    }
+}
+
+pub(super) fn lsn(row: &Row, column: usize) -> Option<Lsn> {
+    Lsn::parse(&row.optional_text(column)?)
+}

@@ -1,0 +1,106 @@
+//! The source suite on the WAL. Events reach it as deleted rows, as logical messages, or as rows that existed before.
+
+use super::suite::{COLUMNS, POSTGRES, config, values};
+use super::{Db, source};
+use postbox_sources::table::{Table, WalOptions};
+use postbox_sources::{BoxSource, open_table_admin};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Setup};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    /// Each row is deleted in the transaction that inserts it. The slots exist before the first relay.
+    Deleted,
+    /// The same, with a message instead of each row.
+    Messages,
+    /// Rows stay, and the first relay creates the slot.
+    Retained,
+}
+
+struct Wal(PgVersion, Kind);
+
+struct Source {
+    db: Db,
+    kind: Kind,
+}
+
+/// A server for these tests alone, because creating a slot waits for every open transaction.
+fn server(version: PgVersion) -> &'static Postgres {
+    static SERVERS: [OnceLock<Postgres>; PgVersion::PROMISED.len()] = [const { OnceLock::new() }; _];
+    let settings =
+        [("max_replication_slots", "500"), ("max_wal_senders", "100"), ("max_connections", "300"), ("jit", "off")];
+    let options =
+        PgOptions { extra: settings.map(|(name, value)| (name.into(), value.into())).into(), ..PgOptions::default() };
+    SERVERS[version as usize].get_or_init(|| Postgres::start_with(version, &options).unwrap())
+}
+
+impl Source {
+    fn slot(&self, stream: &str) -> String {
+        format!("{}_{stream}", self.db.location.url.rsplit('/').next().unwrap())
+    }
+
+    fn table(&self, stream: &str) -> Table {
+        let mut options = WalOptions::new(if self.kind == Kind::Messages { "" } else { "outbox" });
+        options.message_prefix = (self.kind == Kind::Messages).then(|| "outbox".into());
+        (options.slot, options.allow_unbounded_wal) = (Some(self.slot(stream)), true);
+        Table::wal(&self.db.location, options, Duration::from_secs(86_400)).unwrap()
+    }
+}
+
+impl Harness for Wal {
+    type Outbox = Source;
+
+    async fn outbox(&self) -> Source {
+        let outbox = Source { db: Db::at(server(self.0).create_database(), "postbox".into()), kind: self.1 };
+        outbox.db.sql(POSTGRES).await;
+        open_table_admin(&outbox.table("main")).migrate("outbox").await.unwrap();
+        for stream in ["main", "audit"].into_iter().filter(|_| self.1 != Kind::Retained) {
+            outbox
+                .db
+                .sql(&format!("SELECT pg_create_logical_replication_slot('{}', 'pgoutput')", outbox.slot(stream)))
+                .await;
+        }
+        outbox
+    }
+}
+
+impl Outbox for Source {
+    type Source = BoxSource;
+
+    async fn source(&self, setup: Setup) -> BoxSource {
+        source(&self.table(setup.stream), &config(&self.db, setup))
+    }
+
+    async fn write(&self, drafts: &[Draft], end: End) {
+        let rows = Vec::from_iter(drafts.iter().map(|draft| values(draft, false, false))).join(", ");
+        let rest = match self.kind {
+            Kind::Retained => "",
+            Kind::Deleted => "DELETE FROM outbox;",
+            Kind::Messages => {
+                "SELECT pg_logical_emit_message(true, 'outbox', row_to_json(m)::text) FROM (
+                   SELECT event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload::text,
+                     payload_binary, content_type, headers, destination, available_at FROM outbox ORDER BY id) m;
+                 DELETE FROM outbox;"
+            }
+        };
+        let end = if end == End::Commit { "COMMIT" } else { "ROLLBACK" };
+        self.db.sql(&format!("BEGIN; INSERT INTO outbox ({COLUMNS}) VALUES {rows}; {rest} {end}")).await;
+    }
+}
+
+macro_rules! suites {
+    ($($name:ident: $version:ident, $kind:ident;)*) => { $(
+        mod $name {
+            use super::*;
+            postbox_testkit::source_suite!(Wal(PgVersion::$version, Kind::$kind));
+        }
+    )* };
+}
+
+suites! {
+    deleted_rows: V15, Deleted;
+    retained_rows_on_14: V14, Retained;
+    messages_on_18: V18, Messages;
+}
