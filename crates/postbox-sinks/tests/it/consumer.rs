@@ -14,6 +14,9 @@ pub(crate) struct Seen {
     pub(crate) key: Option<Vec<u8>>,
     pub(crate) payload: Option<Vec<u8>>,
     pub(crate) headers: Vec<(String, Vec<u8>)>,
+    /// The names of the headers whose value is null. `headers` shows them as empty.
+    pub(crate) null_headers: Vec<String>,
+    pub(crate) timestamp_ms: Option<i64>,
 }
 
 impl Seen {
@@ -63,12 +66,14 @@ pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> V
         if left.get(&message.partition()).is_some_and(|high| message.offset() + 1 >= *high) {
             left.remove(&message.partition());
         }
-        let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
+        let headers = || message.headers().into_iter().flat_map(|headers| headers.iter());
         seen.push(Seen {
             partition: message.partition(),
             key: message.key().map(<[u8]>::to_vec),
             payload: message.payload().map(<[u8]>::to_vec),
-            headers: headers.map(|h| (h.key.to_owned(), h.value.unwrap_or_default().to_vec())).collect(),
+            null_headers: headers().filter(|h| h.value.is_none()).map(|h| h.key.to_owned()).collect(),
+            timestamp_ms: message.timestamp().to_millis(),
+            headers: headers().map(|h| (h.key.to_owned(), h.value.unwrap_or_default().to_vec())).collect(),
         });
     }
     seen

@@ -36,7 +36,7 @@ fn seen(topic: &str, partitions: i32) -> Vec<crate::consumer::Seen> {
 /// What the relay does with a sink that keeps the order, in small: batches in flight side by side; on anything but
 /// success a key's later messages go again after the one that was not accepted. Returns the numbers of those that
 /// were refused for good. `after` is told how many are done.
-async fn pump(
+pub(crate) async fn pump(
     sink: &KafkaSink,
     mut waiting: VecDeque<Message>,
     batch: usize,
