@@ -5,6 +5,7 @@
 
 pub(crate) mod cache;
 mod certificates;
+mod debezium;
 mod kafka;
 mod kafka_gateway;
 mod kafka_oauth;
@@ -18,6 +19,7 @@ pub(crate) mod supervisor;
 mod wire;
 
 pub use certificates::Certificates;
+pub use debezium::{Debezium, DebeziumSetup};
 pub use kafka::{Kafka, KafkaOptions};
 pub use kafka_gateway::Login;
 pub use kafka_oauth::OauthKafka;
