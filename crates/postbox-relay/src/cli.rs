@@ -1,8 +1,8 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, config, events, init, migrate, publish, rebase, recover, relay, repair, reshard, retire, schema, status,
-    trace,
+    check, config, events, import, init, migrate, publish, rebase, recover, relay, repair, reshard, retire, schema,
+    status, trace,
 };
 use crate::config::Settings;
 use crate::failure::Failure;
@@ -48,6 +48,9 @@ enum Command {
     Relay(relay::Args),
     /// Generate a starter project with a service, schema, relay configuration, alerts and runbook
     Init(init::InitArgs),
+    /// Translate another relay's configuration into a postbox.toml
+    #[command(subcommand)]
+    Import(import::Command),
     /// Create or upgrade postbox's tables and functions
     Migrate(migrate::Args),
     /// Write one event in its own transaction
@@ -98,6 +101,7 @@ impl Cli {
             Command::Config(config::Command::Default) => config::print_default(),
             Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),
             Command::Schema(schema::Command::Check(args)) => schema::check(&args),
+            Command::Import(import::Command::Debezium(args)) => import::debezium(&args, &environment()?),
             Command::Init(args) => init::run(&args),
             Command::Relay(args) => relay::run(&service()?, &args),
             Command::Events(command) => block_on(events::run(&service()?, command)),

@@ -1,0 +1,67 @@
+//! Parses Java properties as `java.util.Properties.load` does, and trims the values as Kafka Connect does.
+
+use super::options::Options;
+
+const BLANK: [char; 3] = [' ', '\t', '\u{c}'];
+
+/// If a name repeats, the last value applies.
+pub(super) fn parse(text: &str) -> Result<Options, String> {
+    let text = text.replace("\r\n", "\n");
+    let mut lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches(BLANK)).zip(1..);
+    let mut options = Options::new();
+    while let Some((first, number)) = lines.next() {
+        if first.is_empty() || first.starts_with(['#', '!']) {
+            continue;
+        }
+        let mut line = first.to_owned();
+        while is_continued(&line) {
+            line.pop();
+            line.extend(lines.next().map(|(next, _)| next));
+        }
+        let (name, value) = split(&line);
+        let (name, value) = unescape(name).zip(unescape(value)).ok_or_else(|| {
+            format!("line {number} has an invalid \\u escape; hint: write a literal backslash as two backslashes")
+        })?;
+        options.insert(name, value.trim().to_owned());
+    }
+    Ok(options)
+}
+
+/// Whether the line ends with a backslash that is not itself escaped.
+fn is_continued(line: &str) -> bool {
+    line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
+}
+
+/// The name ends at the first `=`, `:` or blank that is not escaped.
+fn split(line: &str) -> (&str, &str) {
+    let mut escaped = false;
+    let end = line.find(|c| {
+        let ends = !escaped && (c == '=' || c == ':' || BLANK.contains(&c));
+        escaped = !escaped && c == '\\';
+        ends
+    });
+    let (name, rest) = line.split_at(end.unwrap_or(line.len()));
+    let rest = rest.trim_start_matches(BLANK);
+    (name, rest.strip_prefix(['=', ':']).unwrap_or(rest))
+}
+
+fn unescape(text: &str) -> Option<String> {
+    let (mut units, mut characters) = (Vec::new(), text.chars());
+    while let Some(character) = characters.next() {
+        let character = match (character, (character == '\\').then(|| characters.next()).flatten()) {
+            (_, Some('u')) => {
+                let (digits, rest) = characters.as_str().split_at_checked(4)?;
+                units.push(u16::from_str_radix(digits, 16).ok()?);
+                characters = rest.chars();
+                continue;
+            }
+            (_, Some('t')) => '\t',
+            (_, Some('n')) => '\n',
+            (_, Some('r')) => '\r',
+            (_, Some('f')) => '\u{c}',
+            (_, Some(literal)) | (literal, None) => literal,
+        };
+        units.extend_from_slice(character.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16(&units).ok()
+}

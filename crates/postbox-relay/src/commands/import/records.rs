@@ -1,0 +1,169 @@
+//! Translates the options that shape the records: the transforms and the converters.
+
+use super::options::{Import, Owner};
+use super::output::Table;
+use postbox_sources::debezium::DebeziumOptions;
+
+const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
+const MESSAGE_DECODER: &str = "io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent";
+
+/// The router's options whose text is copied, with their keys in postbox.toml.
+const TEXTS: [(&str, &str); 8] = [
+    ("table.field.event.id", "id_column"),
+    ("table.field.event.key", "key_column"),
+    ("table.field.event.payload", "payload_column"),
+    ("table.field.event.timestamp", "timestamp_column"),
+    ("table.field.event.schema.version", "schema_version_column"),
+    ("route.by.field", "route_by_column"),
+    ("route.topic.regex", "topic_regex"),
+    ("route.topic.replacement", "topic_replacement"),
+];
+const ADDITIONAL_FIELDS: (&str, &str) = ("table.fields.additional.placement", "additional_fields");
+
+/// The router's options that switch a key on: the option, its value for off and for on, and the key.
+const SWITCHES: [(&str, [&str; 2], &str); 5] = [
+    ("table.expand.json.payload", ["false", "true"], "expand_json_payload"),
+    ("table.json.payload.null.behavior", ["ignore", "optional_bytes"], "keep_payload_nulls"),
+    ("route.tombstone.on.empty.payload", ["false", "true"], "tombstone_on_empty_payload"),
+    ("table.field.additional.missing", ["error", "ignore"], "ignore_missing_fields"),
+    ("table.fields.additional.error.on.missing", ["true", "false"], "ignore_missing_fields"),
+];
+
+pub(super) struct Records {
+    /// `[source.wal.debezium]`.
+    pub(super) table: Table,
+    /// Whether the connector routes logical messages.
+    pub(super) decodes_messages: bool,
+}
+
+pub(super) fn translate(import: &mut Import<'_>) -> Records {
+    let mut table = Table::new("source.wal.debezium");
+    let found = ["key", "value", "header"].map(|part| converter(import, part, &mut table));
+    let (mut router, mut decodes_messages) = (None, false);
+    for alias in list(&import.take("transforms").unwrap_or_default()) {
+        let prefix = format!("transforms.{alias}.");
+        let class = import.require(&format!("{prefix}type"));
+        if is_class(&class, ROUTER) && router.is_none() {
+            translate_router(import, &prefix, &mut table);
+            router = Some(prefix);
+        } else if is_class(&class, MESSAGE_DECODER) && router.is_none() && !decodes_messages {
+            table
+                .set_some("keep_message_nulls", import.flag(Owner::Connector, &format!("{prefix}fields.null.include")));
+            decodes_messages = true;
+        } else {
+            let hint = "postbox reproduces only EventRouter, optionally after DecodeLogicalDecodingMessageContent";
+            import.refuse(&format!("{prefix}type"), &class, hint);
+            import.options(Owner::Connector).retain(|name, _| !name.starts_with(&prefix));
+        }
+    }
+    let (topic_prefix, old_name) = (import.take("topic.prefix"), import.take("database.server.name"));
+    table.set_some("topic_prefix", topic_prefix.or(old_name));
+    match router {
+        Some(prefix) if !found.contains(&false) => validate(import, &prefix, &table),
+        Some(_) => {}
+        None => import.problem(format!(
+            "`transforms` does not include {ROUTER}; hint: postbox replaces outbox connectors, but not general change \
+             data capture"
+        )),
+    }
+    Records { table, decodes_messages }
+}
+
+fn list(text: &str) -> Vec<String> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(Into::into).collect()
+}
+
+/// Kafka Connect also accepts a class's simple name, with or without the suffix `Converter`.
+fn is_class(given: &str, class: &str) -> bool {
+    let simple = class.rsplit('.').next().unwrap_or(class);
+    [class, simple, simple.trim_end_matches("Converter")].contains(&given)
+}
+
+fn translate_router(import: &mut Import<'_>, prefix: &str, table: &mut Table) {
+    for (option, key) in TEXTS {
+        table.set_some(key, import.take(&format!("{prefix}{option}")));
+    }
+    let (option, key) = ADDITIONAL_FIELDS;
+    table.set_some(key, import.take(&format!("{prefix}{option}")).map(|fields| list(&fields)));
+    let mut switched_on = Vec::new();
+    for (option, [off, on], key) in SWITCHES {
+        let name = format!("{prefix}{option}");
+        match import.take(&name) {
+            Some(value) if value.eq_ignore_ascii_case(on) => switched_on.push(key),
+            Some(value) if !value.eq_ignore_ascii_case(off) => {
+                import.refuse(&name, &value, &format!("use {off} or {on}"))
+            }
+            _ => {}
+        }
+    }
+    switched_on.dedup();
+    switched_on.into_iter().for_each(|key| table.set(key, true));
+}
+
+/// Runs the relay's own validation, and reports a problem under the name that the connector's configuration uses.
+fn validate(import: &mut Import<'_>, prefix: &str, table: &Table) {
+    let options = toml::from_str::<DebeziumOptions>(table.body()).map_err(|error| error.message().to_owned());
+    if let Err(problem) = options.and_then(|options| options.validate()) {
+        let rename =
+            |problem: String, (option, key)| problem.replace(&format!("`{key}`"), &format!("`{prefix}{option}`"));
+        import.problem(TEXTS.into_iter().chain([ADDITIONAL_FIELDS]).fold(problem, rename));
+    }
+}
+
+/// Translates the converter of `part`, and returns whether that succeeded.
+fn converter(import: &mut Import<'_>, part: &str, table: &mut Table) -> bool {
+    let option = format!("{part}.converter");
+    // Kafka Connect reads a converter's settings only from the configuration that names its class.
+    let named = |owner| Some((owner, import.take_from(owner, &option)?));
+    let Some((owner, class)) = [Owner::Connector, Owner::Worker].into_iter().find_map(named) else {
+        if part != "header" {
+            import.problem(format!(
+                "no file sets `{option}`; hint: also pass the worker's properties (in Debezium's container image: \
+                 /kafka/config/connect-distributed.properties)"
+            ));
+        }
+        return part == "header";
+    };
+    if part == "header" && is_class(&class, "org.apache.kafka.connect.storage.SimpleHeaderConverter") {
+        return true;
+    }
+    let Some(name) = converter_name(import, owner, &option, &class) else { return false };
+    table.set(&format!("{part}_converter"), name);
+    let delegate = format!("{option}.delegate.converter.type");
+    // Kafka's own ByteArrayConverter has no delegate.
+    if name == "binary"
+        && part != "header"
+        && !class.contains("ByteArray")
+        && let Some(class) = import.take_from(owner, &delegate)
+    {
+        table.set_some(&format!("{part}_delegate"), converter_name(import, owner, &delegate, &class));
+    }
+    true
+}
+
+/// The name in postbox.toml of the converter `class`, whose settings start with `option`.
+fn converter_name(import: &mut Import<'_>, owner: Owner, option: &str, class: &str) -> Option<&'static str> {
+    const BINARY: [&str; 3] = [
+        "io.debezium.converters.BinaryDataConverter",
+        "io.debezium.converters.ByteBufferConverter",
+        "org.apache.kafka.connect.converters.ByteArrayConverter",
+    ];
+    if is_class(class, "org.apache.kafka.connect.storage.StringConverter") {
+        let name = format!("{option}.converter.encoding");
+        let is_other = |encoding: &String| !encoding.replace('-', "").eq_ignore_ascii_case("utf8");
+        if let Some(encoding) = import.take_from(owner, &name).filter(is_other) {
+            import.refuse(&name, &encoding, "postbox writes only UTF-8");
+        }
+        Some("string")
+    } else if is_class(class, "org.apache.kafka.connect.json.JsonConverter") {
+        let schemas = import.flag(owner, &format!("{option}.schemas.enable")).unwrap_or(true);
+        Some(if schemas { "json_with_schemas" } else { "json" })
+    } else if BINARY.iter().any(|binary| is_class(class, binary)) {
+        Some("binary")
+    } else {
+        let hint =
+            "postbox reproduces StringConverter, JsonConverter, BinaryDataConverter and Kafka's ByteArrayConverter";
+        import.refuse(option, class, hint);
+        None
+    }
+}

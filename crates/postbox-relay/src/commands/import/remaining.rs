@@ -1,0 +1,103 @@
+//! Judges the options that no translation took. An option is harmless only if this module knows it to be.
+//!
+//! In the lists below, `*` stands for any text.
+
+use super::kafka::PRODUCER_PREFIXES;
+use super::options::{Import, Owner};
+
+/// Connector options that do not change the outbox records.
+#[rustfmt::skip]
+const HARMLESS: &[&str] = &[
+    // Kafka Connect itself. The import has already taken the converter settings that matter.
+    "name", "tasks.max*", "task.class", "config.action.reload", "errors.*", "topic.creation.*", "offsets.storage.topic",
+    "transaction.boundary*", "key.converter.*", "value.converter.*", "header.converter.*", "*plugin.version",
+    "admin.override.*", "consumer.override.*", "predicates*",
+    // The connection, the slot and tuning.
+    "database.tcpKeepAlive", "database.query.timeout.ms", "database.initial.statements", "publication.autocreate.mode",
+    "publish.via.partition.root", "replica.identity.autoset.values", "slot.max.retries", "slot.retry.delay.ms",
+    "slot.failover", "status.update.interval.ms", "xmin.fetch.interval.ms", "lsn.flush.*", "flush.lsn.source",
+    "offset.mismatch.strategy", "max.batch.size", "max.queue.size*", "poll.interval.ms", "query.fetch.size",
+    "retriable.restart.connector.wait.ms", "streaming.delay.ms", "schema.refresh.mode", "schema.history.*",
+    "database.history*", "snapshot.delay.ms", "snapshot.fetch.size", "snapshot.lock*", "snapshot.max.threads",
+    "snapshot.isolation.mode", "incremental.snapshot.*", "event.processing.failure.handling.mode",
+    // Monitoring, and records other than the outbox's.
+    "heartbeat.*", "topic.heartbeat.prefix", "signal.*", "notification.*", "custom.metric.tags",
+    "statistics.metrics.enabled", "extended.headers.enabled", "include.schema.changes", "tombstones.on.delete",
+    "message.prefix.exclude.list", "schema.include.list", "skip.messages.without.change", "unavailable.value.placeholder",
+    // Modes for column types that the relay refuses anyway.
+    "decimal.handling.mode", "hstore.handling.mode", "interval.handling.mode", "money.fraction.digits",
+    "include.unknown.datatypes",
+    // Options of the router that select nothing in the record.
+    "transforms.*.table.field.event.type", "transforms.*.table.op.invalid.behavior",
+];
+
+/// Connector options that are harmless only with this value.
+const HARMLESS_VALUES: &[(&str, &str)] = &[
+    ("binary.handling.mode", "bytes"),
+    ("time.precision.mode", "adaptive"),
+    ("schema.name.adjustment.mode", "none"),
+    ("field.name.adjustment.mode", "none"),
+    ("sanitize.field.names", "false"),
+    ("include.schema.comments", "false"),
+    ("provide.transaction.metadata", "false"),
+    ("slot.drop.on.stop", "false"),
+    ("exactly.once.support", "requested"),
+    ("topic.delimiter", "."),
+    ("topic.naming.strategy", "io.debezium.schema.SchemaTopicNamingStrategy"),
+    ("transforms.*.table.json.payload.empty.array.behavior", "ignore"),
+];
+
+/// Producer options that change the records or their partitions.
+const HARMFUL_PRODUCER: &[&str] = &["partitioner.class", "partitioner.ignore.keys", "interceptor.classes"];
+
+/// Refuses the remaining options that could change records, and returns the names of the others.
+pub(super) fn judge(import: &mut Import<'_>) -> Vec<String> {
+    let mut unused = Vec::new();
+    for (owner, producer_prefix) in PRODUCER_PREFIXES {
+        for (name, value) in std::mem::take(import.options(owner)) {
+            let objection = match name.strip_prefix(producer_prefix) {
+                _ if value.is_empty() => None,
+                Some(option) => (HARMFUL_PRODUCER.contains(&option) && value != "false")
+                    .then(|| "postbox partitions by the hash of the key, and runs no Java code".into()),
+                None if owner == Owner::Worker => (name == "exactly.once.source.support" && value == "enabled")
+                    .then(|| "postbox delivers at least once; remove the option if consumers skip duplicates".into()),
+                None => connector_objection(&name, &value),
+            };
+            match objection {
+                // The value of an unknown option could be a secret.
+                Some(hint) => import.problem(format!("`{name}` is not supported; hint: {hint}")),
+                None if owner == Owner::Worker => unused.push(format!("{name} (worker)")),
+                None => unused.push(name),
+            }
+        }
+    }
+    unused
+}
+
+/// Returns a hint if the option is not harmless.
+fn connector_objection(name: &str, value: &str) -> Option<String> {
+    if let Some((_, harmless)) = HARMLESS_VALUES.iter().find(|(pattern, _)| matches(pattern, name)) {
+        return (!harmless.eq_ignore_ascii_case(value)).then(|| format!("postbox supports only the value {harmless}"));
+    }
+    let hint = match name {
+        _ if HARMLESS.iter().any(|pattern| matches(pattern, name)) => return None,
+        "skipped.operations" if !value.split(',').any(|operation| operation.trim() == "c") => return None,
+        _ if matches("transforms.*.predicate", name) => {
+            "postbox routes every row of the outbox; if the predicate selects them all, import a copy without it"
+        }
+        _ if matches("transforms.*.tracing.*", name) => {
+            "postbox adds no tracing headers; if consumers need none, import a copy without the option"
+        }
+        _ => "postbox does not reproduce this option; if it does not affect the outbox, import a copy without it",
+    };
+    Some(hint.into())
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    match pattern.split_once('*') {
+        None => pattern == name,
+        Some((start, pattern)) => name.strip_prefix(start).is_some_and(|rest| {
+            rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| matches(pattern, &rest[at..]))
+        }),
+    }
+}

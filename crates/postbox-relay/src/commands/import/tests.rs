@@ -1,0 +1,185 @@
+//! Imports configurations in the forms that people have, and checks the result and the refusals.
+
+use super::{file, translate};
+use std::collections::BTreeMap;
+
+const CONNECTOR: &str = "name=outbox
+connector.class=io.debezium.connector.postgresql.PostgresConnector
+database.hostname=db.example.org
+database.user=app@shop
+database.password=hunter2
+database.dbname=shop
+plugin.name=pgoutput
+topic.prefix=shop
+table.include.list=public.outbox
+transforms=outbox
+transforms.outbox.type=io.debezium.transforms.outbox.EventRouter
+transforms.outbox.route.topic.replacement=events.${routedByValue}
+transforms.outbox.table.fields.additional.placement=type:header:eventType, tenant:header
+";
+const WORKER: &str = "bootstrap.servers=PLAINTEXT://a:9092, b:9092
+key.converter=org.apache.kafka.connect.storage.StringConverter
+value.converter=org.apache.kafka.connect.json.JsonConverter
+value.converter.schemas.enable=false
+group.id=connect
+";
+
+fn import_bytes(files: &[&[u8]]) -> Result<String, String> {
+    let files =
+        files.iter().map(|bytes| Ok(("file".to_owned(), file::parse(bytes)?))).collect::<Result<_, String>>()?;
+    let result = translate(files, &BTreeMap::from([("DB_HOST".into(), "from-env".into())]));
+    let result = result.map_err(|problems| problems.join("\n"));
+    let (Ok(text) | Err(text)) = &result;
+    assert!(!text.contains("hunter2"), "{text}");
+    result
+}
+
+/// Imports the sample files with further lines, which override theirs.
+fn import(connector: &str, worker: &str) -> Result<String, String> {
+    import_bytes(&[format!("{CONNECTOR}{connector}").as_bytes(), format!("{WORKER}{worker}").as_bytes()])
+}
+
+fn assert_lines(text: &str, lines: &[&str]) {
+    lines.iter().for_each(|line| assert!(text.lines().any(|has| has == *line), "no {line:?} in:\n{text}"));
+}
+
+#[cfg(feature = "kafka")]
+fn assert_loads(text: &str, variables: &[(&str, &str)]) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let environment = variables.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
+    crate::config::Settings::load(Some(file.path()), &environment).unwrap_or_else(|error| panic!("{error}\n{text}"));
+}
+
+#[test]
+fn translates_a_connector_and_its_worker() {
+    let text = import("", "").unwrap();
+    let lines = [
+        r#"url = "postgres://app%40shop@db.example.org:5432/shop""#,
+        r#"table = "public.outbox""#,
+        r#"slot = "debezium""#,
+        r#"publication = "dbz_publication""#,
+        r#"key_converter = "string""#,
+        r#"value_converter = "json""#,
+        r#"topic_replacement = "events.${routedByValue}""#,
+        r#"additional_fields = ["type:header:eventType", "tenant:header"]"#,
+        r#"begin = "oldest""#,
+        r#"brokers = "a:9092,b:9092""#,
+        "#   group.id (worker)",
+    ];
+    assert_lines(&text, &lines);
+    assert!(text.contains("POSTBOX__SOURCE__PASSWORD"), "{text}");
+    assert_lines(&import("snapshot.mode=no_data", "").unwrap(), &[r#"begin = "now""#]);
+    #[cfg(feature = "kafka")]
+    assert_loads(&text, &[]);
+}
+
+#[test]
+fn converter_settings_come_from_the_file_that_names_the_class() {
+    let text = import("value.converter=JsonConverter", "").unwrap();
+    assert_lines(&text, &[r#"value_converter = "json_with_schemas""#, "#   value.converter.schemas.enable (worker)"]);
+    let text = import("value.converter.schemas.enable=true", "").unwrap();
+    assert_lines(&text, &[r#"value_converter = "json""#, "#   value.converter.schemas.enable"]);
+}
+
+#[test]
+fn every_file_format_gives_the_same_result() {
+    let expected = import("", "").unwrap();
+    let config = serde_json::to_string_pretty(&file::parse(CONNECTOR.as_bytes()).unwrap()).unwrap();
+    let created = format!(r#"{{"name": "outbox", "config": {config}, "tasks": [], "type": "source"}}"#);
+    let listed = format!(r#"{{"outbox": {{"info": {created}, "status": {{}}}}}}"#);
+    let edited = CONNECTOR
+        .replace("name=outbox", "# a comment \\\n  ! another\n\n\tname : outbox  ")
+        .replace("dbname=shop", "dbname s\\u0068op")
+        .replace("public.outbox", "^public\\\\.outbox$")
+        .replace("eventType, ", "eventType,\\\n     ")
+        .replace("type:header", "type\\:header");
+    for text in [config, created, listed, edited, CONNECTOR.into()] {
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), windows.as_bytes(), &utf16] {
+            assert_eq!(import_bytes(&[WORKER.as_bytes(), bytes]).as_ref(), Ok(&expected), "{text}");
+        }
+    }
+}
+
+#[test]
+fn placeholders_are_resolved_except_in_passwords() {
+    let secrets = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secrets, "user=from-file\npassword=hunter2").unwrap();
+    let path = secrets.path().display();
+    let lines = format!(
+        "database.hostname=${{env:DB_HOST}}\ndatabase.user=${{file:{path}:user}}\ndatabase.password=${{vault:db:password}}"
+    );
+    assert_lines(&import(&lines, "").unwrap(), &[r#"url = "postgres://from-file@from-env:5432/shop""#]);
+    let problem = import("database.user=${env:DB_USER}", "").unwrap_err();
+    assert!(problem.contains("`database.user`") && problem.contains("DB_USER is not set"), "{problem}");
+}
+
+#[test]
+fn translates_the_security_of_the_producer() {
+    let worker = "producer.security.protocol=SASL_SSL\nproducer.sasl.mechanism=PLAIN\n\
+                  producer.ssl.truststore.location=/etc/trust.jks\nproducer.ssl.truststore.password=hunter2\n\
+                  producer.sasl.jaas.config=PlainLoginModule required \\\n password=\" username=hunter2 \" username='relay';";
+    let text = import("producer.override.sasl.mechanism=SCRAM-SHA-256", worker).unwrap();
+    let lines = [
+        r#"security = "sasl_ssl""#,
+        r#"mechanism = "SCRAM-SHA-256""#,
+        r#"user = "relay""#,
+        r#"ca_file = "kafka-truststore.pem""#,
+    ];
+    assert_lines(&text, &lines);
+    #[cfg(feature = "kafka-tls")]
+    assert_loads(&text, &[("POSTBOX__STREAM__MAIN__KAFKA__PASSWORD", "secret")]);
+}
+
+#[test]
+fn unsupported_options_are_refused_by_name() {
+    let connector_lines = [
+        "connector.class=io.debezium.connector.mysql.MySqlConnector",
+        "plugin.name=decoderbufs",
+        "table.include.list=public.outbox,public.orders",
+        "table.include.list=public.outbox_.*",
+        "snapshot.mode=always",
+        "slot.drop.on.stop=true",
+        "database.port=many",
+        "database.sslpassword=hunter2",
+        "binary.handling.mode=hex",
+        "time.precision.mode=connect",
+        "skipped.operations=u,c",
+        "column.mask.with.8.chars=public.outbox.payload",
+        "value.converter=io.confluent.connect.avro.AvroConverter",
+        "producer.override.partitioner.class=Custom",
+        "transforms.outbox.predicate=isOutbox",
+        "transforms.outbox.tracing.span.context.field=span",
+        "transforms.outbox.table.expand.json.payload=yes",
+        "transforms.outbox.route.topic.regex=(?!audit)(?<routedByValue>.*)",
+        "transforms.outbox.route.topic.replacement=${missing}",
+        "transforms.outbox.table.fields.additional.placement=type:footer",
+        "transforms.mask.type=org.apache.kafka.connect.transforms.MaskField$Value\ntransforms=outbox,mask",
+    ];
+    let worker_lines = ["exactly.once.source.support=enabled", "key.converter.converter.encoding=UTF-16"];
+    let cases = connector_lines.map(|line| (line, import(line, "")));
+    for (line, result) in cases.into_iter().chain(worker_lines.map(|line| (line, import("", line)))) {
+        let (problem, name) = (result.expect_err(line), line.split('=').next().unwrap());
+        assert!(problem.contains(&format!("`{name}`")) && problem.contains("; hint: "), "{line}: {problem}");
+        assert_eq!(problem.lines().count(), 1, "{line}: {problem}");
+    }
+}
+
+#[test]
+fn incomplete_or_damaged_input_is_explained() {
+    let cases: [(&[&str], &str); 7] = [
+        (&[CONNECTOR], "no file sets `value.converter`"),
+        (&[WORKER], "no file has `connector.class`"),
+        (&[CONNECTOR, CONNECTOR], "one connector at a time"),
+        (&["# nothing"], "has no options"),
+        (&["a=b\ndatabase.password=\\uhunter2"], "line 2 has an invalid \\u escape"),
+        (&["{\n\"database.password\": \"hunter2\",\n}"], "line 3"),
+        (&["[\"outbox\"]"], "not a JSON object"),
+    ];
+    for (files, expected) in cases {
+        let problem = import_bytes(&files.iter().map(|text| text.as_bytes()).collect::<Vec<_>>()).unwrap_err();
+        assert!(problem.contains(expected), "{problem}");
+    }
+}
