@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 const BACKOFF: Duration = Duration::from_millis(700);
+/// A delayed event must be read within this time. The rules open the source before they write, because that can take
+/// longer on a busy machine.
+const DELAY: Duration = Duration::from_secs(4);
 
 /// Q15. A retry is claimed only after its backoff, and keeps its event id, attempt count and time spent failing.
 pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Harness>(harness: &H) {
@@ -115,13 +118,12 @@ pub async fn a_retry_survives_a_restart<H: Harness>(harness: &H) {
 /// it.
 pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let delay = Duration::from_secs(2); // long enough to claim a2 first on a busy machine
-    outbox.write(&[Draft { delay: Some(delay), ..draft("a1") }, draft("a2")], End::Commit).await;
     let source = open(&outbox, ONE).await;
+    outbox.write(&[Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2")], End::Commit).await;
     let taken = take(&source, 1).await;
     settle(&source, &[verdict(find(&taken, "a2"), retry(LEASE, 1))]).await;
     // a1 becomes due during this claim and queues behind a2.
-    let nothing = tokio::time::timeout(delay + BACKOFF, source.claim(LIMIT)).await;
+    let nothing = tokio::time::timeout(DELAY + BACKOFF, source.claim(LIMIT)).await;
     assert!(nothing.is_err(), "a1 overtook a2: {nothing:?}");
     source.release().await.expect("`release` failed");
     drop(source);
@@ -189,12 +191,10 @@ pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
 /// key nor the cursor.
 pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let delay = Duration::from_secs(2);
-    let start = Instant::now();
-    let drafts = [Draft { delay: Some(delay), ..draft("a1") }, draft("a2"), draft("b1"), draft("a3")];
+    let (source, start) = (open(&outbox, ONE).await, Instant::now());
+    let drafts = [Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2"), draft("b1"), draft("a3")];
     outbox.write(&drafts, End::Commit).await;
-    outbox.write(&[Draft { delay: Some(delay), ..draft("d1") }], End::Commit).await;
-    let source = open(&outbox, ONE).await;
+    outbox.write(&[Draft { delay: Some(DELAY), ..draft("d1") }], End::Commit).await;
     let taken = take(&source, 3).await;
     assert_eq!(of_key(&names(&taken), "a"), ["a2", "a3"]);
     assert_eq!(of_key(&names(&taken), "b"), ["b1"]);
@@ -203,7 +203,7 @@ pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
     drop(source);
     let source = open(&outbox, TWO).await;
     let mut taken = claim(&source).await;
-    assert!(start.elapsed() >= delay, "due after {delay:?}, but claimed after {:?}", start.elapsed());
+    assert!(start.elapsed() >= DELAY, "due after {DELAY:?}, but claimed after {:?}", start.elapsed());
     while taken.len() < 2 {
         taken.extend(claim(&source).await);
     }
@@ -219,13 +219,13 @@ pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
 /// write order.
 pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let (start, second) = (Instant::now(), Duration::from_secs(1));
-    let late = |name, tenths: u32| Draft { delay: Some(second + second * tenths / 10), ..draft(name) };
+    let (source, second) = (open(&outbox, ONE).await, Duration::from_secs(1));
+    let late = |name, tenths: u32| Draft { delay: Some(DELAY + second * tenths / 10), ..draft(name) };
     outbox.write(&[late("a1", 5), late("a2", 3), draft("b1"), late("a3", 4), late("a4", 3)], End::Commit).await;
-    let source = open(&outbox, ONE).await;
+    let written = Instant::now();
     publish_next(&source, 1).await;
     source.release().await.expect("`release` failed");
-    tokio::time::sleep((2 * second).saturating_sub(start.elapsed())).await; // the schedule
+    tokio::time::sleep((DELAY + second).saturating_sub(written.elapsed())).await; // the schedule
     let source = open(&outbox, TWO).await;
     assert_eq!(names(&publish_next(&source, 4).await), ["a2", "a4", "a3", "a1"]);
     assert_remaining(&outbox, &source, &[]).await;
