@@ -283,7 +283,7 @@ fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     });
     let seq = text(digits).and_then(|d| d.parse().ok());
     let headers = message.headers().context("a message without headers")?;
-    let id = headers.iter().find(|h| h.key == "event_id").and_then(|h| text(h.value));
+    let id = headers.iter().find(|h| matches!(h.key, "event_id" | "id")).and_then(|h| text(h.value));
     let event_id = id.and_then(|id| u128::from_str_radix(&id.replace('-', ""), 16).ok());
     match (key, seq, event_id) {
         (Some(key), Some(seq), Some(event_id)) => Ok(Seen { key, seq, event_id }),

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 pub(crate) struct Relay {
     child: Child,
     log: PathBuf,
+    /// The exit code after SIGTERM. A peer that runs in place of the relay may have another than 0.
+    pub(crate) clean_exit: i32,
 }
 
 /// More than the relay's own drain deadline.
@@ -21,7 +23,7 @@ impl Relay {
         let file = File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
         let child = command.spawn().context("cannot start the relay; hint: install util-linux for `setpriv`")?;
-        Ok(Relay { child, log })
+        Ok(Relay { child, log, clean_exit: 0 })
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -39,12 +41,12 @@ impl Relay {
         Ok(())
     }
 
-    /// Sends SIGTERM and checks that the relay drains and exits with code 0.
+    /// Sends SIGTERM and checks that the relay drains and exits cleanly.
     pub(crate) fn stop(mut self) -> Result<()> {
         self.alive()?;
         self.terminate()?;
         let status = self.ended(STOP_TIMEOUT).context("after SIGTERM")?;
-        ensure!(status.success(), "the relay exited with {status}:\n{}", self.log_tail());
+        ensure!(status.code() == Some(self.clean_exit), "the relay exited with {status}:\n{}", self.log_tail());
         Ok(())
     }
 

@@ -33,7 +33,7 @@ pub(crate) struct Deployment {
     pub(crate) topic: String,
     pub(crate) session: Session,
     binary: PathBuf,
-    folder: TempDir,
+    pub(crate) folder: TempDir,
 }
 
 /// The debug relay with all features. The variable `TEST_RELAY` names a binary to use instead of building one.
@@ -58,9 +58,7 @@ impl SourceWorld {
         for statement in source.definition() {
             session.execute(statement).await?;
         }
-        self.topics += 1;
-        let (topic, bootstrap) = (format!("{}-{}", source.name, self.topics), self.kafka.bootstrap());
-        self.kafka.create_topic(&topic, PARTITIONS as u32, &[])?;
+        let (topic, bootstrap) = (self.create_topic(source.name)?, self.kafka.bootstrap());
         let config = format!(
             "[source]\nurl = \"{url}\"\n{}\n[relay]\n{}\n\
              [stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n\
@@ -74,6 +72,14 @@ impl SourceWorld {
         Ok(Deployment { source, url, bootstrap, topic, session, binary: self.binary.clone(), folder })
     }
 
+    /// Creates a topic whose name starts with `prefix`.
+    pub(crate) fn create_topic(&mut self, prefix: &str) -> Result<String> {
+        self.topics += 1;
+        let topic = format!("{prefix}-{}", self.topics);
+        self.kafka.create_topic(&topic, PARTITIONS as u32, &[])?;
+        Ok(topic)
+    }
+
     /// Removes the previous run's tables, creates the empty schema `app`, and returns the database's URL.
     fn reset(&mut self, database: Database) -> Result<String> {
         match database {
@@ -82,6 +88,9 @@ impl SourceWorld {
                     Some(server) => server,
                     empty => empty.insert(world::start_postgres(self.setup)?),
                 };
+                // A database cannot be dropped while one of its slots has a reader.
+                server
+                    .execute("postgres", "SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots")?;
                 server.execute("postgres", "DROP DATABASE IF EXISTS shop WITH (FORCE)")?;
                 server.execute("postgres", "CREATE DATABASE shop")?;
                 server.execute("shop", "CREATE SCHEMA app")?;

@@ -51,6 +51,7 @@ const LONG_RUNS: &[&str] = &[
     "crash --kills 3 --source all",
     "bench sinks --small",
     "bench table --small",
+    "bench peers --small",
 ];
 
 /// Most tests spend most of their time waiting for servers, leases and timeouts.

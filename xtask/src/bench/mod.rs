@@ -8,7 +8,9 @@ mod due;
 mod idle;
 mod interference;
 mod latency;
+mod peers;
 mod sinks;
+mod steady;
 mod sustained;
 mod table;
 mod writers;
@@ -52,6 +54,8 @@ pub(crate) enum Scenario {
     Sinks,
     /// An existing outbox table: drain rate, latency and memory, compared with the textbook polling loop
     Table,
+    /// The WAL and log sources: drain rate, latency and memory, compared with Debezium
+    Peers,
     /// Latency: from the return of COMMIT to the consumer, at a steady rate
     S2,
 }
@@ -65,8 +69,8 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2, sinks, table: number of events [default: 2000000 for s5 and for s4 with one shard and
-    /// relay, 100000 for sinks (a hundredth on emulators), 200000 for table, otherwise 1000000]
+    /// s3, s4, s5, s7, s12, c2, sinks, table, peers: number of events [default: 2000000 for s5 and for s4 with one shard and
+    /// relay, 100000 for sinks (a hundredth on emulators), 200000 for table, 500000 for peers, otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
     /// s4: number of already published events in the outbox before the backlog is written
@@ -81,16 +85,16 @@ pub(crate) struct Scale {
     /// s1, s9: number of writers
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// s2, table: events per second
+    /// s2, table, peers: events per second
     #[arg(long, default_value_t = 1_000)]
     rate: u64,
     /// s2: background workload to add to the measured events
     #[arg(long, value_enum)]
     beside: Option<Beside>,
-    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table 15]
+    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table and peers 15]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3, table 3]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3, table and peers 3]
     #[arg(long)]
     rounds: Option<usize>,
     /// table: the database that holds the table
@@ -142,8 +146,9 @@ impl Scale {
 
 /// Runs each scenario once, in the enum's order. A failure does not stop later scenarios.
 pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
-    // `table` measures only other processes, so it skips the long release build of xtask and every broker client.
-    let needs_release = !scale.small && scenarios.iter().any(|scenario| *scenario != Scenario::Table);
+    // These two measure only other processes, so they skip the long release build of xtask and every broker client.
+    let needs_release =
+        !scale.small && scenarios.iter().any(|scenario| !matches!(scenario, Scenario::Table | Scenario::Peers));
     if needs_release && shell::rerun_in_release()? {
         return Ok(());
     }
@@ -181,6 +186,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S12 => due::run(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
         Scenario::Table => table::run(scale).await,
+        Scenario::Peers => peers::run(scale).await,
         Scenario::C1 => consumer::c1(scale).await,
         Scenario::C2 => consumer::c2(scale).await,
     }
@@ -229,6 +235,14 @@ async fn report(
 fn line(figures: &ResultFields) -> String {
     let pairs: Vec<String> = figures.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", pairs.join(","))
+}
+
+fn at_least(value: f64, target: f64) -> Value {
+    json!({ "measured": round(value), "target_min": target, "met": value >= target })
+}
+
+fn at_most(value: f64, target: f64) -> Value {
+    json!({ "measured": round(value), "target_max": target, "met": value <= target })
 }
 
 fn round(value: f64) -> f64 {

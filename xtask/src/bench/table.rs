@@ -4,10 +4,11 @@
 //! Targets are printed next to the measurements. Only a wrong delivery fails the benchmark.
 
 use super::drain::{Drained, drain_into};
-use super::{ResultFields, SMALL, Scale, TableDatabase, line, median, round};
-use crate::audit::{self, Audit, Listener, Mismatch};
-use crate::latencies::{Latencies, ms};
-use crate::load::{self, KEYS, place};
+use super::steady::{Steady, require_exact};
+use super::{ResultFields, SMALL, Scale, TableDatabase, at_least, at_most, line, median, round};
+use crate::audit;
+use crate::latencies::ms;
+use crate::load::KEYS;
 use crate::machine::CpuMonitor;
 use crate::relay::Relay;
 use crate::shell;
@@ -15,10 +16,8 @@ use crate::source_world::{Database, Deployment, Source, SourceWorld, debug_relay
 use crate::world::Setup;
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use serde_json::json;
-use std::ops::Range;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The relay's drain rate should be at least this multiple of the loop's.
 const DRAIN_RATIO_MIN: f64 = 1.3;
@@ -29,8 +28,6 @@ const RSS_MB_MAX: f64 = 96.0;
 const BACKLOG_RATIO_MIN: f64 = 0.8;
 const BACKLOG_FACTOR: u64 = 10;
 
-/// The number of writer connections while latency is measured.
-const WRITERS: u64 = 8;
 /// Not measured: the process starts and connects.
 const WARM_UP: Duration = Duration::from_secs(4);
 /// Published rows in the table before latency is measured, so that queries are not planned for an empty table.
@@ -114,14 +111,6 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     Ok(())
 }
 
-fn at_least(value: f64, target: f64) -> serde_json::Value {
-    json!({ "measured": round(value), "target_min": target, "met": value >= target })
-}
-
-fn at_most(value: f64, target: f64) -> serde_json::Value {
-    json!({ "measured": round(value), "target_max": target, "met": value <= target })
-}
-
 impl Bench {
     fn start(scale: Scale) -> Result<Bench> {
         let mysql = scale.source == TableDatabase::Mysql;
@@ -154,41 +143,24 @@ impl Bench {
         let drained = drain_into(bootstrap, topic, 0, events, || Ok(vec![self.spawn(publisher, &deployment)?]))?;
         eprintln!("{publisher:?}: {} events/s, {} MB", drained.events_per_s, drained.rss_mb);
         let audit = audit::read(bootstrap, topic)?;
-        verify(&mut deployment, &audit, 0..events).await.with_context(|| format!("{publisher:?}"))?;
+        require_exact(&audit, events)
+            .and(require_marked(&mut deployment).await)
+            .with_context(|| format!("{publisher:?}"))?;
         Ok(drained)
     }
 
     /// Measures the time from COMMIT to the consumer at a steady rate, in microseconds.
     async fn latency(&mut self, publisher: Publisher) -> Result<Histogram<u64>> {
-        let (scale @ Scale { rate, size, .. }, mut deployment) = (self.scale, self.world.deploy(self.source).await?);
+        let (scale @ Scale { size, .. }, mut deployment) = (self.scale, self.world.deploy(self.source).await?);
         fill(&mut deployment, if scale.small { RETAINED / u64::from(SMALL) } else { RETAINED }, size, "now()").await?;
-        let in_time = |time: Duration| (rate as f64 * time.as_secs_f64()) as u64;
-        let warm_up = in_time(scale.pause(WARM_UP));
-        let events = warm_up + in_time(scale.time(Duration::from_secs(15)));
-        let latencies = Latencies::new(events);
-        let listener = Listener::start_on(&deployment.bootstrap, &deployment.topic, {
-            let latencies = latencies.clone();
-            move |seen| latencies.arrived(load::number(seen))
-        })?;
         let process = self.spawn(publisher, &deployment)?;
-        let begin = Instant::now() + Duration::from_millis(500); // lets the writers connect
-        let writers = load::write_steadily((&deployment.url, INSERT), WRITERS, 0..events, rate, size, begin, {
-            let latencies = latencies.clone();
-            move |n| latencies.committed(n)
-        });
-        load::all(writers).await?;
-        let written_per_s = events as f64 / begin.elapsed().as_secs_f64();
-        let arrived = listener.wait_for(events, Duration::from_secs(30));
-        ensure!(arrived, "{publisher:?}: {} of {events} arrived:\n{}", listener.delivered(), process.log_tail());
-        process.stop()?;
-        verify(&mut deployment, &listener.finish()?, 0..events).await.with_context(|| format!("{publisher:?}"))?;
-        let latency = latencies.of(warm_up..events)?;
-        eprintln!("{publisher:?}: median latency {} ms at {written_per_s:.0} events/s", ms(&latency, 50.0));
-        Ok(latency)
+        let latency = Steady { scale, insert: INSERT, warm_up: WARM_UP }.measure(&deployment, process).await;
+        let marked = require_marked(&mut deployment).await;
+        latency.and_then(|latency| marked.map(|()| latency)).with_context(|| format!("{publisher:?}"))
     }
 }
 
-/// Inserts the events `0..events` as [`place`] numbers them, and updates the planner's statistics. `published_at` is an
+/// Inserts the events `0..events` as [`crate::load::place`] numbers them, and updates the planner's statistics. `published_at` is an
 /// SQL expression.
 async fn fill(deployment: &mut Deployment, events: u64, size: usize, published_at: &str) -> Result<()> {
     let postgres = deployment.source.database == Database::Postgres;
@@ -216,13 +188,8 @@ async fn fill(deployment: &mut Deployment, events: u64, size: usize, published_a
     Ok(())
 }
 
-/// Checks that each event arrived exactly once and in order, and that its row is marked.
-async fn verify(deployment: &mut Deployment, audit: &Audit, events: Range<u64>) -> Result<()> {
-    let Mismatch { lost, phantom } = audit.against(events.map(place));
-    let (Audit { reordered, duplicated, .. }, pending) = (audit, deployment.pending().await?);
-    ensure!(
-        lost + phantom + reordered + duplicated + pending == 0,
-        "{lost} lost, {reordered} reordered, {duplicated} duplicated, {phantom} never committed, {pending} not marked"
-    );
+async fn require_marked(deployment: &mut Deployment) -> Result<()> {
+    let pending = deployment.pending().await?;
+    ensure!(pending == 0, "{pending} rows are not marked");
     Ok(())
 }

@@ -52,6 +52,7 @@ pub(crate) const SOURCES: [Source; 11] = [
 impl Source {
     pub(crate) const TABLE: Source = Source { name: "table", database: Postgres, shape: Shape::Serial };
     pub(crate) const MYSQL_TABLE: Source = Source { name: "mysql-table", database: Mysql, shape: Shape::Serial };
+    pub(crate) const LOG: Source = Source { name: "log", database: Postgres, shape: Shape::Outbox };
     pub(crate) const WAL: Source = Source { name: "wal", database: Postgres, shape: Shape::Wal };
 
     pub(crate) fn table(self) -> &'static str {

@@ -5,6 +5,7 @@ use super::{cache, free_port};
 use anyhow::{Result, ensure};
 use std::fs;
 use std::net::TcpStream;
+use std::path::Path;
 
 const POM: &str = include_str!("../../resources/debezium.pom.xml");
 
@@ -26,6 +27,29 @@ impl DebeziumSetup {
         let jvm_options = ["-Xmx768m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"].map(Into::into).into();
         DebeziumSetup { worker: worker.into(), connectors, jvm_options }
     }
+
+    /// Writes the configuration into `folder`, and returns the command that runs the worker with its REST API on `port`.
+    ///
+    /// # Errors
+    /// Fails with an installation hint if the jars cannot be fetched.
+    pub fn command(&self, folder: &Path, port: u16) -> Result<Vec<String>> {
+        let jars = cache::once("debezium-3.6.1", |folder| cache::maven(POM, "copy-dependencies", folder))?;
+        let worker = format!(
+            "{}\nlisteners=http://127.0.0.1:{port}\noffset.storage.file.filename={}\nplugin.discovery=service_load\n",
+            self.worker,
+            folder.join("offsets").display()
+        );
+        let mut command = vec!["java".to_owned()];
+        command.extend(self.jvm_options.iter().cloned());
+        command.extend(["-cp".into(), format!("{}/*", jars.display())]);
+        command.push("org.apache.kafka.connect.cli.ConnectStandalone".into());
+        for (n, text) in [&worker].into_iter().chain(&self.connectors).enumerate() {
+            let file = folder.join(format!("configuration-{n}"));
+            fs::write(&file, text)?;
+            command.push(file.display().to_string());
+        }
+        Ok(command)
+    }
 }
 
 /// A running worker. Dropping it kills it and removes its folder.
@@ -42,22 +66,8 @@ impl Debezium {
     /// # Errors
     /// Fails with an installation hint if a program is missing, or with the worker's log if it does not start.
     pub fn start(setup: &DebeziumSetup) -> Result<Debezium> {
-        let jars = cache::once("debezium-3.6.1", |folder| cache::maven(POM, "copy-dependencies", folder))?;
         let (folder, port) = (cache::server_folder()?, free_port()?);
-        let worker = format!(
-            "{}\nlisteners=http://127.0.0.1:{port}\noffset.storage.file.filename={}\nplugin.discovery=service_load\n",
-            setup.worker,
-            folder.join("offsets").display()
-        );
-        let mut command = vec!["java".to_owned()];
-        command.extend(setup.jvm_options.iter().cloned());
-        command.extend(["-cp".into(), format!("{}/*", jars.display())]);
-        command.push("org.apache.kafka.connect.cli.ConnectStandalone".into());
-        for (n, text) in [&worker].into_iter().chain(&setup.connectors).enumerate() {
-            let file = folder.join(format!("configuration-{n}"));
-            fs::write(&file, text)?;
-            command.push(file.display().to_string());
-        }
+        let command = setup.command(&folder, port)?;
         let server = Supervisor::new(ServerSpec { name: "Debezium".into(), folder, command, env: Vec::new() })?;
         let mut debezium = Debezium { server, port };
         debezium.server.start(|| TcpStream::connect(("127.0.0.1", port)).is_ok())?;
