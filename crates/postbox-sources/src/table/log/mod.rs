@@ -2,7 +2,7 @@
 
 mod term;
 
-use super::definition::Table;
+use super::definition::{Table, TableKind};
 use super::mapping::{Mapping, Progress};
 use super::read::checkpoint::Checkpoint;
 use super::read::{Mark, pending, positions};
@@ -74,7 +74,7 @@ impl TableLog {
         if let Some(stored) = candidate.find().await? {
             return Ok(Some(stored));
         }
-        let start = match self.settings.config.begin {
+        let start = match self.settings.config.begin.filter(|_| self.settings.table.kind == TableKind::EventStore) {
             Some(age) => positions::start_position(candidate.connection, candidate.mapping, age).await?,
             None => None,
         };
