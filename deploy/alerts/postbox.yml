@@ -79,6 +79,27 @@ groups:
           summary: "Retention is failing for stream {{ $labels.stream }}; run `postbox status` for the cause"
           runbook: docs/guide/runbook.md#retention-stalled
 
+      # WAL sources. Fires when the slot has used 60% of max_slot_wal_keep_size, or retains 10 GB on a server without
+      # that limit. Relays keep a slot below half of the limit. Adjust the 10 GB to the server's disk.
+      - alert: PostboxSlotGrows
+        expr: |
+          max by (job, source, stream) (
+            postbox_slot_retained_bytes > 1.5 * postbox_slot_safe_bytes
+            or (postbox_slot_retained_bytes > 10 * 2^30 unless postbox_slot_safe_bytes)
+          )
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The replication slot of stream {{ $labels.stream }} retains {{ $value | humanize1024 }}B of WAL"
+          runbook: docs/guide/runbook.md#replication-slot-grows
+
+      - alert: PostboxSlotLost
+        expr: max by (job, source, stream) (postbox_lost_slots) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Stream {{ $labels.stream }} has lost its replication slot, and is stopped until you run `postbox recover`"
+          runbook: docs/guide/runbook.md#lost-position
+
       - alert: PostboxStatusUnknown
         expr: postbox_answer_age_seconds > 300 unless on (job, instance) postbox_ready_streams == 0
         for: 1m

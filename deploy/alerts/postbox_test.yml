@@ -222,3 +222,34 @@ tests:
             exp_annotations:
               summary: Consumer group stuck is stalled on topic order
               runbook: docs/guide/runbook.md#stalled-consumer
+
+  - name: a slot fires near its limit, when it is large without a limit, and when it is lost
+    interval: 30s
+    input_series:
+      - { series: 'postbox_slot_retained_bytes{job="shop",instance="a",stream="near"}', values: "2147483648x40" }
+      - { series: 'postbox_slot_safe_bytes{job="shop",instance="a",stream="near"}', values: "1073741824x40" }
+      - { series: 'postbox_slot_retained_bytes{job="shop",instance="a",stream="roomy"}', values: "21474836480x40" }
+      - { series: 'postbox_slot_safe_bytes{job="shop",instance="a",stream="roomy"}', values: "21474836480x40" }
+      - { series: 'postbox_slot_retained_bytes{job="shop",instance="a",stream="unlimited"}', values: "21474836480x40" }
+      - { series: 'postbox_slot_retained_bytes{job="shop",instance="a",stream="small"}', values: "1000000x40" }
+      - { series: 'postbox_lost_slots{job="shop",instance="a",stream="small"}', values: "0x40" }
+      - { series: 'postbox_lost_slots{job="shop",instance="a",stream="gone"}', values: "1x40" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: PostboxSlotGrows
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop, stream: near }
+            exp_annotations:
+              summary: The replication slot of stream near retains 2GiB of WAL
+              runbook: docs/guide/runbook.md#replication-slot-grows
+          - exp_labels: { severity: critical, job: shop, stream: unlimited }
+            exp_annotations:
+              summary: The replication slot of stream unlimited retains 20GiB of WAL
+              runbook: docs/guide/runbook.md#replication-slot-grows
+      - eval_time: 15m
+        alertname: PostboxSlotLost
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop, stream: gone }
+            exp_annotations:
+              summary: Stream gone has lost its replication slot, and is stopped until you run `postbox recover`
+              runbook: docs/guide/runbook.md#lost-position
