@@ -15,7 +15,7 @@ mod plans;
 mod retention;
 mod roles;
 mod suite;
-mod tls;
+pub(crate) mod tls;
 mod waking;
 mod watching;
 

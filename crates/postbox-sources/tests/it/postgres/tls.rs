@@ -14,7 +14,7 @@ openssl req -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out 
 printf 'subjectAltName=DNS:localhost\\n' > names
 openssl x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile names -out server.crt";
 
-fn with_tls(server: &Postgres) {
+pub(crate) fn with_tls(server: &Postgres) {
     let data = server.folder().join("data");
     let made = Command::new("sh").arg("-ec").arg(CERTIFICATES).current_dir(&data).output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));

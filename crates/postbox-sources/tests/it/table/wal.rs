@@ -1,7 +1,8 @@
 //! The source suite on the WAL. Events reach it as deleted rows, as logical messages, or as rows that existed before.
 
 use super::suite::{COLUMNS, POSTGRES, config, values};
-use super::{Db, source};
+use super::{Db, payloads, publish, source};
+use crate::postgres::tls::with_tls;
 use postbox_sources::table::{Table, WalOptions};
 use postbox_sources::{BoxSource, open_table_admin};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
@@ -88,6 +89,26 @@ impl Outbox for Source {
         let end = if end == End::Commit { "COMMIT" } else { "ROLLBACK" };
         self.db.sql(&format!("BEGIN; INSERT INTO outbox ({COLUMNS}) VALUES {rows}; {rest} {end}")).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_works_over_tls_with_channel_binding() {
+    let mut server = Postgres::start(PgVersion::V15).unwrap();
+    with_tls(&server);
+    server.execute("postgres", &format!("CREATE ROLE relay SUPERUSER LOGIN PASSWORD 'secret'; {POSTGRES}")).unwrap();
+    let rules = "host all postgres 127.0.0.1/32 trust\nhostssl all relay 127.0.0.1/32 scram-sha-256\n";
+    std::fs::write(server.folder().join("data/pg_hba.conf"), rules).unwrap();
+    server.restart().unwrap();
+    let url = server.admin_url().replace("postgres@", "relay:secret@") + "?sslmode=require&channel_binding=require";
+    let db = Db::at(url, "postbox".into());
+    let mut options = WalOptions::new("outbox");
+    options.allow_unbounded_wal = true;
+    let table = Table::wal(&db.location, options, Duration::from_secs(60)).unwrap();
+    open_table_admin(&table).migrate("outbox").await.unwrap();
+    let source = db.acquired(&table).await;
+    let insert = "INSERT INTO outbox (aggregate_type, event_type, payload) VALUES ('order', 'placed', '7')";
+    server.execute("postgres", insert).unwrap();
+    assert_eq!(payloads(&publish(&source, 1).await), ["7"]);
 }
 
 macro_rules! suites {
