@@ -13,15 +13,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 const ACTION: &str = "read the WAL";
 /// One read receives up to this much, unless a single message is larger.
-const READ_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 1 << 20;
 /// Far below the session's `wal_sender_timeout`, so the server's requests for a reply need no handling.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two reports, because each wakes the server.
-const STATUS_PAUSE: Duration = Duration::from_millis(50);
 const COPY_BOTH_RESPONSE_TAG: u8 = b'W';
 /// 2000-01-01, from which the protocol counts, in microseconds since the Unix epoch.
 const EPOCH: i64 = 946_684_800_000_000;
@@ -158,7 +156,6 @@ async fn report(mut writer: WriteHalf<Stream>, mut confirmed: watch::Receiver<u6
         if send(&mut writer, &message).await.is_err() {
             return;
         }
-        sleep(STATUS_PAUSE).await;
         if let Ok(Err(_)) = timeout(STATUS_INTERVAL, confirmed.changed()).await {
             return;
         }

@@ -32,9 +32,8 @@ impl Feed {
         let (context, (confirm, confirmed)) = (Arc::new(context), watch::channel(0));
         let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
         let started = Box::pin(start::start(&context, confirmed)).await?;
-        let unrecorded =
-            Arc::new(Unrecorded::new(context.clone(), confirm, copies.spool_bytes(&context.reading).await?));
-        unrecorded.confirm(Some(started.position));
+        let spool_bytes = copies.spool_bytes(&context.reading).await?;
+        let unrecorded = Arc::new(Unrecorded::new(context.clone(), confirm, started.position.lsn, spool_bytes));
         let mut pump = Box::new(Pump::new(context.clone(), started, unrecorded.clone(), limit));
         let failure = Arc::new(OnceLock::new());
         let feed = Feed { context, unrecorded, failure: failure.clone(), recording: Mutex::default() };

@@ -27,6 +27,7 @@ use super::mapping::Mapping;
 use super::sql::Connection;
 use super::state::lease::Lease;
 use crate::SourceConfig;
+use position::Position;
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
@@ -42,27 +43,26 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Runs statements in one transaction that is fenced by the lease, and optionally moves the checkpoint.
-    ///
-    /// The commit is durable. Once the server may have removed an event's WAL, its copy must survive a crash.
+    /// Runs statements in one transaction that is fenced by the lease, and optionally moves the checkpoint. The commit is
+    /// durable, and so is every earlier write of this lease term.
     async fn write(
         &self,
         action: &'static str,
-        checkpoint: Option<position::Position>,
-        statements: Vec<String>,
-    ) -> Result<(), SourceError> {
-        self.write_progress(action, checkpoint, false, statements).await
-    }
-
-    /// Like `write`. `has_settled` tells that events were published or became held.
-    async fn write_progress(
-        &self,
-        action: &'static str,
-        checkpoint: Option<position::Position>,
-        has_settled: bool,
+        checkpoint: Option<Position>,
         mut statements: Vec<String>,
     ) -> Result<(), SourceError> {
         statements.push("SET LOCAL synchronous_commit = on".into());
+        self.write_progress(action, checkpoint, false, statements).await
+    }
+
+    /// Like `write`, but a server crash may undo it. `has_settled` tells that events were published or became held.
+    async fn write_progress(
+        &self,
+        action: &'static str,
+        checkpoint: Option<Position>,
+        has_settled: bool,
+        statements: Vec<String>,
+    ) -> Result<(), SourceError> {
         let checkpoint = checkpoint.map_or("checkpoint".into(), |position| format!("'{position}'"));
         let settled_at = if has_settled { self.copies.dialect.now() } else { "settled_at" };
         let assignments = format!("checkpoint = {checkpoint}, settled_at = {settled_at}");

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep_until};
 
-/// How often the size of the unconfirmed WAL and the publication are checked.
+/// How often the checkpoint is confirmed, and the size of the unconfirmed WAL and the publication are checked.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Without events, the checkpoint follows the WAL at this interval, because storing it writes WAL too.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -218,7 +218,7 @@ impl Pump {
             (self.problem, self.spool_until) = (Some(problem), Some(current));
         }
         let waiting = self.unrecorded.waiting().await;
-        let unconfirmed = current.bytes_since(Lsn(self.unrecorded.confirmed()));
+        let unconfirmed = current.bytes_since(self.unrecorded.confirm().await?);
         let is_growing = unconfirmed >= std::mem::replace(&mut self.unconfirmed_bytes, unconfirmed);
         let is_engine_behind = self.request.is_none()
             || self.handed_out < self.passed.0.events
@@ -235,7 +235,7 @@ impl Pump {
         if self.reported_waiting.replace(report) != Some(report) {
             let since = oldest.map_or("NULL".into(), |time| time.to_string());
             let update = context.update_slot(&format!("waiting = {}, waiting_since = {since}", report.0));
-            context.write("store the stream's lag", None, vec![update]).await?;
+            context.write_progress("store the stream's lag", None, false, vec![update]).await?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 /// A change that was sent this long after its commit, in microseconds, is part of a backlog.
 const BACKLOG_AGE: i64 = 100_000;
 /// The server sends each change by itself. In a backlog, this pause between reads lets many arrive together.
-const BACKLOG_PAUSE: Duration = Duration::from_millis(1);
+const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 /// In a backlog, a batch waits this long to fill up.
 const BACKLOG_LINGER: Duration = Duration::from_millis(20);
 /// A smaller change is copied out of the receive buffer, so that a few events cannot keep many buffers in memory.

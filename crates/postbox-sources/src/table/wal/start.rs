@@ -163,7 +163,7 @@ async fn spool_existing(
                 copies.stream
             )));
         }
-        context.lease.write(&context.writing, "copy the existing rows", "epoch = epoch", vec![insert]).await?;
+        context.write_progress("copy the existing rows", None, false, vec![insert]).await?;
     }
     tracing::info!(stream = %copies.stream, rows = number - before, "the existing rows will be sent first");
     Ok(number)

@@ -1,22 +1,25 @@
 //! Keeps the pages that the engine has read and not recorded yet, and makes every write that moves the checkpoint.
 //!
-//! The checkpoint passes an event in the transaction that records it as published, or that stores its copy. Only after
-//! that commit does the server learn the position.
+//! The checkpoint passes an event in the transaction that records it as published, or that stores its copy. Those
+//! commits do not wait for the disk. The server learns a position only after a later commit has made them durable.
 
 use super::Context;
 use super::copies::{Copies, Reason, spool_bytes};
 use super::decode::Page;
-use super::position::Position;
+use super::position::{Lsn, Position};
 use crate::table::read::Mark;
 use crate::table::state::record::HeldWriter;
 use postbox_engine::{Changes, Event, HeldState, SourceError};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 pub(super) struct Unrecorded {
     context: Arc<Context>,
+    /// The WAL position of the last checkpoint, and the one that the server may be told.
+    stored: AtomicU64,
     confirmed: watch::Sender<u64>,
     /// Locked during each write, so that checkpoints reach the connection in order.
     state: Mutex<State>,
@@ -55,9 +58,14 @@ pub(super) struct Waiting {
 }
 
 impl Unrecorded {
-    pub(super) fn new(context: Arc<Context>, confirmed: watch::Sender<u64>, spool_bytes: u64) -> Unrecorded {
+    pub(super) fn new(
+        context: Arc<Context>,
+        confirmed: watch::Sender<u64>,
+        start: Lsn,
+        spool_bytes: u64,
+    ) -> Unrecorded {
         let state = Mutex::new(State { spool_bytes, ..State::default() });
-        Unrecorded { context, confirmed, state, incoming: std::sync::Mutex::default() }
+        Unrecorded { context, stored: AtomicU64::new(start.0), confirmed, state, incoming: std::sync::Mutex::default() }
     }
 
     pub(super) fn push(&self, read: Read) {
@@ -74,9 +82,14 @@ impl Unrecorded {
         Copies { mapping: &self.context.copies, stream: &self.context.config.stream }
     }
 
-    /// The position that the server was last told.
-    pub(super) fn confirmed(&self) -> u64 {
-        *self.confirmed.borrow()
+    /// Makes the last checkpoint durable, and lets the server remove the WAL before it. Returns that position.
+    pub(super) async fn confirm(&self) -> Result<Lsn, SourceError> {
+        let stored = self.stored.load(SeqCst);
+        if stored > *self.confirmed.borrow() {
+            self.context.write("flush the checkpoint", None, Vec::new()).await?;
+            self.confirmed.send_replace(stored);
+        }
+        Ok(Lsn(stored))
     }
 
     pub(super) async fn waiting(&self) -> Waiting {
@@ -125,7 +138,7 @@ impl Unrecorded {
         context.write_progress("record delivery progress", checkpoint, has_events, statements).await?;
         state.pages.drain(..passed);
         state.spool_bytes = state.spool_bytes.saturating_sub(freed);
-        self.confirm(checkpoint);
+        self.stored.fetch_max(checkpoint.unwrap_or_default().lsn.0, SeqCst);
         Ok(())
     }
 
@@ -142,19 +155,13 @@ impl Unrecorded {
                 None => (next, end),
             };
             let (insert, bytes) = (copies.insert(page.with_due_times(), Reason::Spooled), size(&page.events));
-            self.context.write("write to the spool", Some(end), insert.into_iter().collect()).await?;
-            self.confirm(Some(end));
+            self.context.write_progress("write to the spool", Some(end), false, insert.into_iter().collect()).await?;
+            self.stored.fetch_max(end.lsn.0, SeqCst);
             state.spool_bytes += bytes;
             if let Some(read) = state.pages.get_mut(n) {
                 read.place = Place::Spool(bytes);
             }
         }
         Ok(state.spool_bytes)
-    }
-
-    pub(super) fn confirm(&self, checkpoint: Option<Position>) {
-        if let Some(checkpoint) = checkpoint {
-            self.confirmed.send_replace(checkpoint.lsn.0);
-        }
     }
 }
