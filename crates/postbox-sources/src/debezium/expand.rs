@@ -125,7 +125,12 @@ fn infer_items(items: &[Node], name: Option<&str>, keep_nulls: bool) -> Result<S
     let mut schema = infer(first, name, keep_nulls)?.ok_or(NoSchema)?;
     for item in present {
         match (item, &schema.of) {
-            (Node::Object(_), Type::Struct(_)) => merge(&mut schema, infer(item, name, keep_nulls)?.ok_or(NoSchema)?),
+            (Node::Object(_), Type::Struct(_)) => {
+                let other = infer(item, name, keep_nulls)?.ok_or(NoSchema)?;
+                // Debezium's merge forgets that the objects are optional.
+                schema.optional &= other.of == schema.of;
+                merge(&mut schema, other);
+            }
             (Node::Array(_), Type::Array(_)) | (Node::Huge, Type::Double) => {}
             (Node::Scalar(of, _), first) if of == first => {}
             _ => return Err(NoSchema),
@@ -157,7 +162,7 @@ fn merge(into: &mut Schema, other: Schema) {
 /// Converts a node to a value of `schema`, or returns `None` if the node does not fit.
 fn fill(node: Node, schema: &Schema) -> Option<Value<'static>> {
     match (node, &schema.of) {
-        (Node::Null, _) => Some(Value::Null),
+        (Node::Null, _) => schema.optional.then_some(Value::Null),
         (Node::Scalar(of, value), expected) => (of == *expected).then_some(value),
         (Node::Array(items), Type::Array(schema)) => {
             items.into_iter().map(|item| fill(item, schema)).collect::<Option<_>>().map(Value::Array)

@@ -11,6 +11,8 @@ mod expand;
 mod options;
 mod router;
 mod row;
+#[cfg(test)]
+mod tests;
 mod topic;
 mod value;
 

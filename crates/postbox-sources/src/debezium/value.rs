@@ -76,7 +76,7 @@ impl ValueRule {
             _ => {
                 return Err(format!(
                     "cannot expand {name:?}, and neither can Debezium: it is an array, has an integer beyond 64 bits, \
-                     or has an array of objects whose members differ in type; \
+                     or has an array of objects that do not fit one schema; \
                      hint: publish a corrected event and discard this one"
                 ));
             }
