@@ -1,19 +1,20 @@
 //! A verbatim record description: the exact key, partition, timestamp and headers that a source dictates for an event.
 //!
-//! Sources store the encoded form with held events, so the format must never change. Integers are little-endian.
-//!
-//! | Field | Encoding |
-//! |---|---|
-//! | Version | One byte: 1 |
-//! | Partition | `i32`; -1 for none |
-//! | Timestamp | `i64`; -1 for none |
-//! | Key | `u32` length and the bytes; `u32::MAX` for null |
-//! | Number of headers | `u32` |
-//! | Each header | Name and value, encoded like the key |
+//! Sources store the encoded form with held events, so the format must never change.
 
 use crate::Headers;
 use crate::message::{put_part, take_part};
 
+/// The version of this format, in which integers are little-endian:
+///
+/// | Field | Encoding |
+/// |---|---|
+/// | Version | One byte: 1 |
+/// | Partition | `i32`; -1 for none |
+/// | Timestamp | `i64`; -1 for none |
+/// | Key | `u32` length and the bytes; `u32::MAX` for null |
+/// | Number of headers | `u32` |
+/// | Each header | Name and value, encoded like the key |
 const VERSION: u8 = 1;
 
 /// The parts of a record that postbox would otherwise choose itself. See [`crate::PageBuilder::set_last_verbatim`].

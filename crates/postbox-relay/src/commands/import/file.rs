@@ -14,11 +14,18 @@ pub(super) fn read(path: &Path) -> Result<Options, String> {
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Options, String> {
     let text = decode(bytes);
-    let options = if text.trim_start().starts_with(['{', '[']) { json(&text)? } else { properties::parse(&text)? };
+    let options = if is_json(&text) { json(&text)? } else { properties::parse(&text)? };
     if options.is_empty() {
         return Err("the file has no options; hint: pass the configuration of the connector or of the worker".into());
     }
     Ok(options)
+}
+
+/// Looks past comments and a Markdown fence, so that the JSON parser reports them instead of the file being misread.
+fn is_json(text: &str) -> bool {
+    let mut lines = text.lines().map(str::trim_start);
+    let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '/', '*', '`']));
+    first.is_some_and(|line| line.starts_with(['{', '[']))
 }
 
 /// Follows a byte order mark. Without one, JSON is UTF-8 and properties are ISO 8859-1, as Kafka Connect reads them.
@@ -31,7 +38,7 @@ fn decode(bytes: &[u8]) -> String {
         [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
         _ => match std::str::from_utf8(bytes) {
-            Ok(text) if text.trim_start().starts_with('{') => text.into(),
+            Ok(text) if is_json(text) => text.into(),
             _ => bytes.iter().copied().map(char::from).collect(),
         },
     }

@@ -169,10 +169,11 @@ fn unsupported_options_are_refused_by_name() {
 
 #[test]
 fn incomplete_or_damaged_input_is_explained() {
-    let cases: [(&[&str], &str); 7] = [
+    let cases: [(&[&str], &str); 8] = [
         (&[CONNECTOR], "no file sets `value.converter`"),
         (&[WORKER], "no file has `connector.class`"),
         (&[CONNECTOR, CONNECTOR], "one connector at a time"),
+        (&["// copied\n{}"], "invalid JSON: expected value at line 1"),
         (&["# nothing"], "has no options"),
         (&["a=b\ndatabase.password=\\uhunter2"], "line 2 has an invalid \\u escape"),
         (&["{\n\"database.password\": \"hunter2\",\n}"], "line 3"),
