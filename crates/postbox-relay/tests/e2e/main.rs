@@ -10,6 +10,8 @@ mod bad_input;
 mod brokers;
 mod command_line;
 mod costs;
+#[cfg(feature = "kafka")]
+mod debezium;
 mod dropped;
 mod embedded_default;
 mod events;
