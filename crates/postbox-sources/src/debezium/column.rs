@@ -14,6 +14,8 @@ pub(crate) struct Column {
     pub(crate) nullable: bool,
     /// The default expression, as `pg_get_expr` prints it.
     pub(crate) default: Option<String>,
+    /// For an enum type, its labels in order, separated by commas.
+    pub(crate) enum_labels: Option<String>,
 }
 
 /// How to read a column's text output.
@@ -37,7 +39,7 @@ pub(super) enum Parser {
 }
 
 const SUPPORTED: &str = "text, varchar, char, uuid, json, jsonb, xml, smallint, integer, bigint, double precision, boolean, bytea, date, \
-     timestamp or timestamptz";
+     timestamp, timestamptz or an enum";
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const MICROS_PER_DAY: i64 = 86_400_000_000;
 
@@ -46,6 +48,7 @@ impl Column {
     pub(super) fn describe(&self) -> Result<(Parser, Schema), String> {
         let digits = usize::try_from(self.type_modifier).unwrap_or(6);
         let (parser, of, name) = match self.type_name.as_str() {
+            _ if self.enum_labels.is_some() => (Parser::Text, Type::String, Some("data.Enum")),
             "text" | "varchar" | "bpchar" => (Parser::Text, Type::String, None),
             "uuid" => (Parser::Text, Type::String, Some("data.Uuid")),
             "json" | "jsonb" => (Parser::Text, Type::String, Some("data.Json")),
@@ -72,7 +75,7 @@ impl Column {
         };
         let (name, version) = (name.map(|name| format!("io.debezium.{name}")), name.map(|_| 1));
         let default = self.default_value(parser).unwrap_or(Value::Null);
-        Ok((parser, Schema { of, optional: self.nullable, name, version, default }))
+        Ok((parser, Schema { of, optional: self.nullable, name, version, allowed: self.enum_labels.clone(), default }))
     }
 
     /// The default that Debezium puts into the schema. It evaluates nothing: it takes the text between the first two
@@ -81,6 +84,9 @@ impl Column {
         let expression = self.default.as_deref().filter(|expression| !expression.starts_with("NULL::"))?;
         let text = match (is_generated(expression), parser, self.type_name.as_str()) {
             (_, Parser::Bytea, _) => return None,
+            _ if self.enum_labels.is_some() => {
+                expression.rsplit_once("::")?.0.strip_prefix('\'')?.strip_suffix('\'')?
+            }
             (false, ..) => expression.split('\'').nth(1).unwrap_or(expression),
             (true, _, "uuid") => "00000000-0000-0000-0000-000000000000",
             (true, _, "json" | "jsonb") => "{}",

@@ -24,6 +24,8 @@ pub(super) struct Schema {
     pub(super) optional: bool,
     pub(super) name: Option<String>,
     pub(super) version: Option<i64>,
+    /// The labels of an enum, separated by commas.
+    pub(super) allowed: Option<String>,
     /// Replaces NULL wherever the router reads the field as a key, a payload or an additional field.
     pub(super) default: Value<'static>,
 }
@@ -43,7 +45,7 @@ pub(super) enum Value<'a> {
 
 impl Schema {
     pub(super) fn optional(of: Type) -> Schema {
-        Schema { of, optional: true, name: None, version: None, default: Value::Null }
+        Schema { of, optional: true, name: None, version: None, allowed: None, default: Value::Null }
     }
 
     /// The schema as `JsonConverter` writes it.
@@ -79,6 +81,11 @@ impl Schema {
         }
         if let Some(version) = self.version {
             let _ = write!(out, r#","version":{version}"#);
+        }
+        if let Some(allowed) = &self.allowed {
+            out.push_str(r#","parameters":{"allowed":"#);
+            write_json_string(allowed, out);
+            out.push('}');
         }
         if self.default != Value::Null {
             out.push_str(r#","default":"#);

@@ -14,7 +14,14 @@ fn options(mut keys: Value) -> DebeziumOptions {
 }
 
 fn column(name: &str, type_name: &str) -> Column {
-    Column { name: name.into(), type_name: type_name.into(), type_modifier: -1, nullable: true, default: None }
+    Column {
+        name: name.into(),
+        type_name: type_name.into(),
+        type_modifier: -1,
+        nullable: true,
+        default: None,
+        enum_labels: None,
+    }
 }
 
 /// Routes a row with the id 7, the key 42 and this payload column.

@@ -1,6 +1,7 @@
 //! The table and the connector configurations of the differential test.
 
 pub(super) const TABLE: &str = "
+    CREATE TYPE priority AS ENUM ('low', 'high');
     CREATE TABLE outbox (
         id uuid PRIMARY KEY DEFAULT gen_random_uuid(), n bigserial, aggregatetype varchar(255),
         aggregateid varchar(255) NOT NULL, type varchar(255), payload jsonb, doc json, body text, blob bytea,
@@ -8,7 +9,8 @@ pub(super) const TABLE: &str = "
         part integer, version integer DEFAULT 1, flag boolean DEFAULT true, ratio double precision DEFAULT 0.5,
         day date DEFAULT '2000-01-02', at timestamp DEFAULT '2020-01-01 10:00', at3 timestamp(3) DEFAULT now(),
         at0 timestamp(0), zoned timestamptz DEFAULT CURRENT_TIMESTAMP, zoned3 timestamptz(3) DEFAULT '2020-01-01 10:00+02',
-        zoned0 timestamptz(0), code char(4), markup xml, meta jsonb DEFAULT '{\"v\": 1}', unused numeric[]
+        zoned0 timestamptz(0), code char(4), markup xml, meta jsonb DEFAULT '{\"v\": 1}',
+        priority priority DEFAULT 'high', unused numeric[]
     );
     CREATE PUBLICATION dbz_publication FOR TABLE outbox";
 
@@ -38,7 +40,8 @@ transforms.decode.type=io.debezium.connector.postgresql.transforms.DecodeLogical
 
 const EVERY_TYPE_AS_HEADER: &str = "table.fields.additional.placement=type:header:eventType,n:header,payload:header,\
     blob:header,tenant:header,origin:header,small:header,version:header,flag:header,ratio:header,day:header,at:header,\
-    at3:header,at0:header,zoned:header,zoned3:header,zoned0:header,code:header,markup:header,meta:header";
+    at3:header,at0:header,zoned:header,zoned3:header,zoned0:header,code:header,markup:header,meta:header,\
+    priority:header";
 const ENVELOPE: &str = "table.fields.additional.placement=type:envelope:eventType, tenant:envelope, at:envelope";
 const EXPAND: &str = "table.expand.json.payload=true";
 const EXPAND_DOC: &str = "table.expand.json.payload=true\ntable.field.event.payload=doc";

@@ -67,7 +67,8 @@ impl Outbox {
         });
         let sql = format!(
             "SELECT format_type(coalesce(own.oid, 'text'::regtype), c.modifier), t.typname, t.typcategory, a.attnotnull::int,
-               pg_get_expr(d.adbin, d.adrelid)
+               pg_get_expr(d.adbin, d.adrelid),
+               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
              FROM (VALUES {}) c (n, name, type_id, modifier) LEFT JOIN pg_type own ON own.oid = c.type_id
              JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid, 'text'::regtype)
              LEFT JOIN pg_attribute a ON a.attrelid = {} AND a.attname = c.name
@@ -84,7 +85,8 @@ impl Outbox {
             let column = unchanged.cloned().unwrap_or_else(earlier);
             let (name, type_modifier, nullable, default) =
                 (name.clone(), *type_modifier, !row.flag(3), row.optional_string(4));
-            (column, debezium::Column { name, type_name: base_type, type_modifier, nullable, default })
+            let enum_labels = row.optional_string(5);
+            (column, debezium::Column { name, type_name: base_type, type_modifier, nullable, default, enum_labels })
         });
         let (columns, for_debezium) = described.unzip();
         Ok((Description { columns, ..current.clone() }, for_debezium))
