@@ -80,11 +80,14 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
         run(import);
         let settings = |text: &str| text.parse::<toml::Table>().unwrap();
         assert_eq!(settings(&run("cat postbox.toml")), settings(&localize(imported)));
-        run(prepare);
+        let (checked, [expected]) = (folder.shell(prepare).stdout, blocks("text"));
+        let problems: Vec<&str> = checked.lines().filter(|line| line.starts_with("FAIL")).collect();
+        assert!(matches!(problems[..], [only] if only.starts_with(expected.trim_end())), "{checked}");
         wait_for_more(&mut topics, true);
 
         run(stop_connector);
         wait_for_free_slot();
+        run("postbox check");
         assert_eq!(start, "postbox relay\n");
         let relay = folder.leading_relay();
         wait_for_more(&mut topics, false);
