@@ -71,6 +71,8 @@ impl Record {
 /// Creates topics, and collects their records.
 struct Topics {
     consumer: BaseConsumer,
+    /// Queries end offsets. On the consumer's connection, each query would wait for a pending fetch.
+    offsets: BaseConsumer,
     names: Vec<String>,
     records: Vec<Record>,
 }
@@ -85,7 +87,7 @@ impl Topics {
             (0..PARTITIONS).for_each(|n| partitions.add_partition_offset(name, n, Offset::Beginning).unwrap());
         }
         consumer.assign(&partitions).unwrap();
-        Topics { consumer, names, records: Vec::new() }
+        Topics { consumer, offsets: client.create().unwrap(), names, records: Vec::new() }
     }
 
     /// Reads until the records are as wanted. Returns false at the deadline.
@@ -117,7 +119,7 @@ impl Topics {
 
     /// Reads everything that the topics hold now.
     fn read_to_end(&mut self) -> &[Record] {
-        let end = |name, partition| self.consumer.fetch_watermarks(name, partition, DEADLINE).unwrap().1;
+        let end = |name, partition| self.offsets.fetch_watermarks(name, partition, DEADLINE).unwrap().1;
         let total: i64 = self.names.iter().map(|name| (0..PARTITIONS).map(|n| end(name, n)).sum::<i64>()).sum();
         assert!(self.read_until(|records| records.len() >= total.try_into().unwrap()));
         &self.records
