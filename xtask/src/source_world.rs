@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 pub(crate) struct SourceWorld {
-    kafka: Kafka,
+    pub(crate) kafka: Kafka,
     /// Each database server starts on first use.
     postgres: Option<Postgres>,
     mysql: Option<MariaDb>,

@@ -12,6 +12,8 @@ mod config;
 mod crashes;
 #[cfg(feature = "postgres")]
 pub mod debezium;
+#[cfg(feature = "dynamodb")]
+pub mod dynamodb;
 mod error;
 mod ledger;
 mod location;
@@ -31,6 +33,8 @@ pub mod table;
 pub use boxed::{BoxGroup, BoxSource};
 pub use config::{SourceConfig, Told};
 pub use location::{Location, Password};
+#[cfg(feature = "dynamodb")]
+pub use registry::open_dynamodb_admin;
 #[cfg(feature = "postgres")]
 pub use registry::open_table_admin;
 pub use registry::{Databases, open_admin};

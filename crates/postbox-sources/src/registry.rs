@@ -4,6 +4,8 @@
 use crate::admin::Admin;
 use crate::boxed::BoxGroup;
 use crate::config::SourceConfig;
+#[cfg(feature = "dynamodb")]
+use crate::dynamodb::{DynamodbAdmin, DynamodbGroup, DynamodbOptions};
 use crate::error::refused;
 use crate::location::{Database, Location};
 #[cfg(feature = "postgres")]
@@ -31,6 +33,12 @@ pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Ad
 #[cfg(feature = "postgres")]
 pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
     Arc::new(TableAdmin::new(table))
+}
+
+/// Creates the admin interface of a DynamoDB outbox, without connecting.
+#[cfg(feature = "dynamodb")]
+pub fn open_dynamodb_admin(options: &DynamodbOptions) -> Arc<dyn Admin> {
+    Arc::new(DynamodbAdmin::new(options))
 }
 
 /// Creates the sources of one process. Streams on the same database share connections.
@@ -67,6 +75,20 @@ impl Databases {
         event_bytes_max: usize,
     ) -> Result<BoxGroup, SourceError> {
         Ok(BoxGroup::new(TableGroup::new(table, config, event_bytes_max, self.in_flight.clone())?))
+    }
+
+    /// Like [`Databases::open`], for a DynamoDB outbox. `config.location` is not used.
+    ///
+    /// # Errors
+    /// The stream has several shards or an archive.
+    #[cfg(feature = "dynamodb")]
+    pub fn open_dynamodb(
+        &mut self,
+        options: &DynamodbOptions,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        Ok(BoxGroup::new(DynamodbGroup::new(options, config, event_bytes_max, self.in_flight.clone())?))
     }
 
     /// Creates this process's member of a stream's relay group. It connects on first use.

@@ -7,7 +7,7 @@
 //!
 //! Create the tables with `postbox migrate` and enable the Cargo feature of your driver (see [`Transaction`]). The
 //! types above work on PostgreSQL. For SQLite, use the `rusqlite` feature and module. For MySQL and MariaDB, use
-//! the `sqlx-mysql` feature and the `mysql` module.
+//! the `sqlx-mysql` feature and the `mysql` module. For DynamoDB, use the `dynamodb` feature and module.
 
 // Without a PostgreSQL driver, the helpers that those drivers share are unused.
 #![cfg_attr(
@@ -25,6 +25,8 @@
 pub mod axum;
 #[cfg(feature = "diesel")]
 pub mod diesel;
+#[cfg(feature = "dynamodb")]
+pub mod dynamodb;
 mod event;
 mod inbox;
 // The relay uses this module with its own driver, so it is compiled without the feature too.

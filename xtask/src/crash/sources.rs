@@ -1,12 +1,13 @@
 //! `cargo x crash --source NAME`: repeatedly kills one of two relays while an application writes to its own table, then
 //! compares the events in Kafka with the committed events.
 
+mod dynamodb;
 mod writers;
 
 use crate::Reported;
 use crate::audit::{Audit, Listener};
 use crate::relay::Relay;
-use crate::source_world::{Deployment, SOURCES, Source, SourceWorld, debug_relay};
+use crate::source_world::{SOURCES, Source, SourceWorld, debug_relay};
 use crate::world::Setup;
 use anyhow::{Result, ensure};
 use postbox_engine::{Rng, repeated_max};
@@ -29,22 +30,30 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The values of `--source`.
 pub(super) fn names() -> Vec<&'static str> {
-    SOURCES.iter().map(|source| source.name).chain(["all"]).collect()
+    SOURCES.iter().map(|source| source.name).chain([dynamodb::NAME, "all"]).collect()
 }
 
 /// Prints one line of JSON per source. A failure does not stop later sources.
 pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
     let relay = format!("lease = \"1s\"\nevents_max = {EVENTS_MAX}").leak();
-    let mut world = SourceWorld::start(&debug_relay()?, Setup { relay, ..Setup::default() })?;
+    let binary = debug_relay()?;
+    let mut world = SourceWorld::start(&binary, Setup { relay, ..Setup::default() })?;
     let mut failed = Vec::new();
-    for source in SOURCES.into_iter().filter(|source| names.iter().any(|name| name == source.name || name == "all")) {
-        if let Err(error) = run_one(&mut world, source, kills, seed).await {
+    let mut report = |source: &'static str, result: Result<()>| {
+        if let Err(error) = result {
             if !error.is::<Reported>() {
-                println!("{}", json!({ "source": source.name, "error": format!("{error:#}") }));
+                println!("{}", json!({ "source": source, "error": format!("{error:#}") }));
             }
-            eprintln!("{}: {error:#}", source.name);
-            failed.push(source.name);
+            eprintln!("{source}: {error:#}");
+            failed.push(source);
         }
+    };
+    let is_selected = |source: &str| names.iter().any(|name| name == source || name == "all");
+    for source in SOURCES.into_iter().filter(|source| is_selected(source.name)) {
+        report(source.name, run_one(&mut world, source, kills, seed).await);
+    }
+    if is_selected(dynamodb::NAME) {
+        report(dynamodb::NAME, dynamodb::run(&world.kafka, &binary, relay, kills, seed).await);
     }
     ensure!(failed.is_empty(), Reported(format!("failed: {}; seed {seed}", failed.join(", "))));
     Ok(())
@@ -56,7 +65,7 @@ async fn run_one(world: &mut SourceWorld, source: Source, kills: u64, seed: u64)
     let listener = Listener::start_on(&deployment.bootstrap, &deployment.topic, |_| {})?;
     let writers = Writers::start(&mut deployment, seed).await?;
     let mut relays = [deployment.relay("first")?, deployment.relay("second")?];
-    let killed = kill_often(&deployment, &mut relays, &listener, kills, seed);
+    let killed = kill_often((source.name, &|log| deployment.relay(log)), &mut relays, &listener, kills, seed);
     let written = writers.stop(&mut deployment).await?;
     let kills_of_owner = killed?;
 
@@ -83,9 +92,12 @@ async fn run_one(world: &mut SourceWorld, source: Source, kills: u64, seed: u64)
     Ok(())
 }
 
+/// Starts a relay that logs to the named file.
+type StartRelay<'a> = &'a dyn Fn(&str) -> Result<Relay>;
+
 /// Kills a relay and starts its replacement, `kills` times. Returns how many kills hit the lease owner.
 fn kill_often(
-    deployment: &Deployment,
+    (name, start): (&str, StartRelay<'_>),
     relays: &mut [Relay; 2],
     listener: &Listener,
     kills: u64,
@@ -109,8 +121,8 @@ fn kill_often(
         relays[victim].kill()?;
         let owner = owns_lease(&relays[victim]);
         of_owner += u64::from(owner);
-        relays[victim] = deployment.relay(&format!("after-kill-{kill}"))?;
-        let (name, role) = (deployment.source.name, if owner { "lease owner" } else { "standby" });
+        relays[victim] = start(&format!("after-kill-{kill}"))?;
+        let role = if owner { "lease owner" } else { "standby" };
         eprintln!("{name}: kill {kill}/{kills} hit the {role}; {} delivered", listener.delivered());
     }
     // The last takeover must also happen under load.

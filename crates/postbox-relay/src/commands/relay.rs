@@ -63,7 +63,8 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         .remedy("run it in an empty folder, or omit --demo"));
     }
     let listener = http::bind(settings.http.listen).await?;
-    if let Some(database) = unnamed.filter(|database| database.section.url.is_none() || args.demo) {
+    let is_default = |database: &Database<'_>| database.section.url.is_none() && database.section.dynamodb.is_none();
+    if let Some(database) = unnamed.filter(|database| is_default(database) || args.demo) {
         tokio::select! {
             biased; // a stop signal interrupts the wait for a lock
             () = &mut stop => {

@@ -1,39 +1,124 @@
-//! `[source.dynamodb]`.
+//! `[source.dynamodb]`. Every build parses the table, and one without the feature `dynamodb` then refuses it.
 
 use super::error::{ConfigError, invalid};
-use postbox_engine::{SourceError, SourceErrorKind};
+use super::settings::SourceSettings;
+use super::units::{self, show_duration};
+use postbox_engine::SourceError;
+use postbox_sinks::connector::check_range;
 use postbox_sources::admin::Admin;
 use postbox_sources::{BoxGroup, Databases, SourceConfig};
 use serde::Deserialize;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// `dynamodb.toml` describes the keys.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct DynamodbSection {
-    pub(crate) table: String,
+    table: String,
+    state_table: Option<String>,
+    region: Option<String>,
+    profile: Option<String>,
+    endpoint: Option<String>,
+    streams_endpoint: Option<String>,
+    #[serde(deserialize_with = "units::some_duration")]
+    poll_interval: Option<Duration>,
 }
 
+const NOT_BUILT: &str = "this build lacks DynamoDB support";
+
 impl DynamodbSection {
-    /// `key` is the name of the source's table in the configuration.
-    pub(super) fn validate(&self, key: &str) -> Result<(), ConfigError> {
-        Err(invalid(format!("{key}.type: this build lacks DynamoDB support"), "rebuild with `--features dynamodb`"))
+    /// `key` is the name of `source` in the configuration.
+    pub(super) fn validate(&self, key: &str, source: &SourceSettings) -> Result<(), ConfigError> {
+        if !cfg!(feature = "dynamodb") {
+            return Err(invalid(format!("{key}.type: {NOT_BUILT}"), "rebuild with `--features dynamodb`"));
+        }
+        let unused = [
+            ("url", source.url.is_some() || source.url_file.is_some()),
+            ("listen_url", source.listen_url.is_some()),
+            ("password", source.password.is_some() || source.password_file.is_some()),
+            ("archive", source.archive.is_some()),
+        ];
+        if let Some((name, _)) = unused.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(invalid(format!("{key}.{name} does not apply to a DynamoDB source"), "remove the key"));
+        }
+        let state_table = self.state_table.as_deref().unwrap_or("postbox_state");
+        for (name, table) in [("table", &*self.table), ("state_table", state_table)] {
+            if !(3..=255).contains(&table.len()) || !is_name(table, "_-.") {
+                let hint = "use a table name of 3 to 255 letters, digits, `_`, `-` and `.`";
+                return Err(invalid(format!("{key}.dynamodb.{name} is {table:?}"), hint));
+            }
+        }
+        if state_table == self.table {
+            let problem = format!("{key}.dynamodb.state_table is the outbox table {state_table}");
+            return Err(invalid(problem, "give the relay's state a table of its own"));
+        }
+        if let Some(region) = self.region.as_deref().filter(|region| region.is_empty() || !is_name(region, "-")) {
+            return Err(invalid(format!("{key}.dynamodb.region is {region:?}"), "write it like \"eu-central-1\""));
+        }
+        for (name, url) in [("endpoint", &self.endpoint), ("streams_endpoint", &self.streams_endpoint)] {
+            if url.as_deref().is_some_and(|url| !is_http_url(url)) {
+                let hint = "write it like \"http://localhost:8000\", or remove the key to use AWS";
+                return Err(invalid(format!("{key}.dynamodb.{name} is not an HTTP URL without credentials"), hint));
+            }
+        }
+        let (shortest, longest) = (Duration::from_millis(10), Duration::from_secs(60));
+        let interval = self.poll_interval.unwrap_or(shortest);
+        Ok(check_range(&format!("{key}.dynamodb.poll_interval"), interval, shortest..=longest, show_duration)?)
     }
 
     /// Equal for two sections that name the same outbox.
-    pub(super) fn identity(&self) -> String {
-        self.table.clone()
+    pub(super) fn identity(&self) -> impl PartialEq {
+        (&self.table, &self.region, &self.profile, &self.endpoint)
     }
 
-    pub(super) fn open_admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
-        Err(not_built())
-    }
-
-    pub(super) fn open(&self, _: &mut Databases, _: &SourceConfig, _: usize) -> Result<BoxGroup, SourceError> {
-        Err(not_built())
+    /// Stands in for the database's URL, in messages.
+    pub(super) fn label(&self) -> String {
+        format!("dynamodb:{}", self.table)
     }
 }
 
-fn not_built() -> SourceError {
-    SourceError::new(SourceErrorKind::Refused, "this build lacks DynamoDB support")
+#[cfg(feature = "dynamodb")]
+impl DynamodbSection {
+    fn options(&self) -> postbox_sources::dynamodb::DynamodbOptions {
+        let mut options = postbox_sources::dynamodb::DynamodbOptions::new(&self.table);
+        options.state_table = self.state_table.clone().unwrap_or(options.state_table);
+        options.poll_interval = self.poll_interval.unwrap_or(options.poll_interval);
+        (options.region, options.profile) = (self.region.clone(), self.profile.clone());
+        (options.endpoint, options.streams_endpoint) = (self.endpoint.clone(), self.streams_endpoint.clone());
+        options
+    }
+
+    pub(super) fn open_admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        Ok(postbox_sources::open_dynamodb_admin(&self.options()))
+    }
+
+    pub(super) fn open(
+        &self,
+        databases: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        databases.open_dynamodb(&self.options(), config, event_bytes_max)
+    }
+}
+
+#[cfg(not(feature = "dynamodb"))]
+impl DynamodbSection {
+    pub(super) fn open_admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        Err(SourceError::new(postbox_engine::SourceErrorKind::Refused, NOT_BUILT))
+    }
+
+    pub(super) fn open(&self, _: &mut Databases, _: &SourceConfig, _: usize) -> Result<BoxGroup, SourceError> {
+        Err(SourceError::new(postbox_engine::SourceErrorKind::Refused, NOT_BUILT))
+    }
+}
+
+fn is_name(text: &str, others: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+}
+
+fn is_http_url(url: &str) -> bool {
+    let rest = url.strip_prefix("http://").or(url.strip_prefix("https://"));
+    rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', ' ']))
 }

@@ -32,7 +32,8 @@ impl Settings {
         if let Some(main) = settings.stream.get_mut("main") {
             main.sink_is_implicit = sink.is_none();
         }
-        if settings.source.url.is_none() && settings.source.url_file.is_none() && settings.is_read(None) {
+        let needs_url = settings.is_read(None) && settings.source.dynamodb.is_none();
+        if settings.source.url.is_none() && settings.source.url_file.is_none() && needs_url {
             settings.source.url = environment.get("DATABASE_URL").map(|url| DatabaseUrl::from(url.as_str()));
         }
         read_secrets(&mut settings)?;

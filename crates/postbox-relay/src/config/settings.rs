@@ -97,6 +97,9 @@ impl Default for SourceSettings {
 
 impl SourceSettings {
     pub(crate) fn url(&self) -> DatabaseUrl {
-        self.url.clone().unwrap_or_else(|| DEFAULT_URL.into())
+        match &self.dynamodb {
+            Some(dynamodb) => dynamodb.label().as_str().into(),
+            None => self.url.clone().unwrap_or_else(|| DEFAULT_URL.into()),
+        }
     }
 }

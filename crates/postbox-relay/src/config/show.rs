@@ -43,6 +43,7 @@ pub(crate) fn effective_toml(
     }
     if let Some(Value::Table(source)) = config.get_mut("source")
         && !source.contains_key("url_file")
+        && !source.contains_key("dynamodb")
     {
         let url = environment.get("DATABASE_URL").map_or(DEFAULT_URL, String::as_str);
         source.entry("url").or_insert_with(|| url.into());

@@ -126,7 +126,7 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
         return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
     }
     if let Some(dynamodb) = &section.dynamodb {
-        return dynamodb.validate(&key);
+        return dynamodb.validate(&key, section);
     }
     if let Some(options) = database.table_options() {
         if options.name.trim().is_empty() {

@@ -13,6 +13,8 @@ mod costs;
 #[cfg(feature = "kafka")]
 mod debezium;
 mod dropped;
+#[cfg(feature = "dynamodb")]
+mod dynamodb;
 mod embedded_default;
 mod events;
 #[cfg(all(feature = "kafka", feature = "webhook"))]

@@ -9,6 +9,8 @@ use std::io::{Read, Write};
 
 mod acts;
 mod crashes;
+#[cfg(feature = "dynamodb")]
+mod dynamodb;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "sqlite")]

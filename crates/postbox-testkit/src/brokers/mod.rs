@@ -1,6 +1,7 @@
 //! One module per broker: its test server, and a [`Target`] on it for end-to-end tests, crash runs and benchmarks.
 
 pub mod aws;
+pub mod dynamodb;
 pub mod emulators;
 pub mod nats;
 pub mod postgres;

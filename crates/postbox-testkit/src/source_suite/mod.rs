@@ -35,6 +35,8 @@ pub trait Harness: Sync {
 /// An outbox that a rule writes to as an application and reads through the source under test.
 pub trait Outbox: Sync {
     type Source: Source;
+    /// The largest payload that the rules write. Lower it only if the database cannot store that much.
+    const PAYLOAD_BYTES_MAX: usize = 1 << 20;
     /// Creates a source with its own connections, as a separate relay would. Dropping the source simulates a crash, so
     /// the drop must not release the lease.
     fn source(&self, setup: Setup) -> impl Future<Output = Self::Source> + Send;

@@ -8,7 +8,7 @@ use postbox_engine::{Claimed, Verdict};
 /// returned unchanged.
 pub async fn payload_bytes_in_are_bytes_out<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let payloads = payloads();
+    let payloads = payloads(H::Outbox::PAYLOAD_BYTES_MAX);
     for (i, payload) in payloads.iter().enumerate() {
         let draft = Draft { aggregate_id: i.to_string(), payload: payload.clone(), ..Draft::default() };
         outbox.write(&[draft], End::Commit).await;
@@ -34,7 +34,7 @@ fn of_aggregate<'a>(taken: &'a [Claimed], id: &str) -> &'a Claimed {
     taken.iter().find(|c| c.event.aggregate_id() == id).unwrap_or_else(|| panic!("no event for aggregate {id}"))
 }
 
-fn payloads() -> Vec<Payload> {
+fn payloads(bytes_max: usize) -> Vec<Payload> {
     let texts = [
         "9007199254740993",
         "1e400",
@@ -50,7 +50,7 @@ fn payloads() -> Vec<Payload> {
     ];
     let mut payloads: Vec<Payload> = texts.iter().map(|t| Payload::Json((*t).into())).collect();
     payloads.push(Payload::Json(format!("{}{}", "[".repeat(500), "]".repeat(500))));
-    payloads.push(Payload::Json(format!("\"{}\"", "x".repeat(1 << 20))));
+    payloads.push(Payload::Json(format!("\"{}\"", "x".repeat(bytes_max))));
     payloads.push(Payload::Null);
     payloads.push(Payload::Binary(Vec::new()));
     payloads.push(Payload::Binary((0..=255).collect()));

@@ -1,0 +1,193 @@
+//! Lists, shows, traces, retries and discards held events. Nothing records that an event was published, so an event that
+//! is not held is reported as unknown.
+
+use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, Verb, select_streams};
+use crate::admin::{Progress, Trace};
+use crate::dynamodb::client::Aws;
+use crate::dynamodb::now;
+use crate::dynamodb::state::lease::{self, Stored};
+use crate::dynamodb::state::operation::state_name;
+use crate::dynamodb::state::row::Described;
+use crate::dynamodb::state::store::Store;
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+
+const HELD_STATES: [&str; 6] = ["retry", "waiting", "delayed", "dead", "replay", "discarded"];
+const ONLY_HELD: &str = "a DynamoDB source knows only held events, and not which others are pending or published";
+
+fn rfc3339(micros: i64) -> String {
+    jiff::Timestamp::from_microsecond(micros).map_or_else(|_| String::new(), |time| format!("{time:.6}"))
+}
+
+/// The named stream, or else all streams.
+async fn streams(aws: &Aws, name: Option<&str>) -> Result<Vec<(Store, Stored)>, SourceError> {
+    let all = lease::all(aws).await?;
+    let names = select_streams(all.iter().map(|stored| stored.stream.clone()).collect(), name).map_err(refused)?;
+    let selected = all.into_iter().filter(|stored| names.contains(&stored.stream));
+    Ok(selected.map(|stored| (Store::new(aws, &stored.stream), stored)).collect())
+}
+
+/// For each selected stream, its newest `limit` matching events, without dead letters.
+async fn find(aws: &Aws, selection: &Selection, limit: usize) -> Result<Vec<(Store, Vec<Described>)>, SourceError> {
+    let (mut all, now) = (Vec::new(), now());
+    for (store, stored) in streams(aws, selection.stream.as_deref()).await? {
+        let mut found = std::collections::VecDeque::new();
+        let keep = |held: Described| {
+            let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
+            if held.row.id.0 <= stored.last_id && held.row.id.1 == 0 && has_state && held.matches(selection, now) {
+                found.push_front(held);
+                found.truncate(limit);
+            }
+        };
+        store.each_row(keep).await?;
+        all.push((store, found.into()));
+    }
+    Ok(all)
+}
+
+/// The event's row in each stream. Fails if no stream holds the event.
+async fn find_one(aws: &Aws, event_id: &str) -> Result<Vec<(Store, Option<Described>)>, SourceError> {
+    let id = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
+    let found = find(aws, &Selection { events: vec![id], ..Selection::default() }, 1).await?;
+    if found.iter().all(|(_, rows)| rows.is_empty()) {
+        return Err(not_held(event_id));
+    }
+    Ok(found.into_iter().map(|(store, mut rows)| (store, rows.pop())).collect())
+}
+
+fn not_held(event_id: &str) -> SourceError {
+    refused(format!("the state of event {event_id} is unknown: {ONLY_HELD}; hint: look for it at the destination"))
+}
+
+pub(super) async fn list(aws: &Aws, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+    if let Some(state) = selection.states.iter().find(|state| !HELD_STATES.contains(&state.as_str())) {
+        let states = HELD_STATES.join(", ");
+        return Err(refused(format!("cannot list {state} events: {ONLY_HELD}; hint: set --state to one of: {states}")));
+    }
+    let mut all = Vec::new();
+    for (store, rows) in find(aws, selection, limit).await? {
+        all.extend(rows.into_iter().map(|held| Listed {
+            stream: store.stream.clone(),
+            event_id: held.event_id.to_string(),
+            event_type: held.event_type,
+            aggregate_type: held.aggregate_type,
+            aggregate_id: held.aggregate_id,
+            state: held.row.state.name().into(),
+            attempts: held.row.attempts,
+            written_at: rfc3339(held.created_at),
+            error: held.error,
+        }));
+    }
+    all.sort_by(|a, b| b.written_at.cmp(&a.written_at));
+    all.truncate(limit);
+    Ok(all)
+}
+
+pub(super) async fn trace(aws: &Aws, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+    let (found, mut traces) = (find_one(aws, event_id).await?, Vec::new());
+    let created_at = found.iter().find_map(|(_, held)| Some(held.as_ref()?.created_at)).unwrap_or_default();
+    for (store, held) in found {
+        let mut trace = Trace {
+            stream: store.stream.clone(),
+            state: "unknown".into(),
+            written_at: rfc3339(created_at),
+            sent_at: None,
+            published_at: None,
+            relay: None,
+            attempts: 0,
+            error: None,
+            operator: None,
+        };
+        if let Some(Described { row, error, relay, .. }) = held {
+            let batches = if row.operation > 0 { store.batches_after(row.operation - 1).await? } else { Vec::new() };
+            let operator = batches.first().map(|batch| {
+                let why = batch.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+                format!("{} by {}{why}", batch.verb.name(), batch.who)
+            });
+            trace = Trace { state: row.state.name().into(), relay, attempts: row.attempts, error, operator, ..trace };
+        }
+        traces.push(trace);
+    }
+    Ok(traces)
+}
+
+pub(super) async fn show(aws: &Aws, event_id: &str) -> Result<Shown, SourceError> {
+    let held = find_one(aws, event_id).await?.into_iter().find_map(|(store, held)| Some((store, held?.row)));
+    let (store, row) = held.ok_or_else(|| not_held(event_id))?;
+    let (event, _) = store.events(&[row]).await?.pop().ok_or_else(|| not_held(event_id))?;
+    let payload = event.payload().map(|bytes| match str::from_utf8(bytes) {
+        Ok(text) if event.content_type().contains("json") => Payload::Json(text.into()),
+        _ => Payload::Binary(bytes.into()),
+    });
+    Ok(Shown {
+        event_id: uuid::Uuid::from_bytes(event.event_id()).to_string(),
+        event_type: event.event_type().into(),
+        aggregate_type: event.aggregate_type().into(),
+        aggregate_id: event.aggregate_id().into(),
+        aggregate_seq: event.aggregate_seq(),
+        schema_version: event.schema_version(),
+        content_type: event.content_type().into(),
+        headers: event.headers().into(),
+        destination: event.destination().map(Into::into),
+        written_at: rfc3339(event.created_at()),
+        payload,
+    })
+}
+
+pub(super) async fn records(aws: &Aws, limit: usize) -> Result<Vec<Record>, SourceError> {
+    let mut all: Vec<Record> = Vec::new();
+    for (store, _) in streams(aws, None).await? {
+        let mut batches = store.batches_after(0).await?;
+        batches.sort_by_key(|batch| batch.request);
+        all.extend(batches.chunk_by(|a, b| a.request == b.request).map(|batches| {
+            let first = &batches[0];
+            Record {
+                id: first.request,
+                at: rfc3339(first.at),
+                verb: first.verb.name().into(),
+                stream: store.stream.clone(),
+                selection: first.selection.clone(),
+                events: batches.iter().map(|batch| batch.rows.len() as i64).sum(),
+                who: first.who.clone(),
+                why: first.why.clone(),
+            }
+        }));
+    }
+    all.sort_by_key(|record| Reverse(record.at.clone()));
+    all.truncate(limit);
+    Ok(all)
+}
+
+/// The streams that an operation applies to.
+async fn targets(aws: &Aws, act: &Act) -> Result<Vec<(Store, Stored)>, SourceError> {
+    if act.verb == Verb::Replay {
+        return Err(refused(format!(
+            "replay is not supported: {ONLY_HELD}; hint: write the events again, or add a stream, which starts with \
+             the last 24 hours"
+        )));
+    }
+    streams(aws, act.selection.stream.as_deref()).await
+}
+
+pub(super) async fn count(aws: &Aws, act: &Act) -> Result<Counts, SourceError> {
+    let mut counts = Counts::new();
+    for (store, stored) in targets(aws, act).await? {
+        let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
+        for row in selected.affected.iter().chain(&selected.unaffected) {
+            *counts.entry(state_name(row).into()).or_default() += 1;
+        }
+    }
+    Ok(counts)
+}
+
+pub(super) async fn apply(aws: &Aws, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+    let mut total = Done::default();
+    for (store, _) in targets(aws, act).await? {
+        let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
+        total.events += done.events;
+        total.record = if total.record == 0 { done.record } else { total.record };
+    }
+    Ok(total)
+}

@@ -1,0 +1,154 @@
+//! Retries and discards held rows, for an operator or for `dead_retention`.
+//!
+//! Each batch is one transaction that changes the rows, increments the lease's operation number and logs the batch.
+//! A relay's writes require the number that it knows, so it reads the new batches before it writes again.
+
+use super::row::{Described, Row};
+use super::store::{ITEMS_MAX, Store};
+use super::write::{Fields, Update, Write, damaged, number, short_text, text};
+use crate::acts::{Act, Done, Moment, Verb};
+use crate::dynamodb::item::Item;
+use crate::dynamodb::now;
+use postbox_engine::{HeldId, HeldState, SourceError};
+use std::collections::HashSet;
+
+/// The lease and the log record take two of a transaction's actions.
+const BATCH_ROWS: usize = ITEMS_MAX - 2;
+/// An operation gives up after this many consecutive batches whose rows a relay changed first.
+const CONFLICTS_MAX: u32 = 20;
+
+/// The log record of one batch.
+pub(in crate::dynamodb) struct Batch {
+    pub(in crate::dynamodb) number: i64,
+    /// The number of the operation's first batch.
+    pub(in crate::dynamodb) request: i64,
+    pub(in crate::dynamodb) verb: Verb,
+    pub(in crate::dynamodb) at: i64,
+    pub(in crate::dynamodb) rows: Vec<HeldId>,
+    pub(in crate::dynamodb) selection: String,
+    pub(in crate::dynamodb) who: String,
+    pub(in crate::dynamodb) why: Option<String>,
+}
+
+fn batch_key(number: i64) -> String {
+    format!("operation#{number:019}")
+}
+
+impl Batch {
+    fn parse(item: &Item) -> Result<Batch, SourceError> {
+        let name: String = item.required("verb")?;
+        let verb = [Verb::Retry, Verb::Discard].into_iter().find(|verb| verb.name() == name);
+        Ok(Batch {
+            number: item.required("number")?,
+            request: item.required("request")?,
+            verb: verb.ok_or_else(|| damaged("verb"))?,
+            at: item.required("at")?,
+            rows: serde_json::from_str(&item.required::<String>("rows")?).map_err(|_| damaged("rows"))?,
+            selection: item.required("selection")?,
+            who: item.required("who")?,
+            why: item.optional("why"),
+        })
+    }
+}
+
+/// The rows that an operation concerns.
+#[derive(Default)]
+pub(in crate::dynamodb) struct Selected {
+    /// The rows that it changes, in the order of their ids.
+    pub(in crate::dynamodb) affected: Vec<Row>,
+    /// The selected rows in other states.
+    pub(in crate::dynamodb) unaffected: Vec<Row>,
+}
+
+/// The state under which an operation selects a row. Discarding `replay` never includes dead letters.
+pub(in crate::dynamodb) fn state_name(row: &Row) -> &'static str {
+    if row.state == HeldState::Replay { "letter" } else { row.state.name() }
+}
+
+impl Store {
+    /// The batches after the one with this number, oldest first.
+    pub(in crate::dynamodb) async fn batches_after(&self, number: i64) -> Result<Vec<Batch>, SourceError> {
+        let (range, mut batches) = ([batch_key(number + 1), batch_key(i64::MAX)], Vec::new());
+        self.query(range, |item| Batch::parse(&item).map(|batch| batches.push(batch))).await?;
+        Ok(batches)
+    }
+
+    /// Retrying a dead event retries all dead and failed events of its aggregate, which would otherwise block it.
+    /// `revived` collects the keys of those aggregates.
+    pub(in crate::dynamodb) async fn select(
+        &self,
+        act: &Act,
+        last_id: i64,
+        revived: &mut HashSet<u64>,
+    ) -> Result<Selected, SourceError> {
+        let (states, now, mut rows) = (act.states(), now(), Vec::new());
+        self.each_row(|described: Described| {
+            let row = described.row;
+            if row.id.0 <= last_id && (row.state != HeldState::Discarded || row.id.1 == 0) {
+                let matches = described.matches(&act.selection, now);
+                let is_old = act.unchanged.is_none_or(|age| row.changed_at <= Moment::Ago(age).micros(now));
+                rows.push((row, matches, matches && is_old && states.iter().any(|state| state == state_name(&row))));
+            }
+        })
+        .await?;
+        let dead = rows.iter().filter(|(row, _, is_selected)| *is_selected && row.state == HeldState::Dead);
+        revived.extend(dead.map(|(row, ..)| row.key).filter(|_| act.verb == Verb::Retry));
+        let mut selected = Selected::default();
+        for (row, matches, is_selected) in rows {
+            if is_selected || revived.contains(&row.key) && matches!(row.state, HeldState::Dead | HeldState::Retry) {
+                selected.affected.push(row);
+            } else if matches {
+                selected.unaffected.push(row);
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Calls `progress` with the number of events changed so far.
+    pub(in crate::dynamodb) async fn apply(
+        &self,
+        act: &Act,
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<Done, SourceError> {
+        let (mut done, mut conflicts) = (Done::default(), 0);
+        let (mut revived, mut changed) = (HashSet::new(), HashSet::new());
+        'select: while conflicts < CONFLICTS_MAX {
+            let lease = self.existing_lease().await?;
+            let mut rows = self.select(act, lease.last_id, &mut revived).await?.affected;
+            rows.retain(|row| !changed.contains(&row.id)); // a retried event may have failed again already
+            for (number, rows) in (lease.operation + 1..).zip(rows.chunks(BATCH_ROWS)) {
+                let request = if done.record == 0 { number } else { done.record };
+                if !self.transact(self.batch(act, (number, request), rows)).await? {
+                    conflicts += 1;
+                    continue 'select;
+                }
+                changed.extend(rows.iter().map(|row| row.id));
+                (done, conflicts) = (Done { record: request, events: done.events + rows.len() as u64 }, 0);
+                progress(done.events);
+            }
+            return Ok(done);
+        }
+        Err(self.contended(act.verb.name()))
+    }
+
+    fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
+        let (at, ids) = (now(), Vec::from_iter(rows.iter().map(|row| row.id)));
+        let lease = Update::new(self.lease_key())
+            .require("operation", number(operation - 1))
+            .set("operation", number(operation))
+            .add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
+        let record = Update::new(self.key(batch_key(operation)))
+            .set("number", number(operation))
+            .set("request", number(request))
+            .set("verb", text(act.verb.name()))
+            .set("at", number(at))
+            .set("rows", text(serde_json::to_string(&ids).expect("numbers are JSON")))
+            .set("selection", short_text(&act.words))
+            .set("who", short_text(&act.who))
+            .set("why", act.why.as_deref().map(short_text));
+        let change = |row: &Row| {
+            row.after_operation(act.verb, operation, at).update(self).require("state", text(row.state.name()))
+        };
+        [lease, record].into_iter().chain(rows.iter().map(change)).map(Write::from).collect()
+    }
+}

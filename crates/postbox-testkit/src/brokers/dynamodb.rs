@@ -1,0 +1,86 @@
+//! DynamoDB Local on loopback, in memory and without telemetry. Each of its streams has one shard.
+
+use super::aws::{REGION, credentials, environment};
+use crate::services::supervisor::Supervisor;
+use crate::services::{cache, free_port};
+use anyhow::{Result, anyhow};
+use aws_config::{BehaviorVersion, Region, SdkConfig};
+use aws_sdk_dynamodb::config::SharedCredentialsProvider;
+use aws_sdk_dynamodb::types::TransactWriteItem;
+use std::process::Command;
+use std::sync::LazyLock;
+
+pub use aws_sdk_dynamodb::Client;
+
+const POM: &str = include_str!("../../resources/dynamodb.pom.xml");
+const LAUNCHER: &str = include_str!("../../resources/DynamoDbLocal.java");
+
+/// A running server. Dropping it kills it.
+pub struct DynamoDbLocal {
+    _server: Supervisor,
+    pub port: u16,
+}
+
+impl DynamoDbLocal {
+    /// The server that the process shares.
+    pub fn shared() -> Result<&'static DynamoDbLocal> {
+        static SHARED: LazyLock<Result<DynamoDbLocal>> = LazyLock::new(DynamoDbLocal::start);
+        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    fn start() -> Result<DynamoDbLocal> {
+        let home = cache::once("dynamodb-local-2.6.1", |folder| {
+            cache::maven(POM, "copy-dependencies", folder)?;
+            std::fs::write(folder.join("DynamoDbLocal.java"), LAUNCHER)?;
+            let mut javac = Command::new("javac");
+            javac.args(["-proc:none", "-cp", "*", "DynamoDbLocal.java"]).current_dir(folder);
+            cache::run(&mut javac, "run `apt-get install default-jdk-headless`")
+        })?;
+        let (port, home) = (free_port()?, home.display());
+        let own = [format!("-Dsqlite4java.library.path={home}"), "-cp".into(), format!("{home}:{home}/*")];
+        let arguments = format!("DynamoDbLocal -inMemory -sharedDb -disableTelemetry -port {port}");
+        let java = "java -Xmx768m -XX:+UseSerialGC -XX:TieredStopAtLevel=1".split(' ');
+        let command = Vec::from_iter(java.chain(own.iter().map(String::as_str)).chain(arguments.split(' ')));
+        let variables = [environment(), vec![("DDB_LOCAL_TELEMETRY", "0".into())]].concat();
+        let mut server = Supervisor::in_folder("DynamoDB Local", &command, variables)?;
+        server.start_on(port)?;
+        Ok(DynamoDbLocal { _server: server, port })
+    }
+
+    pub fn endpoint(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// A configuration that reads nothing from the environment. Its connections belong to the runtime that uses them.
+    pub fn sdk_config(&self) -> SdkConfig {
+        SdkConfig::builder()
+            .behavior_version(BehaviorVersion::latest())
+            .region(Region::new(REGION))
+            .credentials_provider(SharedCredentialsProvider::new(credentials()))
+            .endpoint_url(self.endpoint())
+            .http_client(aws_smithy_http_client::Builder::new().build_http())
+            .build()
+    }
+
+    pub fn client(&self) -> Client {
+        Client::new(&self.sdk_config())
+    }
+
+    /// The `[source]` tables of a relay that reads this outbox table, with a state table of its own.
+    pub fn source_config(&self, table: &str) -> String {
+        format!(
+            "[source]\ntype = \"dynamodb\"\n[source.dynamodb]\ntable = \"{table}\"\nstate_table = \"{table}-state\"\n\
+             poll_interval = \"50ms\"\n{}",
+            super::aws::options(self.port)
+        )
+    }
+}
+
+/// Runs a transaction. Returns false if it was cancelled, for example by a failed condition.
+pub async fn transact(client: &Client, actions: Vec<TransactWriteItem>) -> Result<bool> {
+    match Box::pin(client.transact_write_items().set_transact_items(Some(actions)).send()).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.as_service_error().is_some_and(|e| e.is_transaction_canceled_exception()) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
