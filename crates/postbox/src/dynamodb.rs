@@ -3,18 +3,6 @@
 //!
 //! DynamoDB Streams orders only the writes to one item. The two constructors of [`Outbox`] are the two ways to deal with
 //! that.
-//!
-//! ```no_run
-//! use aws_sdk_dynamodb::types::TransactWriteItem;
-//! use postbox::Event;
-//! use postbox::dynamodb::Outbox;
-//!
-//! # async fn place(client: aws_sdk_dynamodb::Client, save_order: TransactWriteItem) -> Result<(), Box<dyn std::error::Error>> {
-//! let event = Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#);
-//! let publish = Outbox::item_per_aggregate("outbox").put(&event)?;
-//! client.transact_write_items().transact_items(save_order).transact_items(publish).send().await?;
-//! # Ok(()) }
-//! ```
 
 use crate::{Event, EventError};
 use aws_sdk_dynamodb::primitives::Blob;
@@ -28,6 +16,18 @@ const ITEM_BYTES_MAX: usize = 400 << 10;
 const KEY_BYTES_MAX: usize = 2_048;
 
 /// An outbox table whose only key is the string `pk`, as `postbox migrate` creates it.
+///
+/// ```no_run
+/// use aws_sdk_dynamodb::types::TransactWriteItem;
+/// use postbox::Event;
+/// use postbox::dynamodb::Outbox;
+///
+/// # async fn place(client: aws_sdk_dynamodb::Client, save_order: TransactWriteItem) -> Result<(), Box<dyn std::error::Error>> {
+/// let event = Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#);
+/// let publish = Outbox::item_per_aggregate("outbox").put(&event)?;
+/// client.transact_write_items().transact_items(save_order).transact_items(publish).send().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Outbox {
     table: String,

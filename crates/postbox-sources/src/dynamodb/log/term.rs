@@ -86,12 +86,12 @@ async fn expire(store: &Store, held: &Mutex<HeldRows>, config: &SourceConfig) ->
         let before = Moment::Ago(age).micros(now());
         move |row: &Row| row.state == state && row.changed_at <= before
     };
-    let mut held = held.lock().await;
-    held.delete(expired(HeldState::Discarded, config.retention)).await?;
-    let is_due = |age: &Duration| held.index.rows().any(expired(HeldState::Dead, *age));
+    let mut rows = held.lock().await;
+    rows.delete(expired(HeldState::Discarded, config.retention)).await?;
+    let is_due = |age: &Duration| rows.index.rows().any(expired(HeldState::Dead, *age));
     let Some(age) = config.dead_retention.filter(is_due) else { return Ok(()) };
-    drop(held);
+    drop(rows);
     let act = Act::discard_expired_dead(&config.stream, &config.relay, age);
     act.log_discarded(store.apply(&act, &mut |_| {}).await?);
-    Ok(())
+    held.lock().await.refresh().await
 }

@@ -17,6 +17,9 @@ pub(in crate::dynamodb) const RECORDS_MAX: i32 = 1_000;
 /// Shards that are read at the same time. Each response has up to 1 MB.
 pub(super) const CONCURRENT_SHARDS: usize = 8;
 
+/// Every idle shard costs this many more requests in each status query.
+const EMPTY_RESPONSES_MAX: u32 = 2;
+
 /// An advance of the checkpoint, and the event that it passes, if any.
 pub(super) struct Entry {
     pub(super) step: Step,
@@ -99,6 +102,17 @@ impl Shards<'_> {
         Ok(Records { entries, iterator })
     }
 
+    /// Reads past a few empty responses, which can precede a shard's records.
+    async fn first_records(&self, shard: (&String, &Position), limit: i32) -> Result<Records, ReadError> {
+        let mut records = self.read(shard, None, limit).await?;
+        for _ in 0..EMPTY_RESPONSES_MAX {
+            if records.entries.is_empty() {
+                records = self.read(shard, records.iterator, limit).await?;
+            }
+        }
+        Ok(records)
+    }
+
     async fn open(&self, shard: &str, position: &Position) -> Result<Option<String>, ReadError> {
         if position.may_be_trimmed(now()) {
             return Err(ReadError::Lost(format!("shard {shard} may have had records that are over 24 hours old")));
@@ -145,7 +159,7 @@ fn classify(shard: &str, fault: Fault) -> ReadError {
     fault.into()
 }
 
-/// The events in the first response of each readable shard. More may follow, even after an empty response.
+/// The events in the first batch of records of each readable shard. More may follow, even if there is none.
 #[derive(Default)]
 pub(in crate::dynamodb) struct Unread {
     pub(in crate::dynamodb) events: u64,
@@ -162,7 +176,7 @@ pub(in crate::dynamodb) async fn peek(aws: &Aws, checkpoint: &Checkpoint, limit:
     let (shards, mut unread) = (Shards { aws, checkpoint: &checkpoint }, Unread::default());
     let readable = Vec::from_iter(checkpoint.readable());
     for group in readable.chunks(CONCURRENT_SHARDS) {
-        let reads = Vec::from_iter(group.iter().map(|shard| shards.read(*shard, None, limit)));
+        let reads = Vec::from_iter(group.iter().map(|shard| shards.first_records(*shard, limit)));
         for entry in try_join_all(reads).await?.into_iter().flat_map(|records| records.entries) {
             let Some(item) = &entry.item else { continue };
             let time = entry.time.max(item::created_at(item).unwrap_or(entry.time));

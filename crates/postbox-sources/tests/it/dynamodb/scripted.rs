@@ -22,6 +22,7 @@ pub(super) struct Script {
     pub(super) generation: u32,
     /// The number of `ExpiredIteratorException`s so far.
     pub(super) expired: u32,
+    pub(super) denies_reads: bool,
 }
 
 #[derive(Default)]
@@ -120,6 +121,7 @@ impl Script {
                 };
                 Ok(json!({ "ShardIterator": iterator(shard, index, true)? }))
             }
+            "GetRecords" if self.denies_reads => Err("AccessDeniedException"),
             "GetRecords" => {
                 let (id, index, generation, is_empty): (String, usize, u32, bool) =
                     serde_json::from_str(request["ShardIterator"].as_str().unwrap()).unwrap();

@@ -113,6 +113,24 @@ async fn a_vanished_shard_is_a_loss() {
     assert_eq!(publish(&server.tables.acquired(&config()).await, 1).await, ["a3"]);
 }
 
+#[tokio::test]
+async fn status_and_check_look_at_the_shards() {
+    let server = Scripted::start().await;
+    let admin = server.tables.admin();
+    server.script().add("left", None, "a1 -");
+    server.script().add("right", None, "b1 b2");
+    server.tables.acquired(&config()).await.release().await.unwrap();
+    let status = admin.status().await.unwrap().remove(0);
+    assert_eq!((status.pending, status.pending_is_estimate, status.oldest_pending.is_some()), (3, true, true));
+    assert_eq!(admin.blocking_problem().await, None);
+
+    server.script().denies_reads = true;
+    let problem = admin.blocking_problem().await.unwrap();
+    assert!(problem.what.contains("GetRecords") && problem.remedy.unwrap().contains("IAM policy"), "{}", problem.what);
+    assert!(admin.status().await.is_err(), "an unknown backlog is not an empty one");
+    assert_eq!(server.tables.source(&config()).acquire().await.unwrap_err().kind, SourceErrorKind::Refused);
+}
+
 async fn set_stream(tables: &Tables, view: Option<StreamViewType>) {
     let stream = StreamSpecification::builder().stream_enabled(view.is_some()).set_stream_view_type(view);
     let request = tables.client.update_table().table_name(&tables.options.table);
@@ -121,7 +139,7 @@ async fn set_stream(tables: &Tables, view: Option<StreamViewType>) {
 
 /// Returns a time after every earlier write and before every later one, in microseconds.
 async fn between_writes() -> i64 {
-    tokio::time::sleep(Duration::from_millis(2)).await; // items have their time in milliseconds
+    tokio::time::sleep(Duration::from_millis(2)).await; // the schedule: items have their time in milliseconds
     UNIX_EPOCH.elapsed().unwrap().as_millis() as i64 * 1_000
 }
 
