@@ -48,6 +48,11 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
                 feature: "--features mysql",
             },
             Unsupported {
+                config: "[source]\ntype = \"dynamodb\"\ndynamodb.table = \"outbox\"\n",
+                lacks: "this build lacks DynamoDB support",
+                feature: "--features dynamodb",
+            },
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9093\"\nsecurity = \"ssl\"\n",
                 lacks: "this build has no TLS/SASL",
                 feature: "--features kafka-tls",

@@ -53,7 +53,7 @@ pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
         report(source.name, run_one(&mut world, source, kills, seed).await);
     }
     if is_selected(dynamodb::NAME) {
-        report(dynamodb::NAME, dynamodb::run(&world.kafka, &binary, relay, kills, seed).await);
+        report(dynamodb::NAME, dynamodb::run(&world.kafka, &binary, kills, seed).await);
     }
     ensure!(failed.is_empty(), Reported(format!("failed: {}; seed {seed}", failed.join(", "))));
     Ok(())

@@ -4,7 +4,7 @@
 //! delayed event, so that kills also hit the writes of held rows.
 
 use super::writers::Written;
-use super::{Outcome, STALL_TIMEOUT, kill_often, log_tails};
+use super::{EVENTS_MAX, Outcome, STALL_TIMEOUT, kill_often, log_tails};
 use crate::audit::{Listener, Seen};
 use crate::relay::Relay;
 use crate::world::{PARTITIONS, postbox};
@@ -24,6 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 pub(super) const NAME: &str = "dynamodb";
+/// On a busy machine, DynamoDB Local can take most of a second to answer a renewal.
+const LEASE: &str = "3s";
 const TABLE: &str = "outbox";
 /// Higher aggregate ids are used once, for a delayed event, which later events would overtake.
 const AGGREGATES: u64 = 40;
@@ -31,12 +33,12 @@ const EVENTS_PER_TRANSACTION_MAX: u64 = 30;
 /// The pause between transactions. DynamoDB Local writes fewer than a thousand items per second, for the relays too.
 const PACE: Duration = Duration::from_millis(25);
 
-/// `relay` holds the lines for `[relay]`.
-pub(super) async fn run(kafka: &Kafka, binary: &Path, relay: &str, kills: u64, seed: u64) -> Result<()> {
+pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> Result<()> {
     let (begun, server, folder) = (Instant::now(), DynamoDbLocal::shared()?, tempfile::tempdir()?);
     kafka.create_topic(NAME, PARTITIONS as u32, &[])?;
     let config = format!(
-        "{}[relay]\n{relay}\n[stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{NAME}\" }}]\n\
+        "{}[relay]\nlease = \"{LEASE}\"\nevents_max = {EVENTS_MAX}\n\
+         [stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{NAME}\" }}]\n\
          kafka.brokers = \"{}\"\n",
         server.source_config(TABLE),
         kafka.bootstrap()
