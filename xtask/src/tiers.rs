@@ -27,6 +27,9 @@ const FULL_ONLY: &[&str] = &[
     "case_l5_a_server_that_takes_no_writes",
     "case_l5_a_server_whose_disk_is_full",
     "a_relay_with_a_slow_destination",
+    // Thousands of writes each, which DynamoDB Local needs most of a minute for.
+    "dynamodb::suite::a_blocked_key",
+    "dynamodb::suite::any_history",
     // The larger models; the fast tier explores the one with a single key.
     "two_relays_with_events_of_two_keys",
     "two_relays_with_a_delayed_event",

@@ -5,7 +5,7 @@ use crate::services::supervisor::Supervisor;
 use crate::services::{cache, free_port};
 use anyhow::{Result, anyhow};
 use aws_config::{BehaviorVersion, Region, SdkConfig};
-use aws_sdk_dynamodb::config::SharedCredentialsProvider;
+use aws_sdk_dynamodb::config::{Credentials, SharedCredentialsProvider};
 use aws_sdk_dynamodb::types::TransactWriteItem;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -38,7 +38,7 @@ impl DynamoDbLocal {
         })?;
         let (port, home) = (free_port()?, home.display());
         let own = [format!("-Dsqlite4java.library.path={home}"), "-cp".into(), format!("{home}:{home}/*")];
-        let arguments = format!("DynamoDbLocal -inMemory -sharedDb -disableTelemetry -port {port}");
+        let arguments = format!("DynamoDbLocal -inMemory -disableTelemetry -port {port}");
         let java = "java -Xmx768m -XX:+UseSerialGC -XX:TieredStopAtLevel=1".split(' ');
         let command = Vec::from_iter(java.chain(own.iter().map(String::as_str)).chain(arguments.split(' ')));
         let variables = [environment(), vec![("DDB_LOCAL_TELEMETRY", "0".into())]].concat();
@@ -51,19 +51,26 @@ impl DynamoDbLocal {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// A configuration that reads nothing from the environment. Its connections belong to the runtime that uses them.
-    pub fn sdk_config(&self) -> SdkConfig {
+    /// A configuration for a new, empty database. The server keeps one database per access key, and runs the requests
+    /// of each in turn, so a busy test would delay the others in its database.
+    pub fn create_database(&self) -> SdkConfig {
+        self.sdk_config(Credentials::new(uuid::Uuid::now_v7().simple().to_string(), "dummy", None, None, "test"))
+    }
+
+    /// Reads nothing from the environment. The connections belong to the runtime that uses them.
+    fn sdk_config(&self, credentials: Credentials) -> SdkConfig {
         SdkConfig::builder()
             .behavior_version(BehaviorVersion::latest())
             .region(Region::new(REGION))
-            .credentials_provider(SharedCredentialsProvider::new(credentials()))
+            .credentials_provider(SharedCredentialsProvider::new(credentials))
             .endpoint_url(self.endpoint())
             .http_client(aws_smithy_http_client::Builder::new().build_http())
             .build()
     }
 
+    /// A client for the database that a process with [`environment`] sees.
     pub fn client(&self) -> Client {
-        Client::new(&self.sdk_config())
+        Client::new(&self.sdk_config(credentials()))
     }
 
     /// The `[source]` tables of a relay that reads this outbox table, with a state table of its own.

@@ -44,11 +44,10 @@ fn config() -> SourceConfig {
 
 impl Tables {
     async fn new() -> Tables {
-        let server = DynamoDbLocal::shared().unwrap();
-        let mut options = DynamodbOptions::new(format!("outbox-{}", uuid::Uuid::now_v7()));
-        options.state_table = format!("{}-state", options.table);
-        (options.sdk_config, options.poll_interval) = (Some(server.sdk_config()), Duration::from_millis(50));
-        let tables = Tables { options, client: server.client() };
+        let (database, mut options) =
+            (DynamoDbLocal::shared().unwrap().create_database(), DynamodbOptions::new("outbox"));
+        (options.sdk_config, options.poll_interval) = (Some(database.clone()), Duration::from_millis(50));
+        let tables = Tables { options, client: Client::new(&database) };
         tables.admin().migrate("outbox").await.unwrap();
         tables
     }
