@@ -25,7 +25,10 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
         (name == table && choose(key, &description)).then(|| format!("{key} = {value}\n"))
     });
     let sink = sink_of(table).map(|sink| format!("[stream.main]\nsink = {:?}\n", sink.name()));
-    let kind = table.strip_prefix("source.").map(|kind| format!("[source]\ntype = {kind:?}\n"));
+    let kind = table
+        .strip_prefix("source.")
+        .and_then(|rest| rest.split('.').next())
+        .map(|kind| format!("[source]\ntype = {kind:?}\n"));
     format!("{}[{table}]\n{}", sink.or(kind).unwrap_or_default(), lines.collect::<String>())
 }
 
@@ -72,9 +75,10 @@ fn the_default_file_equals_the_codes_defaults() {
 
 #[test]
 fn the_default_file_names_every_key() {
-    // `[sources.billing]` refers to the keys of `[source]`, and `[source.event_store]` to those of `[source.table]`.
+    // `[sources.billing]` refers to the keys of `[source]`, and the other table sources to those of `[source.table]`.
     for table in tables().filter(|table| *table != "sources.billing") {
-        let shared = (table == "source.event_store").then(|| table_with("source.table", |_, _| true));
+        let shared =
+            ["source.event_store", "source.wal"].contains(&table).then(|| table_with("source.table", |_, _| true));
         let text = table_with(table, |_, _| true) + &shared.unwrap_or_default();
         for key in known_keys(table) {
             let is_table = key == "stdout" || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));

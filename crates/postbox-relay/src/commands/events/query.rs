@@ -44,9 +44,6 @@ pub(crate) struct LogArgs {
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
     let selection = args.selection.selection(service).await?;
     let Partial { value: events, errors } = service.list(&selection, args.limit).await?;
-    if selection.states.is_empty() && service.settings.databases().iter().any(|db| db.section.dynamodb.is_some()) {
-        console::notice("a DynamoDB source lists only held events, and not pending or published ones");
-    }
     let failed = report_errors(errors);
     for database in service.settings.databases().into_iter().filter(|database| database.is_change_log()) {
         console::notice(
