@@ -124,7 +124,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
         metrics(&address(&relay)).iter().any(|(name, value)| name.starts_with("postbox_dead_events") && *value == 2.0)
     });
     assert_eq!(folder.json(&["events", "list", "--state", "dead", "--type", "*.sent", "--json"])[0]["event_id"], dead);
-    assert!(folder.ok(&["events", "list"]).stderr.contains("only held events"));
+    assert!(folder.ok(&["events", "list"]).stderr.contains("only events that it has stored"));
     assert_eq!(folder.json(&["events", "show", &dead, "--json"])["payload"], "[7]");
     assert_eq!(folder.json(&["trace", &behind, "--json"])[0]["state"], "waiting");
 
