@@ -75,7 +75,7 @@ fn remarks(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Vec<Stri
             limit.unwrap_or_default()
         )
     });
-    let slot = slot.as_ref().filter(|slot| !slot.lost).map(|slot| {
+    let slot = slot.as_ref().filter(|slot| !slot.lost && slot.retained_bytes > 0).map(|slot| {
         let unknown =
             if status.owner.is_none() { "; the events in it are not counted while no relay runs" } else { "" };
         format!("{name}: {}{unknown}\n", describe_slot(slot))

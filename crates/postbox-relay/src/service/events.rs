@@ -96,7 +96,9 @@ fn not_found(id: Uuid, mut errors: Vec<Error>) -> Error {
     errors.pop().unwrap_or_else(|| Error {
         kind: ErrorKind::EventNotFound,
         message: format!("no event {id} is in the outbox"),
-        hint: Some("it was never committed, or retention has deleted it".into()),
+        hint: Some(
+            "it was never committed, retention has deleted it, or its source stores only events that were held".into(),
+        ),
     })
 }
 

@@ -80,6 +80,30 @@ impl TableOptions {
         TableOptions { name: name.into(), ..TableOptions::default() }
     }
 
+    /// The event fields. The first three identify the event and its aggregate.
+    pub(super) fn event_fields(&mut self) -> [&mut Option<String>; 12] {
+        [
+            &mut self.event_id,
+            &mut self.aggregate_type,
+            &mut self.aggregate_id,
+            &mut self.aggregate_seq,
+            &mut self.event_type,
+            &mut self.schema_version,
+            &mut self.payload,
+            &mut self.content_type,
+            &mut self.headers,
+            &mut self.destination,
+            &mut self.created_at,
+            &mut self.available_at,
+        ]
+    }
+
+    /// Options that map nothing but the event's id and its aggregate.
+    pub(super) fn only_identity(mut self) -> TableOptions {
+        self.event_fields().into_iter().skip(3).for_each(|field| *field = Some(String::new()));
+        TableOptions { payload: Some("(NULL)".into()), order: None, ..self }
+    }
+
     /// Whether `done` is the keyword `delete` instead of a column.
     pub(super) fn deletes_when_done(&self) -> bool {
         self.done.as_ref().is_some_and(|done| done.trim().eq_ignore_ascii_case("delete"))

@@ -73,7 +73,7 @@ fn wal(import: &mut Import<'_>, decodes_messages: bool) -> Table {
     match import.take("table.include.list") {
         Some(pattern) => match literal(&pattern).filter(|name| name.split('.').count() == 2) {
             Some(name) => table.set("table", name),
-            None => import.refuse("table.include.list", &pattern, "name exactly one outbox table, as in public.outbox"),
+            None => import.refuse("table.include.list", &pattern, "name only the outbox, as in public.outbox, in a copy of the file; postbox needs no heartbeat or signal table"),
         },
         None if decodes_messages => {}
         None => import.problem("`table.include.list` is missing; hint: set it to the outbox table".into()),
@@ -110,9 +110,7 @@ fn stream(import: &mut Import<'_>) -> Table {
     table.comment(
         "Debezium stops at an event that it cannot send. postbox stores that event as dead. `block` holds back",
     );
-    table.comment(
-        "the later events of its key, which keeps Debezium's order. `skip` lets them pass, and `halt` stops all.",
-    );
+    table.comment("the later events of its key, which keeps Debezium's order. `skip` lets them pass.");
     let tolerance = import.take("errors.tolerance").unwrap_or_default();
     table.set("dead", if tolerance.eq_ignore_ascii_case("all") { "skip" } else { "block" });
     table

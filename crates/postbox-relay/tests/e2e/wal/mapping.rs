@@ -120,6 +120,27 @@ fn logical_messages_need_no_table() {
 }
 
 #[test]
+fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
+    let shop = Shop::new();
+    shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, owner text, doc jsonb)");
+    shop.configure("message_prefix = 'outbox'\naggregate_id = 'owner'\npayload = 'doc'", "dead = 'block'");
+    shop.folder.ok(&["migrate"]);
+    let relay = shop.folder.leading_relay();
+    for message in [
+        json!({ "aggregate_id": "a", "payload_binary": "\\x31" }),
+        json!({ "aggregate_id": "a", "payload": 2, "data": 2 }),
+        json!({ "aggregate_id": "a", "payload": 3 }),
+        json!({ "owner": "b", "doc": 1 }),
+    ] {
+        shop.sql(&format!("SELECT pg_logical_emit_message(true, 'outbox', '{message}')"));
+    }
+    shop.wait_for_status("waiting", 1);
+    assert_eq!(names(&relay, 2), "a1 b1");
+    let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
+    assert!(dead["aggregate_id"] == "a" && dead["error"].as_str().unwrap().contains("ambiguous"), "{dead}");
+}
+
+#[test]
 fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
     let shop = Shop::on(PgVersion::V15, "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
     shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, kind char(9), body jsonb, created timestamp)");
@@ -161,6 +182,7 @@ fn a_renamed_column_stops_the_stream_and_loses_nothing() {
         "ALTER TABLE outbox RENAME aggregateid TO owner; {}",
         insert("a2").replace("aggregateid", "owner")
     ));
+    shop.sql("ALTER TABLE outbox ADD tenant text");
     shop.refused(&["aggregate_id was dropped or renamed"]);
     shop.configure("aggregate_id = 'owner'", "");
     let relay = shop.folder.leading_relay();

@@ -246,7 +246,11 @@ impl Fields {
                 && names::normalize(&column.name) != "messageid"
                 || columns.description.unique_index(column).is_some()
         };
-        let payload = any("payload", &options.payload, names::PAYLOAD)?;
+        let mut payload_binary = match options.payload {
+            None => columns.find("payload", None, names::PAYLOAD_BINARY, |column| column.kind == ColumnKind::Binary)?,
+            Some(_) => None,
+        };
+        let payload = any("payload", &options.payload, names::PAYLOAD)?.or_else(|| payload_binary.take());
         match &payload {
             None => {
                 let problem = format!("no payload column was recognized among {}", columns.all());
@@ -275,12 +279,7 @@ impl Fields {
             event_type: any("event_type", &options.event_type, names::EVENT_TYPE)?,
             schema_version: number("schema_version", &options.schema_version, names::SCHEMA_VERSION)?,
             payload,
-            payload_binary: match options.payload {
-                None => {
-                    columns.find("payload", None, names::PAYLOAD_BINARY, |column| column.kind == ColumnKind::Binary)?
-                }
-                Some(_) => None,
-            },
+            payload_binary,
             content_type: any("content_type", &options.content_type, names::CONTENT_TYPE)?,
             headers: any("headers", &options.headers, names::HEADERS)?,
             destination: any("destination", &options.destination, names::DESTINATION)?,

@@ -63,6 +63,9 @@ impl Session {
             (_, Start::TakeOver) => passed(format!(
                 "slot {slot}: will be taken over at its confirmed position, with publication {publication}"
             )),
+            (_, Start::Create) if plan.decoder.outbox.is_none() => {
+                passed(format!("slot {slot}: the relay will create it"))
+            }
             (_, Start::Create) => passed(format!(
                 "slot {slot}: the relay will create it, with publication {publication}, and first send the existing rows \
                  that begin and pending select"
@@ -79,6 +82,11 @@ impl Session {
                 )),
             }));
         }
+        if plan.start == Start::Create && plan.slot.stored.is_none() && plan.decoder.wal.options.slot.is_some() {
+            let remedy = "to continue where another reader stopped, set slot to a name in pg_replication_slots".into();
+            findings
+                .push(warning(&format!("the configured slot {slot} does not exist, so nothing is taken over"), remedy));
+        }
         if plan.slot.server.keep_bytes.is_none() {
             let remedy = "set max_slot_wal_keep_size to what the disk can spare".into();
             findings.push(warning("a stopped relay's slot can fill the server's disk", remedy));
@@ -87,10 +95,10 @@ impl Session {
         Ok(findings)
     }
 
-    /// Only the primary's settings can be seen from here.
+    /// Only the primary's settings can be seen from here. Unlike a logical reader, a standby connects to no database.
     async fn check_failover(&self, plan: &Plan) -> Result<Option<Finding>, SourceError> {
         let sql = "SELECT (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') OR EXISTS (
-                     SELECT FROM pg_stat_replication WHERE pid NOT IN (SELECT coalesce(active_pid, 0) FROM pg_replication_slots)))::int,
+                     SELECT FROM pg_stat_activity WHERE datid IS NULL AND pid IN (SELECT pid FROM pg_stat_replication)))::int,
                    current_setting('synchronized_standby_slots', true)";
         let row = self.connection.query_one("find the standbys", sql.into()).await?;
         let hint = match &plan.slot.live {

@@ -84,7 +84,7 @@ impl Session {
         // A new epoch fences the relay that has the lease. The check comes after it, under the row's lock.
         let leases = self.mapping.table.side_table("lease");
         let fence = format!(
-            "BEGIN; UPDATE {leases} SET epoch = epoch + 1, owner = NULL, holder = NULL, expires_at = NULL WHERE {sql}"
+            "BEGIN; UPDATE {leases} SET epoch = epoch + 1, owner = NULL, holder = NULL, expires_at = NULL, error = NULL WHERE {sql}"
         );
         self.connection.query(ACTION, fence).await?;
         let Some(Recovery { plan, existing, fix, .. }) = self.recovery(stream, resend).await? else {

@@ -23,6 +23,8 @@ pub(super) struct Layout {
     computed: Vec<(usize, String)>,
     /// The columns that the SQL may refer to.
     inputs: Vec<usize>,
+    /// Why every row of this layout is unreadable.
+    problem: Option<String>,
 }
 
 impl Layout {
@@ -48,7 +50,11 @@ impl Layout {
         let sql = join(computed.iter().map(|(_, sql)| sql), " ").to_lowercase();
         let is_input = |n: &usize| sql.contains(&columns[*n].name.to_lowercase().replace('"', "\"\""));
         let inputs = (0..columns.len()).filter(is_input).collect();
-        Layout { mapping, router, copied, computed, inputs }
+        Layout { mapping, router, copied, computed, inputs, problem: None }
+    }
+
+    pub(super) fn failing(self, problem: String) -> Layout {
+        Layout { problem: Some(problem), ..self }
     }
 
     /// Fails if an expression does not fit the columns.
@@ -148,7 +154,7 @@ impl Layout {
         };
         let mut cells: Vec<_> = self.copied.iter().map(&mut copy).collect();
         cells.extend(self.computed.iter().map(|(cell, _)| *cell).zip(computed));
-        Fetched::from_cells(key, cells, failure)
+        Fetched::from_cells(key, cells, self.problem.clone().or(failure))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Treats the JSON object in a logical message as a row. Each member is a column, whose value is what `->>` would return.
 
 use crate::table::catalog::{Column, Description, Index};
+use crate::table::definition::Wal;
 use crate::table::mapping::{is_event_id, usual_kind};
 use crate::table::options::TableOptions;
 use crate::table::sql::ColumnKind;
@@ -63,6 +64,21 @@ fn type_name(name: &str, json: &str, options: &TableOptions) -> &'static str {
 /// Whether this is bytea's text form, as in `\x6869`.
 fn is_hex(text: &[u8]) -> bool {
     text.strip_prefix(b"\\x").is_some_and(|digits| digits.len() % 2 == 0 && digits.iter().all(u8::is_ascii_hexdigit))
+}
+
+/// The options for a message. If the source also has a table, the names of that table's columns apply only to a message
+/// that has such members.
+pub(super) fn options(wal: &Wal, message: &Description) -> TableOptions {
+    let mut options = wal.outbox.options.clone();
+    let is_name =
+        |text: &str| !text.is_empty() && text.trim_matches('"').chars().all(|c| c.is_alphanumeric() || c == '_');
+    let is_missing =
+        |text: &mut String| is_name(text) && text.parse::<i64>().is_err() && message.column(text).is_none();
+    for field in options.event_fields().into_iter().filter(|_| wal.has_table() && wal.options.debezium.is_none()) {
+        field.take_if(is_missing);
+    }
+    options.order = None;
+    options
 }
 
 /// Describes the members as a table that has the prefix for its name.

@@ -6,6 +6,7 @@ mod event;
 mod layout;
 mod message;
 mod outbox;
+mod renames;
 
 pub(in crate::table) use change::{Change, Content};
 pub(in crate::table) use event::{Decoded, Page};
@@ -14,7 +15,8 @@ pub(in crate::table) use outbox::Outbox;
 use super::pgoutput::{Attribute, Relation};
 use crate::debezium::Router;
 use crate::error::refused;
-use crate::table::definition::Wal;
+use crate::table::catalog::Description;
+use crate::table::definition::{Table, Wal};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
 use crate::table::sql::Connection;
@@ -167,13 +169,20 @@ impl Decoder {
         let Some(outbox) = &self.outbox else {
             return Ok(Err("the event is a row, but [source.wal] has no table; hint: set table".into()));
         };
-        let mut mapped =
-            problem_of(connection, Box::pin(self.row_layout(connection, outbox, &relation.columns)).await)?;
-        // If the types are still the same, columns were only renamed, and the configuration has their new names.
-        let types = |relation: &Relation| Vec::from_iter(relation.columns.iter().map(|column| column.type_id));
-        if mapped.is_err() && types(relation) == types(&outbox.relation) {
-            mapped = self.row_layouts[0].1.clone();
+        let mut layout = Box::pin(self.row_layout(connection, outbox, &relation.columns)).await;
+        // The configuration has today's names, which may not be those of the row.
+        let renamed = renames::current_names(&relation.columns, &outbox.history).filter(|_| layout.is_err());
+        let columns = renamed.as_ref().unwrap_or(&relation.columns);
+        if renamed.is_some() {
+            layout = Box::pin(self.row_layout(connection, outbox, columns)).await;
         }
+        let mapped = match layout {
+            Ok(layout) => Ok(Arc::new(layout)),
+            Err(error) => {
+                let (description, _) = outbox.describe(connection, columns).await?;
+                Box::pin(self.failing_layout(connection, &self.wal.outbox, description, error)).await?
+            }
+        };
         self.row_layouts.push((relation.clone(), mapped.clone()));
         Ok(mapped)
     }
@@ -203,16 +212,43 @@ impl Decoder {
             return Ok(mapped.clone());
         }
         let description = message::describe(self.wal.options.message_prefix.as_deref().unwrap_or_default(), &members);
-        let layout = match Mapping::new(&self.wal.outbox, description, &self.copies.namespace, None) {
-            Ok(mapping) => Box::pin(self.layout(connection, mapping, None)).await,
-            Err(error) => Err(error),
+        let table =
+            Arc::new(Table { options: message::options(&self.wal, &description), ..(*self.wal.outbox).clone() });
+        let mapped = match Box::pin(self.plain_layout(connection, &table, description.clone())).await {
+            Ok(layout) => Ok(Arc::new(layout)),
+            Err(error) => Box::pin(self.failing_layout(connection, &table, description, error)).await?,
         };
         if self.message_layouts.len() == LAYOUTS_MAX {
             self.message_layouts.clear();
         }
-        let mapped = problem_of(connection, layout)?;
         self.message_layouts.push((members, mapped.clone()));
         Ok(mapped)
+    }
+
+    /// A layout whose events are dead because of `error`. It maps only the id and the aggregate, so that an event can be
+    /// found, and blocks its aggregate if it should.
+    async fn failing_layout(
+        &self,
+        connection: &Connection,
+        table: &Table,
+        description: Description,
+        error: SourceError,
+    ) -> Result<Mapped, SourceError> {
+        let (problem, mut table) = (problem_of(connection, error)?, table.clone());
+        table.options = table.options.only_identity();
+        match self.plain_layout(connection, &Arc::new(table), description).await {
+            Ok(layout) => Ok(Ok(Arc::new(layout.failing(problem)))),
+            Err(error) => problem_of(connection, error).map(|_| Err(problem)),
+        }
+    }
+
+    async fn plain_layout(
+        &self,
+        connection: &Connection,
+        table: &Arc<Table>,
+        description: Description,
+    ) -> Result<Layout, SourceError> {
+        self.layout(connection, Mapping::new(table, description, &self.copies.namespace, None)?, None).await
     }
 
     async fn layout(
@@ -228,10 +264,12 @@ impl Decoder {
     }
 }
 
-/// Separates columns that cannot be mapped from a failure of the database.
-fn problem_of(connection: &Connection, layout: Result<Layout, SourceError>) -> Result<Mapped, SourceError> {
-    match layout {
-        Err(error) if error.kind == SourceErrorKind::Refused && !connection.is_closed() => Ok(Err(error.message)),
-        layout => Ok(Ok(Arc::new(layout?))),
+/// Why columns cannot be mapped. A failure of the database stays an error.
+fn problem_of(connection: &Connection, error: SourceError) -> Result<String, SourceError> {
+    if error.kind != SourceErrorKind::Refused || connection.is_closed() {
+        return Err(error);
     }
+    // The original hint is about the current table, and could break the mapping of all other events.
+    let problem = error.message.split("; hint: ").next().unwrap_or_default();
+    Ok(format!("{problem}; hint: correct the writer, or correct [source.wal] and run `postbox events retry`"))
 }

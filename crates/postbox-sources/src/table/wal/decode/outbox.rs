@@ -17,24 +17,30 @@ pub(in crate::table) struct Outbox {
     id: u32,
     /// The columns that the WAL carries, which excludes generated ones.
     pub(in crate::table::wal) relation: Arc<Relation>,
+    /// The same, with `None` in the place of each dropped column.
+    pub(super) history: Vec<Option<Attribute>>,
 }
 
 impl Outbox {
     pub(super) async fn load(connection: &Connection, wal: &Wal, namespace: &str) -> Result<Outbox, SourceError> {
         let mapping = Box::pin(Mapping::load(connection, &wal.outbox, namespace)).await?;
         let sql = format!(
-            "SELECT attname, atttypid, atttypmod, attrelid FROM pg_attribute
-             WHERE attrelid = {}::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
+            "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int FROM pg_attribute
+             WHERE attrelid = {}::regclass AND attnum > 0 AND attgenerated = '' ORDER BY attnum",
             SQL.literal(&mapping.name)
         );
         let rows = connection.query(ACTION, sql).await?;
         let attribute =
             |row: &Row| Attribute { name: row.text(0), type_id: row.int(1) as u32, type_modifier: row.int(2) as i32 };
+        let history = Vec::from_iter(rows.iter().map(|row| (!row.flag(4)).then(|| attribute(row))));
         let Description { schema, name, .. } = &mapping.description;
-        let relation =
-            Relation { schema: schema.clone(), name: name.clone(), columns: rows.iter().map(attribute).collect() };
+        let relation = Relation {
+            schema: schema.clone(),
+            name: name.clone(),
+            columns: history.iter().flatten().cloned().collect(),
+        };
         let id = rows.first().map_or(0, |row| row.int(3) as u32);
-        Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation) })
+        Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation), history })
     }
 
     /// Whether a relation of the WAL is this table, an earlier table of its name, or one of its partitions.
