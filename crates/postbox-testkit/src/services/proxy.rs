@@ -26,7 +26,8 @@ pub enum Mode {
     /// Delays each chunk (up to 64 KiB) by this duration, in both directions.
     Delay(Duration),
     /// Forwards `bytes` bytes from side `of`, closes the connection that reached the limit, and returns to `Pass`. With
-    /// zero bytes from the server, a request arrives but its response is lost.
+    /// zero bytes from the server, a request arrives but its response is lost. Counting starts with the next bytes from
+    /// a client, so that a server's keep-alive cannot use up the fault before the request is sent.
     CutAfter { bytes: usize, of: Side },
 }
 
@@ -59,6 +60,8 @@ struct State {
     open: Vec<(usize, TcpStream)>,
     /// Connections numbered up to this value forward nothing, regardless of the mode.
     hung: usize,
+    /// Whether a client has sent data since the mode was set.
+    requested: bool,
 }
 
 impl TcpProxy {
@@ -78,6 +81,7 @@ impl TcpProxy {
             asked: HashMap::new(),
             open: Vec::new(),
             hung: 0,
+            requested: false,
         };
         let shared = Arc::new(Shared { upstream, state: Mutex::new(state), changed: Condvar::new() });
         let theirs = shared.clone();
@@ -110,6 +114,7 @@ impl TcpProxy {
     pub fn set(&self, mode: Mode) {
         let mut state = self.shared.lock();
         state.mode = mode;
+        state.requested = false;
         if mode == Mode::Refuse {
             state.cut();
         }
@@ -238,12 +243,13 @@ impl Shared {
             return None;
         }
         state.answered += if side == Side::Server { n } else { 0 };
+        state.requested |= side == Side::Client && n > 0;
         match state.mode {
             Mode::Delay(pause) => {
                 drop(state);
                 thread::sleep(pause);
             }
-            Mode::CutAfter { bytes, of } if of == side && n > 0 => {
+            Mode::CutAfter { bytes, of } if of == side && n > 0 && state.requested => {
                 if n >= bytes {
                     state.mode = Mode::Pass;
                     return Some((bytes, true));

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 const SCRIPT: &str = include_str!("../../resources/supervise.sh");
 
-/// The startup timeout. A JVM on a busy machine needs most of it.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The startup timeout. RabbitMQ has needed more than 90 s on a busy machine.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Describes the server process to run.
 pub(crate) struct ServerSpec {
