@@ -50,7 +50,7 @@ pub struct EventParts<'a> {
     /// `None` is a tombstone; an empty payload is not.
     pub payload: Option<&'a [u8]>,
     pub content_type: &'a str,
-    /// A JSON object of strings, unparsed. Routing parses it, so invalid headers make only this event dead.
+    /// A JSON object, unparsed. Routing parses it, so invalid headers make only this event dead.
     pub headers: &'a str,
     /// Overrides the configured route.
     pub destination: Option<&'a str>,
@@ -144,10 +144,8 @@ impl Event {
     pub fn replay(&self) -> i64 {
         self.record().replay
     }
-    /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
-    pub fn letter(&self) -> Event {
-        let mut page = PageBuilder::default();
-        page.push(&EventParts {
+    pub(crate) fn parts(&self) -> EventParts<'_> {
+        EventParts {
             id: self.id(),
             event_id: self.event_id(),
             aggregate_type: self.aggregate_type(),
@@ -161,8 +159,13 @@ impl Event {
             destination: self.destination(),
             created_at: self.created_at(),
             unreadable: self.unreadable(),
-            replay: -1 - self.replay(),
-        });
+            replay: self.replay(),
+        }
+    }
+    /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
+    pub fn letter(&self) -> Event {
+        let mut page = PageBuilder::default();
+        page.push(&EventParts { replay: -1 - self.replay(), ..self.parts() });
         if let Some(origin) = self.origin() {
             page.set_last_origin(origin);
         }

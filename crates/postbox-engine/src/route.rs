@@ -151,8 +151,8 @@ impl Route {
     /// Fails if this event cannot be routed or fails the check. Other events are not affected.
     pub fn message(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let message = self.unchecked(event, replay)?;
-        if let (Some(_), Some(Check(check))) = (&message, &self.check) {
-            check(event).map_err(RouteError::Unfit)?;
+        if let (Some(message), Some(Check(check))) = (&message, &self.check) {
+            check(&message.event).map_err(RouteError::Unfit)?;
         }
         Ok(message)
     }
@@ -164,6 +164,16 @@ impl Route {
     }
 
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
+        match self.build(event, replay) {
+            // Headers that stand for a field have reserved names. Looking for them only now costs other events nothing.
+            Err(error @ RouteError::BadHeaders(_)) if event.origin().is_none() => {
+                self.build(&row_headers::with_fields_filled(event)?.ok_or(error)?, replay)
+            }
+            built => built,
+        }
+    }
+
+    fn build(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let texts = Texts::of(event);
         let rule = self.rules.iter().find(|rule| rule.matches(&texts, event.destination()));
         if let Some(CompiledRule { topic: Topic::Ignored, .. }) = rule {

@@ -9,7 +9,7 @@ use crate::{Event, Headers, Verbatim};
 use bytes::Bytes;
 use std::fmt::Write as _;
 
-const JSON: &str = "application/json";
+pub(super) const JSON: &str = "application/json";
 
 type Built<T> = Result<T, RouteError>;
 

@@ -1,8 +1,10 @@
 //! Parses the headers that an event's row holds as a JSON object, and appends them to the envelope's headers.
 
 use super::RouteError;
-use crate::{Event, Headers};
+use super::envelope::JSON;
+use crate::{Event, EventParts, Headers};
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, Visitor};
+use serde_json::Value;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
@@ -15,72 +17,87 @@ pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
-/// Appends the headers from the outbox row, in order.
+/// Appends the headers from the outbox row, in order. In a table that postbox did not define, no name is reserved.
 pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> {
     let text = event.headers();
     if text.is_empty() || text == "{}" {
         return Ok(());
     }
-    let mut json = serde_json::Deserializer::from_str(text);
-    let parsed = match event.origin() {
-        None => Pairs(into).deserialize(&mut json),
-        // The parser's own error would quote the value, which may be secret.
-        Some(_) if !text.trim_start().starts_with('{') => Err(serde_json::Error::custom("expected a JSON object")),
-        Some(_) => json.deserialize_map(ForeignPairs(into)),
-    };
-    parsed.and_then(|()| json.end()).map_err(|e| RouteError::BadHeaders(e.to_string()))
+    let is_foreign = event.origin().is_some();
+    for_each(text, |name, value| {
+        match value {
+            None => {}
+            Some(value) if is_foreign => into.replace(name, value.as_bytes()),
+            Some(_) if Headers::is_own(name) => return Err(format!("the name {name:?} is reserved by postbox")),
+            Some(value) => into.push(name, value.as_bytes()),
+        }
+        Ok(())
+    })
 }
 
-/// Reads the headers of a table that postbox did not define. A null is omitted, and any other value that is not a string
-/// is sent as JSON text.
-struct ForeignPairs<'a>(&'a mut Headers);
+/// A copy of the event in which the headers `schema_version` and `content_type` have moved to the fields of those names.
+/// Returns `None` if the event has neither header.
+///
+/// # Errors
+/// Such a header contradicts its field, or the version is not a positive integer.
+pub(super) fn with_fields_filled(event: &Event) -> Result<Option<Event>, RouteError> {
+    let (mut version, mut content_type) = (event.schema_version(), event.content_type().to_owned());
+    let (mut others, mut has_moved) = (Vec::new(), false);
+    for_each(event.headers(), |name, value| {
+        let Some(value) = value else { return Ok(()) };
+        let is_consistent = match &*name.to_ascii_lowercase().replace('-', "_") {
+            "schema_version" => {
+                let given = value.parse().ok().filter(|version| *version >= 1);
+                let given = given.ok_or_else(|| format!("the value of {name:?} is not a positive integer"))?;
+                [1, given].contains(&std::mem::replace(&mut version, given))
+            }
+            "content_type" if value.contains(char::is_control) => {
+                return Err(format!("the value of {name:?} has a control character"));
+            }
+            "content_type" => ["", JSON, value].contains(&&*std::mem::replace(&mut content_type, value.into())),
+            _ => {
+                others.push(format!("{}:{}", Value::from(name), Value::from(value)));
+                return Ok(());
+            }
+        };
+        has_moved = true;
+        is_consistent.then_some(()).ok_or_else(|| format!("{name:?} contradicts the event's column of that name"))
+    })?;
+    let headers = &format!("{{{}}}", others.join(","));
+    let parts = EventParts { schema_version: version, content_type: &content_type, headers, ..event.parts() };
+    Ok(has_moved.then(|| Event::new(&parts)))
+}
 
-impl<'de> Visitor<'de> for ForeignPairs<'_> {
+/// Calls `visit` with each header of a JSON object. A null is `None`, and any other value that is not a string is its
+/// JSON text. Errors never quote a value, which may be secret.
+fn for_each(text: &str, visit: impl FnMut(&str, Option<&str>) -> Result<(), String>) -> Result<(), RouteError> {
+    if !text.trim_start().starts_with('{') {
+        return Err(RouteError::BadHeaders("expected a JSON object".into()));
+    }
+    let mut json = serde_json::Deserializer::from_str(text);
+    json.deserialize_map(Pairs(visit)).and_then(|()| json.end()).map_err(|e| RouteError::BadHeaders(e.to_string()))
+}
+
+struct Pairs<F>(F);
+
+impl<'de, F: FnMut(&str, Option<&str>) -> Result<(), String>> Visitor<'de> for Pairs<F> {
     type Value = ();
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON object")
     }
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
         while let Some(name) = map.next_key_seed(Text)? {
             check_token(&name).map_err(A::Error::custom)?;
-            match map.next_value::<&RawValue>()?.get() {
-                "null" => {}
+            let value = match map.next_value::<&RawValue>()?.get() {
+                "null" => None,
                 json if json.starts_with('"') => {
-                    let text = Text.deserialize(&mut serde_json::Deserializer::from_str(json));
-                    self.0.replace(&name, text.map_err(A::Error::custom)?.as_bytes());
+                    Some(Text.deserialize(&mut serde_json::Deserializer::from_str(json)).map_err(A::Error::custom)?)
                 }
-                json => self.0.replace(&name, json.as_bytes()),
-            }
+                json => Some(json.into()),
+            };
+            (self.0)(&name, value.as_deref()).map_err(A::Error::custom)?;
         }
         Ok(())
-    }
-}
-
-/// Reads a JSON object of strings straight into the headers.
-struct Pairs<'a>(&'a mut Headers);
-
-impl<'de> DeserializeSeed<'de> for Pairs<'_> {
-    type Value = ();
-    fn deserialize<D: Deserializer<'de>>(self, d: D) -> Result<(), D::Error> {
-        // The default error would quote the value, which may be secret.
-        struct Object<'a>(&'a mut Headers);
-        impl<'de> Visitor<'de> for Object<'_> {
-            type Value = ();
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a JSON object of strings")
-            }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-                while let Some(name) = map.next_key_seed(Text)? {
-                    check_name(&name).map_err(A::Error::custom)?;
-                    let value = map.next_value_seed(Text);
-                    let value =
-                        value.map_err(|_| A::Error::custom(format_args!("the value of {name:?} is not a string")))?;
-                    self.0.push(&name, value.as_bytes());
-                }
-                Ok(())
-            }
-        }
-        d.deserialize_map(Object(self.0))
     }
 }
 
@@ -105,13 +122,6 @@ impl<'de> Visitor<'de> for Text {
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
         Ok(Cow::Owned(text.to_owned()))
     }
-}
-
-fn check_name(name: &str) -> Result<(), String> {
-    if Headers::is_own(name) {
-        return Err(format!("the name {name:?} is reserved by postbox"));
-    }
-    check_token(name)
 }
 
 /// Requires an RFC 9110 token, which HTTP and every broker accept.

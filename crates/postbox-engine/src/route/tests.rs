@@ -162,19 +162,43 @@ fn case_k10_own_headers_pass_in_order_and_may_repeat() {
     assert_eq!(pairs(&message)[3..], own);
 }
 
+/// C1.
+#[test]
+fn ordinary_headers_are_accepted() {
+    let headers = r#"{"tenant_id":7,"test":true,"correlation_id":null,"price":1.50,"tags":["a"]}"#;
+    let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
+    assert_eq!(pairs(&message)[3..], [("tenant_id", "7"), ("test", "true"), ("price", "1.50"), ("tags", r#"["a"]"#)]);
+
+    let headers = r#"{"schema_version":"2","n":1,"Content-Type":"text/plain"}"#;
+    let filled = EventParts { schema_version: 2, content_type: "text/plain", headers: r#"{"n":"1"}"#, ..parts() };
+    for envelope in [Envelope::Plain, Envelope::Debezium, Envelope::CloudEventsBinary, Envelope::CloudEventsStructured]
+    {
+        let (given, expected) =
+            (message_in(envelope, &EventParts { headers, ..parts() }), message_in(envelope, &filled));
+        assert_eq!((pairs(&given), given.body()), (pairs(&expected), expected.body()));
+    }
+    let route =
+        Route::new(vec![rule(None, None, "t")]).unwrap().checked(|event| Err(event.schema_version().to_string()));
+    let error = route.message(&Event::new(&EventParts { headers, ..parts() }), false).unwrap_err();
+    assert!(matches!(error, RouteError::Unfit(version) if version == "2"));
+}
+
 #[test]
 fn case_w5_bad_headers_are_that_events_error_and_quote_no_value() {
     for (headers, says) in [
-        (r#"{"a":5551234}"#, "the value of \"a\" is not a string"),
-        (r#"{"a":{"secret":"5551234"}}"#, "the value of \"a\" is not a string"),
+        (r#"{"schema_version":"v5551234"}"#, "the value of \"schema_version\" is not a positive integer"),
+        (r#"{"schema_version":2,"Schema-Version":5551234}"#, "\"Schema-Version\" contradicts"),
+        (r#"{"content_type":"a/b","Content-Type":"5551234"}"#, "\"Content-Type\" contradicts"),
+        (r#"{"content_type":"5551234\n"}"#, "has a control character"),
+        (r#"{"schema_version":2,"replay":5551234}"#, "\"replay\" is reserved"),
         (r#"{"a b":"5551234"}"#, "\"a b\" is not a valid name"),
         (r#"{"ä":"5551234"}"#, "is not a valid name"),
         (r#"{"":"5551234"}"#, "is not a valid name"),
         (r#"{"event_id":"5551234"}"#, "is reserved by postbox"),
-        (r#"["5551234"]"#, "a JSON object of strings"),
+        (r#"["5551234"]"#, "a JSON object"),
         (r#"{"a":"5551234""#, "EOF"),
         (r#"{} x"#, "trailing characters"),
-        ("null", "a JSON object of strings"),
+        ("null", "a JSON object"),
     ] {
         let route = Route::new(vec![rule(None, None, "t")]).unwrap();
         let error = route.message(&Event::new(&EventParts { headers, ..parts() }), false).unwrap_err();
@@ -363,4 +387,18 @@ fn a_dead_letter_goes_whatever_is_wrong_with_its_event() {
     assert_eq!(tried("order.placed", "too large", true), (Some("orders".into()), "too large".into(), b"".to_vec()));
     let (_, _, body) = said("order.placed", "the relay ended 3 times");
     assert_eq!(body, b"", "a poison payload would crash the relay in a dead letter too");
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+
+    #[test]
+    fn any_header_value_arrives_as_text(text in "\\PC*|[\n\"\\\\]*", number: i64, moves_version: bool) {
+        let version = moves_version.then_some(2);
+        let headers = &serde_json::json!({ "a": text, "b": number, "schema_version": version }).to_string();
+        let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
+        let number = number.to_string();
+        proptest::prop_assert!(pairs(&message).ends_with(&[("a", &text), ("b", &number)]));
+        proptest::prop_assert_eq!(message.event.schema_version(), version.unwrap_or(1));
+    }
 }
