@@ -4,7 +4,6 @@ use crate::commands::{
     check, config, events, import, init, migrate, publish, rebase, recover, relay, repair, reshard, retire, schema,
     status, trace,
 };
-use crate::config::Settings;
 use crate::failure::Failure;
 use crate::service::Service;
 use clap::{Parser, Subcommand};
@@ -96,7 +95,7 @@ pub fn main() -> ExitCode {
 impl Cli {
     fn run(self) -> Result<(), Failure> {
         let file = self.config.as_deref();
-        let service = || Ok::<_, Failure>(Service::new(&Settings::load(file, &environment()?)?));
+        let service = || Ok::<_, Failure>(Service::new(&config::load(file, &environment()?)?));
         match self.command {
             Command::Config(config::Command::Default) => config::print_default(),
             Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),

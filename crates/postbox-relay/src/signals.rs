@@ -1,6 +1,11 @@
-//! Handles SIGTERM and Ctrl-C. The first signal starts a graceful shutdown, and a second one exits immediately.
+//! Handles SIGTERM, Ctrl-C and a closed pipe. The first signal starts a graceful shutdown, and a second one exits
+//! immediately.
 
+use std::io;
+use std::os::fd::AsFd;
 use std::time::Duration;
+use tokio::io::Interest;
+use tokio::net::unix::pipe::Sender;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
@@ -15,7 +20,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    pub(crate) fn new() -> std::io::Result<Signals> {
+    pub(crate) fn new() -> io::Result<Signals> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(Signals { interrupt, terminate })
     }
@@ -45,4 +50,19 @@ impl Signals {
             std::process::exit(128 + second);
         });
     }
+}
+
+/// Resolves when the reader of standard output exits, as `head` does, even if nothing is being printed.
+pub(crate) async fn stdout_closed() {
+    // A file cannot be watched, and has no reader. The unchecked form leaves the descriptor in blocking mode.
+    if let Ok(stdout) = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd_unchecked) {
+        while let Ok(state) = stdout.ready(Interest::WRITABLE).await {
+            if state.is_write_closed() {
+                return;
+            }
+            // Clears the readiness, so that the next call waits for a change.
+            let _ = stdout.try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+        }
+    }
+    std::future::pending().await
 }

@@ -11,7 +11,7 @@ pub(crate) fn secret<'de, D: Deserializer<'de>>(d: D) -> Result<Option<SecretStr
     Ok(text.map(SecretString::from))
 }
 
-/// Reads the secret from the option `name` or `name_file`. Strips the trailing line breaks that editors add to files.
+/// Reads the secret from the option `name` or `name_file`.
 pub(crate) fn read_secret(
     name: &str,
     direct: Option<&SecretString>,
@@ -22,9 +22,9 @@ pub(crate) fn read_secret(
         (Some(secret), None) => Ok(Some(secret.clone())),
         (None, None) => Ok(None),
         (None, Some(file)) => {
-            let text = std::fs::read_to_string(file)
+            let text = postbox_input::text::read_value(file)
                 .map_err(|e| format!("cannot read `{name}_file` {}: {e}", file.display()))?;
-            Ok(Some(SecretString::from(text.trim_end_matches(['\r', '\n']))))
+            Ok(Some(SecretString::from(text)))
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The options `ca_file`, `certificate_file` and `key_file`, which several sinks share.
 
-use rustls::pki_types::pem::PemObject;
+use postbox_input::text::read_bytes;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use std::path::Path;
@@ -43,9 +44,10 @@ impl TlsFiles<'_> {
         match (self.certificate, self.key) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(certificate), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).map_err(|_| {
-                    format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", key.display())
-                })?;
+                let key =
+                    read_bytes(key).ok().and_then(|pem| PrivateKeyDer::from_pem_slice(&pem).ok()).ok_or_else(|| {
+                        format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", key.display())
+                    })?;
                 builder.with_client_auth_cert(certificates("certificate_file", certificate)?, key).map_err(|error| {
                     format!("cannot use `certificate_file`: {error}; hint: check that `key_file` belongs to it")
                 })
@@ -56,7 +58,8 @@ impl TlsFiles<'_> {
 }
 
 fn certificates(key: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    CertificateDer::pem_file_iter(file)
-        .and_then(Iterator::collect)
+    read_bytes(file)
+        .map_err(pem::Error::Io)
+        .and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect())
         .map_err(|error| format!("cannot read `{key}` {}: {error}; hint: give a PEM file", file.display()))
 }

@@ -24,6 +24,7 @@ mod orphans;
 pub mod postgres;
 mod registry;
 mod released;
+mod scheme;
 mod size_limit;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
@@ -40,3 +41,13 @@ pub use registry::open_table_admin;
 pub use registry::{Databases, open_admin};
 pub use released::admin::{AnyAdmin, Hidden, Watcher, admin};
 pub use released::source::{AnyGroup, AnySource, SizeLimited};
+
+/// Settings for property tests, which give the same cases on every run.
+#[cfg(all(test, feature = "postgres"))]
+fn seeded() -> proptest::test_runner::Config {
+    proptest::test_runner::Config {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        cases: 2000,
+        ..Default::default()
+    }
+}

@@ -1,6 +1,7 @@
 //! Parses a database URL, whose scheme selects the source.
 
 use crate::error::refused;
+use crate::scheme::{self, Product, SplitUrl};
 use postbox_engine::SourceError;
 use std::path::PathBuf;
 
@@ -45,7 +46,7 @@ impl Location {
 
     /// Whether the URL names a MySQL or MariaDB server.
     pub fn is_mysql(&self) -> bool {
-        crate::mysql::is_url(self.url.trim())
+        scheme::after_slashes(&self.url, Product::MySql).is_some()
     }
 
     /// Whether both locations refer to the same outbox, as far as can be determined without connecting.
@@ -66,39 +67,23 @@ impl Location {
     }
 
     pub(crate) fn database(&self) -> Result<Database, SourceError> {
-        let url = self.url.trim();
-        if let Some(rest) = url.strip_prefix("sqlite:") {
-            return match rest.strip_prefix("//").unwrap_or(rest) {
-                "" => Err(refused("the database URL has no file name; hint: use a URL such as sqlite:postbox.db")),
-                ":memory:" => Err(refused(
-                    "an in-memory SQLite database is not supported, because it is lost with its connection; hint: \
-                     use a file, such as sqlite:postbox.db",
-                )),
-                path if path.contains('?') => Err(refused(
-                    "a SQLite database URL takes no options after ?; hint: use a URL such as sqlite:postbox.db",
-                )),
-                path => Ok(Database::Sqlite(path.into())),
-            };
-        }
+        let url = scheme::unquoted(&self.url);
         if let Some(events) = url.strip_prefix("memory:") {
             let events = events.parse().map_err(|_| {
                 refused("a memory: URL needs a number of events; hint: use a URL such as memory:2000000")
             })?;
             return Ok(Database::Memory { events });
         }
-        if crate::mysql::is_url(url) {
-            return Ok(Database::MySql);
-        }
         let keywords =
             !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|k| url.contains(k));
-        if url.starts_with("postgres://") || url.starts_with("postgresql://") || keywords {
-            return self.postgres(self.with_password(url));
-        }
-        let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-        let problem = if scheme.is_empty() {
-            "the database URL has no scheme".into()
-        } else {
-            format!("unsupported database URL scheme {scheme}://")
+        let problem = match scheme::split(url) {
+            Some(split) if split.product == Product::Sqlite => return sqlite_file(split).map(Database::Sqlite),
+            Some(split) if split.product == Product::MySql => return Ok(Database::MySql),
+            None if !keywords => match url.split_once("://") {
+                Some((scheme, _)) => format!("unsupported database URL scheme {scheme}://"),
+                None => "the database URL has no scheme".into(),
+            },
+            _ => return self.postgres(self.with_password(url)),
         };
         Err(refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.. or sqlite:FILE")))
     }
@@ -116,7 +101,8 @@ impl Location {
 
     /// Appends the separately configured password, or the path of its file, to `url`.
     pub(crate) fn with_password(&self, url: &str) -> String {
-        let keywords = !url.contains("://");
+        let url = scheme::unquoted(url);
+        let keywords = scheme::split(url).is_none();
         let encoded = |bytes: &[u8]| bytes.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
         let option = match &self.password {
             None => return url.to_owned(),
@@ -134,6 +120,22 @@ impl Location {
             '?'
         };
         format!("{url}{separator}{option}")
+    }
+}
+
+fn sqlite_file(url: SplitUrl<'_>) -> Result<PathBuf, SourceError> {
+    // SQLAlchemy writes a relative path after three slashes. Without a driver, the third slash starts the path.
+    let slashes = if url.has_driver { "///" } else { "//" };
+    match url.rest.strip_prefix(slashes).unwrap_or(url.rest) {
+        "" => Err(refused("the database URL has no file name; hint: use a URL such as sqlite:postbox.db")),
+        ":memory:" => Err(refused(
+            "an in-memory SQLite database is not supported, because it is lost with its connection; hint: use a file, \
+             such as sqlite:postbox.db",
+        )),
+        path if path.contains('?') => {
+            Err(refused("a SQLite database URL takes no options after ?; hint: use a URL such as sqlite:postbox.db"))
+        }
+        path => Ok(path.into()),
     }
 }
 
@@ -172,7 +174,13 @@ mod tests {
 
     #[test]
     fn the_url_chooses_the_database() {
-        for (url, path) in [("sqlite:a.db", "a.db"), ("sqlite://a/b.db", "a/b.db"), ("sqlite:///a/b.db", "/a/b.db")] {
+        for (url, path) in [
+            ("sqlite:a.db", "a.db"),
+            ("sqlite://a/b.db", "a/b.db"),
+            ("sqlite:///a/b.db", "/a/b.db"),
+            ("sqlite+aiosqlite:///a.db", "a.db"),
+            ("jdbc:sqlite:a.db", "a.db"),
+        ] {
             assert_eq!(location(url, None).sqlite_path(), Some(path.into()));
         }
         for url in ["oracle://u:p@h/d", "", "nonsense", "sqlite:", "sqlite::memory:", "sqlite:a.db?mode=ro"] {

@@ -1,7 +1,7 @@
 //! Validates payloads against a directory of JSON Schemas. Used by applications before publishing, and by the relay.
 
 use crate::{Event, EventError};
-use boon::{Compiler, ErrorKind, OutputError, SchemaIndex, ValidationError};
+use boon::{Compiler, ErrorKind, OutputError, SchemaIndex, UrlLoader, ValidationError};
 use std::collections::HashMap;
 use std::path::Path;
 
@@ -45,6 +45,7 @@ impl Schemas {
         let listed = listed
             .map_err(|error| invalid(format!("{}: {error}", folder.display()), "specify a readable directory"))?;
         let (mut compiled, mut compiler, mut by_type) = (boon::Schemas::new(), Compiler::new(), HashMap::new());
+        compiler.use_loader(Box::new(TextFiles));
         for path in
             listed.into_iter().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "json"))
         {
@@ -103,6 +104,17 @@ fn violated_rule(error: &ValidationError<'_, '_>) -> String {
     match &first.error {
         OutputError::Leaf(ErrorKind::Required { want }) => format!("{} {}", first.keyword_location, want.join(", ")),
         _ => first.keyword_location.clone(),
+    }
+}
+
+/// Loads schemas and the files that they refer to. Unlike the default loader, it accepts a byte order mark.
+struct TextFiles;
+
+impl UrlLoader for TextFiles {
+    fn load(&self, url: &str) -> Result<serde_json::Value, Box<dyn std::error::Error>> {
+        let path =
+            Some(url::Url::parse(url)?).filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
+        Ok(serde_json::from_str(&postbox_input::text::read(path.ok_or("only files can be referenced")?)?)?)
     }
 }
 

@@ -4,13 +4,18 @@ use super::Tree;
 
 /// Each crate, the workspace crates that its code may use, and those that its tests may also use.
 const ALLOWED: &[(&str, &[&str], &[&str])] = &[
-    ("postbox", &[], &["postbox-testkit"]),
-    ("postbox-auth", &[], &["postbox-testkit"]),
+    ("postbox", &["postbox-input"], &["postbox-testkit"]),
+    ("postbox-auth", &["postbox-input"], &["postbox-testkit"]),
     ("postbox-consumer", &["postbox", "postbox-auth"], &["postbox-testkit"]),
     ("postbox-engine", &[], &[]),
-    ("postbox-sources", &["postbox", "postbox-auth", "postbox-engine"], &["postbox-testkit"]),
-    ("postbox-sinks", &["postbox-auth", "postbox-engine", "postbox-sources"], &["postbox-testkit"]),
-    ("postbox-relay", &["postbox", "postbox-engine", "postbox-sinks", "postbox-sources"], &["postbox-testkit"]),
+    ("postbox-input", &[], &[]),
+    ("postbox-sources", &["postbox", "postbox-auth", "postbox-engine", "postbox-input"], &["postbox-testkit"]),
+    ("postbox-sinks", &["postbox-auth", "postbox-engine", "postbox-input", "postbox-sources"], &["postbox-testkit"]),
+    (
+        "postbox-relay",
+        &["postbox", "postbox-engine", "postbox-input", "postbox-sinks", "postbox-sources"],
+        &["postbox-testkit"],
+    ),
     ("postbox-testkit", &["postbox-engine"], &[]),
     ("postbox-sim", &["postbox-engine"], &[]),
     ("xtask", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),

@@ -132,11 +132,11 @@ fn read_secret(config: &OidcConfig) -> Result<SecretString, AuthError> {
         (None, None) => return Err(AuthError::new("the client secret is missing", HINT)),
         (Some(secret), None) => secret.clone(),
         (None, Some(file)) => {
-            let text = std::fs::read_to_string(file).map_err(|error| {
+            let text = postbox_input::text::read_value(file).map_err(|error| {
                 let problem = format!("cannot read `client_secret_file` {}", file.display());
                 AuthError::new(problem, "check the path and its permissions").caused_by(error)
             })?;
-            text.trim_end_matches(['\r', '\n']).into()
+            text.into()
         }
     };
     if secret.expose_secret().is_empty() {
@@ -159,7 +159,7 @@ fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthEr
     if let Some(file) = &config.ca_file {
         let unusable =
             || AuthError::new(format!("cannot use `ca_file` {}", file.display()), "provide a PEM certificate");
-        let pem = std::fs::read(file).map_err(|error| unusable().caused_by(error))?;
+        let pem = postbox_input::text::read_bytes(file).map_err(|error| unusable().caused_by(error))?;
         let certificates = reqwest::Certificate::from_pem_bundle(&pem).map_err(|error| unusable().caused_by(error))?;
         if certificates.is_empty() {
             return Err(unusable());

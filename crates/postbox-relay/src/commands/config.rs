@@ -2,6 +2,7 @@
 
 use super::output::print;
 use crate::config::{DEFAULT_TOML, Settings, effective_toml};
+use crate::console;
 use crate::failure::Failure;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,11 +19,16 @@ pub(crate) enum Command {
     Print,
 }
 
+/// Loads the configuration for any command, and prints its warnings to stderr.
+pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Settings, Failure> {
+    Ok(Settings::load_with(file, environment, |warning| console::notice(&format!("postbox: warning: {warning}")))?)
+}
+
 pub(crate) fn print_default() -> Result<(), Failure> {
     print(DEFAULT_TOML)
 }
 
 pub(crate) fn print_effective(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<(), Failure> {
-    Settings::load(file, environment)?; // report an invalid configuration instead of printing it
+    load(file, environment)?; // report an invalid configuration instead of printing it
     print(&effective_toml(file, environment)?)
 }

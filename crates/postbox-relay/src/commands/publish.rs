@@ -60,15 +60,13 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 }
 
 fn payload(args: &Args) -> Result<String, Failure> {
-    Ok(match args.payload.as_str() {
-        "-" => {
-            let mut text = String::new();
-            let read = std::io::stdin().read_to_string(&mut text);
-            read.map_err(|error| Failure::failed(format!("the payload cannot be read from stdin: {error}")))?;
-            text
-        }
-        text => text.to_owned(),
-    })
+    let mut bytes = Vec::new();
+    let read = match args.payload.as_str() {
+        "-" => std::io::stdin().read_to_end(&mut bytes),
+        text => text.as_bytes().read_to_end(&mut bytes),
+    };
+    let text = read.and_then(|_| postbox_input::text::decode(bytes));
+    text.map_err(|error| Failure::failed(format!("the payload cannot be read from stdin: {error}")))
 }
 
 fn event(args: &Args, payload: String) -> Event {

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::run::{Runner, monitor_and_serve};
 use crate::service::{ErrorKind, Service};
-use crate::signals::Signals;
+use crate::signals::{Signals, stdout_closed};
 use crate::{demo, http, live};
 use postbox_engine::Stopped;
 use std::pin::pin;
@@ -80,24 +80,40 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let monitors = Monitor::all(service, &counters);
     let reporting = tokio::spawn(live::report(console.clone(), counters.clone(), monitors.clone()));
     let monitoring = tokio::spawn(monitor_and_serve(monitors, listener));
+    let mut is_pipe_closed = false;
+    let stop = async {
+        tokio::select! {
+            biased; // a signal for the whole pipeline also ends the reader
+            () = stop => {}
+            () = stdout_closed(), if to_stdout => is_pipe_closed = true,
+        }
+    };
     let outcome = runner.run(stop).await;
     reporting.abort();
     monitoring.abort();
     console.clear();
     drop(shop);
-    match outcome? {
-        Stopped::Clean if counters.iter().all(|(_, counters)| counters.snapshot().tenures == 0) => {
-            console.notice("stopped: this relay never held a lease, and nothing was sent")
-        }
-        Stopped::Clean => console.notice("stopped: no events are in flight, and the lease is released"),
-        Stopped::LeaseKept => {
-            console.notice("stopped, but could not release the lease, which will expire; unrecorded events will be sent again")
-        }
-        Stopped::Abandoned { in_flight } => console.notice(&format!(
-            "stopped at relay.drain_timeout: {in_flight} events were not acknowledged or not recorded; the next relay sends them again"
-        )),
+    let stopped = outcome?;
+    if is_pipe_closed {
+        return Err(Failure::failed("standard output is closed: the reader has exited")
+            .remedy("events that were not printed stay pending; run the relay again to print them"));
     }
+    console.notice(&farewell(stopped, counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)));
     Ok(())
+}
+
+fn farewell(stopped: Stopped, has_held_lease: bool) -> String {
+    match stopped {
+        Stopped::Clean if has_held_lease => "stopped: no events are in flight, and the lease is released".into(),
+        Stopped::Clean => "stopped: this relay never held a lease, and nothing was sent".into(),
+        Stopped::LeaseKept => {
+            "stopped, but could not release the lease, which will expire; unrecorded events will be sent again".into()
+        }
+        Stopped::Abandoned { in_flight } => format!(
+            "stopped at relay.drain_timeout: {in_flight} events were not acknowledged or not recorded; the next relay \
+             sends them again"
+        ),
+    }
 }
 
 /// Installs the outbox in the default or demo database, waiting for other processes' locks. Any other database is

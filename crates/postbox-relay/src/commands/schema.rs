@@ -58,7 +58,7 @@ pub(crate) fn check(args: &Args) -> Result<(), Failure> {
 /// A schema is an object or a boolean; anything else is some other file.
 fn read(path: &Path) -> Result<Value, Failure> {
     let invalid = |why: String| Failure::usage(format!("{}: {why}", path.display()));
-    let text = std::fs::read(path).map_err(|error| invalid(error.to_string()))?;
+    let text = postbox_input::text::read_bytes(path).map_err(|error| invalid(error.to_string()))?;
     let schema: Value = serde_json::from_slice(&text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
     match schema {
         Value::Object(_) | Value::Bool(_) => Ok(schema),

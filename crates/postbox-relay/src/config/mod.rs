@@ -4,6 +4,7 @@
 //! programs that build a configuration in code, and converts into `Settings`. [`DEFAULT_TOML`] documents each key.
 
 mod database;
+mod document;
 mod dynamodb;
 mod error;
 mod load;
@@ -32,4 +33,4 @@ pub use sections::{DeadName, HeartbeatSection, HttpSection, Listen, RelaySection
 pub use settings::{DEFAULT_URL, Settings};
 pub(crate) use show::effective_toml;
 pub(crate) use stream::{Routing, StreamSettings};
-pub(crate) use units::{duration, show_duration};
+pub(crate) use units::show_duration;

@@ -1,6 +1,7 @@
 //! Applies environment variables to the parsed file, and remembers the origin of each value for error messages.
 //! Values from the file keep their span. The n-th variable gets an artificial span n bytes past the end of the file.
 
+use postbox_input::choice;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use toml::Spanned;
@@ -70,7 +71,8 @@ impl Variables {
 
 impl Variable {
     fn value(&self, span: &Range<usize>) -> DeValue<'_> {
-        let typed = self.typed.then(|| DeValue::parse(&self.value).ok()).flatten();
+        let text = choice::find(&self.value, &["true", "false"]).unwrap_or(&self.value);
+        let typed = self.typed.then(|| DeValue::parse(text).ok()).flatten();
         match typed {
             Some(value) => with_span(value.into_inner(), span),
             None => DeValue::String(self.value.as_str().into()),

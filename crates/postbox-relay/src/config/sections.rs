@@ -128,7 +128,7 @@ impl TryFrom<String> for Listen {
     type Error = String;
 
     fn try_from(text: String) -> Result<Listen, String> {
-        if text == "off" {
+        if postbox_input::choice::normalize(&text) == "off" {
             return Ok(Listen::Off);
         }
         text.parse().map(Listen::At).map_err(|_| {
@@ -144,9 +144,9 @@ mod tests {
     #[test]
     fn an_address_or_off() {
         let read = |text: &str| Listen::try_from(text.to_owned());
-        assert_eq!(read("off"), Ok(Listen::Off));
+        assert_eq!((read("off"), read("OFF")), (Ok(Listen::Off), Ok(Listen::Off)));
         assert_eq!(read("[::1]:80"), Ok(Listen::At(([0, 0, 0, 0, 0, 0, 0, 1], 80).into())));
-        for wrong in ["", ":7678", "7678", "localhost", "OFF", "127.0.0.1"] {
+        for wrong in ["", ":7678", "7678", "localhost", "127.0.0.1"] {
             assert!(read(wrong).unwrap_err().contains("127.0.0.1:7678"), "{wrong}");
         }
     }

@@ -82,6 +82,8 @@ fn mask_value(path: &[&str], value: &mut Value) {
         Value::Table(table) => mask(path, table),
         Value::Array(items) => items.iter_mut().for_each(|item| mask_value(path, item)),
         Value::String(text) => *text = masked(path, text),
+        // A free-form table also takes numbers, which may be secrets.
+        _ if path.len() > 4 && masked(path, "") == "***" => *value = "***".into(),
         _ => {}
     }
 }

@@ -1,6 +1,6 @@
 //! Checks the default file against the code, and the errors for invalid configurations.
 
-use super::load::parse;
+use super::document::Document;
 use super::reference::{Entry, entries};
 use super::*;
 use postbox_sinks::registry::SinkType;
@@ -58,7 +58,7 @@ fn what_a_type_hides_is_not_printed_either() {
 
 fn read(text: &str, environment: &[(&str, &str)]) -> Result<Settings, ConfigError> {
     let environment = environment.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-    parse(text, Path::new("postbox.toml"), &environment)
+    Document::new(text.into(), "postbox.toml".into(), &environment).parse()
 }
 
 fn refused(text: &str, environment: &[(&str, &str)]) -> String {

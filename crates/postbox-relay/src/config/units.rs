@@ -1,6 +1,8 @@
 //! Deserializers for durations and sizes.
 
-pub(crate) use postbox_sinks::units::{duration, show_duration, show_size, size};
+use postbox_input::choice;
+pub(crate) use postbox_input::de::{duration, size};
+pub(crate) use postbox_input::units::{show_duration, show_size};
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
@@ -11,7 +13,7 @@ use std::time::Duration;
 /// The text is none of these.
 pub(crate) fn beginning<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(from)?;
-    match &*text {
+    match &*choice::normalize(&text) {
         "oldest" => Ok(None),
         "now" => Ok(Some(Duration::ZERO)),
         _ => duration(text.into_deserializer()).map(Some),

@@ -1,7 +1,8 @@
-//! Refuses unknown `POSTBOX_` variables. A mistyped name would otherwise leave a default in effect silently.
+//! Reports unknown `POSTBOX_` variables. A mistyped name would otherwise leave a default in effect silently.
 
 use super::error::{ConfigError, invalid};
 use super::reference;
+use postbox_input::choice;
 use std::collections::BTreeMap;
 
 /// Names the configuration file.
@@ -9,15 +10,23 @@ pub(super) const CONFIG: &str = "POSTBOX_CONFIG";
 /// The project's tests may set these around a relay.
 const TEST_VARIABLES: [&str; 2] = ["POSTBOX_CACHE", "POSTBOX_ADVERSARIAL_TRANSACTIONS"];
 
-/// Variables that start with `POSTBOX__` pass here, because parsing checks them as keys.
-pub(super) fn refuse(environment: &BTreeMap<String, String>) -> Result<(), ConfigError> {
+/// Returns a warning for each unknown variable. Variables that start with `POSTBOX__` pass here, because parsing checks
+/// them as keys.
+///
+/// # Errors
+/// A variable differs from a known one only in its underscores, so it was certainly meant for postbox.
+pub(super) fn check(environment: &BTreeMap<String, String>) -> Result<Vec<String>, ConfigError> {
     let is_known = |name: &str| name.starts_with("POSTBOX__") || name == CONFIG || TEST_VARIABLES.contains(&name);
-    let mut names = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
-    let Some(name) = names.find(|name| !is_known(name) && !is_set_by_kubernetes(name)) else { return Ok(()) };
-    Err(invalid(
-        format!("unknown environment variable {name}"),
-        format!("did you mean {}? Keys are set as POSTBOX__SECTION__KEY; see `postbox config default`", nearest(name)),
-    ))
+    let ours = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
+    let warn = |name: &String| {
+        let (problem, nearest) = (format!("unknown environment variable {name}"), nearest(name));
+        let hint = "keys are set as POSTBOX__SECTION__KEY; see `postbox config default`";
+        match choice::normalize(&nearest) == choice::normalize(name) {
+            true => Err(invalid(problem, format!("did you mean {nearest}? All {hint}"))),
+            false => Ok(format!("ignoring the {problem}; hint: {hint}. The most similar is {nearest}")),
+        }
+    };
+    ours.filter(|name| !is_known(name) && !is_set_by_kubernetes(name)).map(warn).collect()
 }
 
 /// Kubernetes sets these in every pod if a Service is called postbox or postbox-relay. No key has such a name.

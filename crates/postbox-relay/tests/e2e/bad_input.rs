@@ -65,7 +65,7 @@ fn a_database_url_that_is_wrong_in_form_is_wrong_configuration() {
         ("postgres://me@h/shop?sslmod=disable", &["`sslmod`"]),
         ("host=h port=x", &unreadable),
         ("postgres://me@h/shop?sslmode=disabled", &["invalid sslmode", "disable"]),
-        ("postgres://me@h/shop?sslmode=prefer", &["plain text"]),
+        ("postgres://me@h/shop?sslmode=maybe", &["invalid sslmode"]),
         ("postgres://me@h/shop?sslrootcert=/no/such/ca.pem", &["sslrootcert /no/such/ca.pem"]),
         ("mssql://h/d", &["mssql://", "source.url"]),
         ("sqlite:", &["sqlite:postbox.db"]),

@@ -34,8 +34,10 @@ mod kafka;
 mod kafka_trouble;
 #[cfg(feature = "webhook")]
 mod letters;
+mod like_psql;
 mod mending;
 mod moves;
+mod ordinary_input;
 mod outages;
 mod outbox;
 mod oversized;

@@ -1,10 +1,9 @@
-//! Through a real PgBouncer: in session mode all works; in transaction mode the relay and `check` say so.
+//! Through a real PgBouncer. In session mode everything works. In transaction mode commands work, and the relay refuses.
 
 use crate::harness::{Folder, until};
-use crate::postgres::{execute, migrated, refused};
+use crate::postgres::{execute, fresh, migrated, refused};
+use crate::tables::{check, messages};
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
-
-const UNKNOWN: &str = "01980000-0000-7000-8000-000000000000";
 
 fn pooler(mode: &str) -> PgBouncer {
     PgBouncer::start(Postgres::shared(PgVersion::V15).port(), mode).unwrap()
@@ -14,7 +13,7 @@ fn pooler(mode: &str) -> PgBouncer {
 fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
     let (direct, database) = migrated();
     let pooler = pooler("transaction");
-    let words = ["pool_mode = transaction", "session mode", "directly to the server", "source.listen_url"];
+    let words = ["pool_mode = transaction", "session mode", "directly to the server", "POSTBOX__SOURCE__URL"];
     let listen_url = Postgres::shared(PgVersion::V15).url(&database);
     let through = Folder::new().env("DATABASE_URL", &pooler.url(&database));
     let through = through.env("POSTBOX__SOURCE__LISTEN_URL", &listen_url);
@@ -24,9 +23,7 @@ fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
         refused(&through, &words);
         let taken = execute(&database, "SELECT count(*) FROM postbox.lease WHERE until IS NOT NULL");
         assert_eq!(taken[0][0].as_deref(), Some("0"), "who cannot begin keeps no other from it");
-        for command in
-            [&["status"][..], &["trace", UNKNOWN], &["migrate"], &["publish", "order", "1", "order.placed", "{}"]]
-        {
+        for command in [&["repair"][..], &["reshard", "main", "2"]] {
             through.run(command).failed_with(1, &words);
         }
     }
@@ -44,6 +41,71 @@ fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
     let relay = direct.leading_relay();
     relay.stdout.wait_for(id.trim());
     relay.stop();
+}
+
+/// Runs the commands through the pooler while a relay connects directly. `insert` writes an event that no route matches.
+fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
+    let ((direct, database), pooler) = (fresh(), pooler("transaction"));
+    execute(&database, table);
+    let config = |event_type: &str| {
+        format!("{source}\n[stream.main]\nsink = 'stdout'\nroutes = [{{ event_type = '{event_type}', topic = 't' }}]")
+    };
+    let through = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&database));
+    through.ok(&["migrate"]);
+    through.ok(&["migrate", "inbox"]);
+    check(&through, 3, &["pool_mode = transaction", "POSTBOX__SOURCE__URL", "privileges", "1 problem"]);
+
+    std::fs::write(direct.file("postbox.toml"), config("other")).unwrap();
+    (0..2).for_each(|_| drop(execute(&database, insert)));
+    let relay = direct.leading_relay();
+    until("both events are dead", || through.json(&["status", "--json"])[0]["dead"] == 2);
+    relay.stop();
+    let dead = through.json(&["events", "list", "--state", "dead", "--since", "1 hour", "--json"]);
+    let [discarded, retried] = [0, 1].map(|n| dead[n]["event_id"].as_str().unwrap());
+    assert!(through.ok(&["events", "show", retried]).stdout.contains("order.placed"));
+    through.ok(&["events", "discard", discarded, "--reason", "a test"]);
+    through.ok(&["events", "retry", retried]);
+
+    std::fs::write(direct.file("postbox.toml"), config("*")).unwrap();
+    let relay = direct.leading_relay();
+    until("the event is published", || through.json(&["trace", retried, "--json"])[0]["state"] == "published");
+    through.ok(&["events", "replay", retried]);
+    assert!(messages(&relay, 2).iter().all(|message| message["id"] == retried));
+    relay.stop();
+
+    // Each open transaction occupies another of the pool's sessions.
+    let leftovers = "SELECT (SELECT count(*) FROM pg_prepared_statements) + count(*), pg_sleep(0.5) FROM pg_settings \
+                     WHERE source = 'session' AND name NOT IN ('application_name', 'client_encoding')";
+    let is_clean = || assert_eq!(pooler.execute(&database, leftovers).unwrap()[0][0].as_deref(), Some("0"));
+    std::thread::scope(|clients| (0..10).for_each(|_| drop(clients.spawn(is_clean))));
+}
+
+#[test]
+fn commands_on_the_outbox_work_in_transaction_mode() {
+    commands_work_through_the_pooler("SELECT 1", "", "SELECT postbox.publish('order', '1', 'order.placed', '{}')");
+}
+
+#[test]
+fn commands_on_a_table_work_in_transaction_mode() {
+    commands_work_through_the_pooler(
+        "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, \
+         payload jsonb, created_at timestamp DEFAULT (now() AT TIME ZONE 'Asia/Tokyo'), published_at timestamptz)",
+        "[source]\ntype = 'table'\ntable = { name = 'outbox', time_zone = '+09:00' }",
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'order.placed', '{}')",
+    );
+}
+
+/// C11 and C13.
+#[test]
+fn a_wrong_password_through_a_pooler_stops_the_relay() {
+    let (_, database) = migrated();
+    let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::V15).port(), "secret").unwrap();
+    let folder = Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&database));
+    std::fs::write(folder.file("password"), "wrong").unwrap();
+    refused(&folder, &["authentication failed", "check the user, the password"]);
+    refused(&Folder::new().env("DATABASE_URL", &pooler.url(&database)), &["requires a password"]);
+    std::fs::write(folder.file("password"), "\u{feff}secret\r\n").unwrap();
+    folder.leading_relay().stop();
 }
 
 #[test]
@@ -155,7 +217,7 @@ fn a_busy_transaction_pool_never_gets_our_settings() {
         let commands = scope.spawn(|| {
             for _ in 0..20 {
                 refused(&folder, &["pool_mode = transaction"]);
-                folder.run(&["status"]).failed_with(1, &["pool_mode = transaction"]);
+                folder.ok(&["events", "list", "--state", "dead"]);
                 assert_eq!(folder.run(&["check"]).code, Some(3));
             }
         });

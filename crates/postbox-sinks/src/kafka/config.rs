@@ -4,6 +4,7 @@
 
 use crate::BuildError;
 use crate::settings::{read_secret, secret};
+use postbox_input::de;
 use rdkafka::ClientConfig;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -18,17 +19,18 @@ use std::path::PathBuf;
 #[serde(deny_unknown_fields)]
 pub struct KafkaConfig {
     /// The bootstrap brokers, as a comma-separated list of `host:port`. The port defaults to 9092.
+    #[serde(deserialize_with = "de::comma_separated")]
     pub brokers: String,
     /// The client's name in broker logs and quotas. Default: `postbox`.
     #[serde(default = "default_client_id")]
     pub client_id: String,
     /// The maximum message size in bytes, from 1,000 to 1,000,000,000. Default: 1,000,000. A larger event becomes dead
     /// without being sent. Raise this together with the topic's `max.message.bytes`.
-    #[serde(default = "default_bytes_max")]
+    #[serde(default = "default_bytes_max", deserialize_with = "de::size")]
     pub message_bytes_max: usize,
     /// The maximum size in bytes of one partition's batch, from 1,000 to 1,000,000,000. Default: 1,000,000. Keep it at
     /// or below the topics' `max.message.bytes`.
-    #[serde(default = "default_bytes_max")]
+    #[serde(default = "default_bytes_max", deserialize_with = "de::size")]
     pub batch_bytes_max: usize,
     /// The security protocol. Required unless all `brokers` are loopback hosts, where it defaults to plain text.
     #[serde(default)]
@@ -55,7 +57,7 @@ pub struct KafkaConfig {
     #[serde(default)]
     pub password_file: Option<PathBuf>,
     /// Additional librdkafka settings, such as `compression.type`. Settings that would break a guarantee are rejected.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "de::properties")]
     pub options: BTreeMap<String, String>,
 }
 

@@ -7,6 +7,7 @@ use super::{KafkaConfig, Mechanism, Security};
 use crate::BuildError;
 use crate::settings::secret;
 use postbox_auth::kafka::{MskIamConfig, OidcConfig, TokenSource};
+use postbox_input::de;
 use secrecy::SecretString;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -79,12 +80,13 @@ impl KafkaSettings {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Table {
+    #[serde(deserialize_with = "de::comma_separated")]
     brokers: String,
     #[serde(default = "default_client_id")]
     client_id: String,
-    #[serde(default = "default_bytes_max")]
+    #[serde(default = "default_bytes_max", deserialize_with = "de::size")]
     message_bytes_max: usize,
-    #[serde(default = "default_bytes_max")]
+    #[serde(default = "default_bytes_max", deserialize_with = "de::size")]
     batch_bytes_max: usize,
     security: Option<Security>,
     ca_file: Option<PathBuf>,
@@ -97,7 +99,7 @@ struct Table {
     password_file: Option<PathBuf>,
     oidc: Option<OidcConfig>,
     msk_iam: Option<MskIamConfig>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "de::properties")]
     options: BTreeMap<String, String>,
 }
 

@@ -39,7 +39,7 @@ impl Login {
                 Ok(ConnectOptions::with_user_and_password(text(user), text(password)))
             }
             Login::Token(token) => Ok(ConnectOptions::with_token(text(token))),
-            Login::Credentials(file) => std::fs::read_to_string(file)
+            Login::Credentials(file) => postbox_input::text::read(file)
                 .and_then(|text| ConnectOptions::with_credentials(&text))
                 .map_err(|error| {
                     format!(

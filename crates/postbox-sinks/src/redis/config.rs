@@ -72,7 +72,10 @@ impl RedisConfig {
         }
         files.client_config()?; // the client takes the files' contents, but does not say which one is wrong
         let read = |file: Option<&Path>| {
-            file.map(|file| std::fs::read(file).map_err(|e| format!("cannot read {}: {e}", file.display()))).transpose()
+            file.map(|file| {
+                postbox_input::text::read_bytes(file).map_err(|e| format!("cannot read {}: {e}", file.display()))
+            })
+            .transpose()
         };
         let identity = read(files.certificate)?.zip(read(files.key)?);
         let client_tls = identity.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });

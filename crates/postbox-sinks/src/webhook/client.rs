@@ -115,7 +115,7 @@ fn proxy(url: &SecretUrl) -> Result<Proxy, String> {
 
 fn certificates(file: &Path) -> Result<Vec<Certificate>, String> {
     let name = file.display();
-    let pem = std::fs::read(file).map_err(|e| format!("cannot read `ca_file` {name}: {e}"))?;
+    let pem = postbox_input::text::read_bytes(file).map_err(|e| format!("cannot read `ca_file` {name}: {e}"))?;
     let certificates = Certificate::from_pem_bundle(&pem).map_err(|e| format!("cannot parse `ca_file` {name}: {e}"))?;
     if certificates.is_empty() {
         return Err(format!("`ca_file` {name} contains no certificate; hint: use PEM format"));

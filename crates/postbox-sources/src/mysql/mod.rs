@@ -9,7 +9,6 @@ mod migrate;
 mod options;
 #[cfg(feature = "mysql")]
 mod publish;
-mod scheme;
 mod script;
 #[cfg(feature = "mysql")]
 mod statements;
@@ -19,7 +18,6 @@ mod target;
 #[cfg(feature = "mysql")]
 mod tests;
 
-pub(crate) use scheme::is_url;
 pub use script::script;
 #[cfg(feature = "postgres")]
 pub(crate) use script::{checksum, quote};

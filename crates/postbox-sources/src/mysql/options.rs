@@ -1,9 +1,10 @@
 //! Parses a MySQL URL into connection options. Errors never quote a value, because a malformed URL can put the password
 //! anywhere.
 
-use super::scheme::after_scheme;
 use crate::error::refused;
+use crate::scheme::{Product, after_slashes};
 use postbox_engine::SourceError;
+use postbox_input::choice::normalize;
 use std::path::PathBuf;
 
 const URL_HINT: &str = "use mysql://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode special characters";
@@ -44,7 +45,8 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn parse(url: &str) -> Result<Options, SourceError> {
-        let rest = after_scheme(url).ok_or_else(|| invalid("the scheme is not mysql:// or mariadb://"))?;
+        let rest =
+            after_slashes(url, Product::MySql).ok_or_else(|| invalid("the scheme is not mysql:// or mariadb://"))?;
         // The URL parser refuses credentials without a host, which is how a URL with a socket is often written.
         let rest = match rest.split_once('/') {
             Some((credentials, path)) if credentials.ends_with('@') => format!("{credentials}localhost/{path}"),
@@ -85,6 +87,17 @@ impl Options {
     fn set(&mut self, name: &str, value: Option<String>) -> Result<(), SourceError> {
         match &*normalize(name) {
             "sslmode" => self.ssl_mode = Some(ssl_mode(&value.unwrap_or_default())?),
+            // The switches of JDBC, Go and Prisma. An explicit `ssl-mode` wins.
+            "ssl" | "usessl" | "tls" | "sslaccept" => {
+                let mode = match (&*normalize(name), &*normalize(&value.unwrap_or_default())) {
+                    (_, "false") => SslMode::Disabled,
+                    ("usessl", "true") => SslMode::Required,
+                    (_, "true" | "strict") => SslMode::VerifyIdentity,
+                    (_, "skipverify" | "acceptinvalidcerts") => SslMode::Required,
+                    (_, other) => ssl_mode(other)?,
+                };
+                self.ssl_mode.get_or_insert(mode);
+            }
             "sslca" => self.ssl_ca = value.map(Into::into),
             "sslcert" => self.ssl_cert = value.map(Into::into),
             "sslkey" => self.ssl_key = value.map(Into::into),
@@ -116,10 +129,6 @@ fn ssl_mode(value: &str) -> Result<SslMode, SourceError> {
     }
 }
 
-fn normalize(name: &str) -> String {
-    name.to_ascii_lowercase().replace(['-', '_'], "")
-}
-
 /// Percent-decodes a part of the URL. Returns `None` if the part is empty.
 fn decode(text: &str) -> Result<Option<String>, SourceError> {
     let decoded = percent_encoding::percent_decode_str(text).decode_utf8().map_err(|_| invalid("it is not UTF-8"))?;
@@ -128,4 +137,37 @@ fn decode(text: &str) -> Result<Option<String>, SourceError> {
 
 fn invalid(problem: &str) -> SourceError {
     refused(format!("invalid MySQL URL: {problem}; hint: {URL_HINT}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Options, SslMode};
+    use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+    use proptest::prelude::*;
+
+    #[test]
+    fn the_tls_switches_of_other_drivers_set_the_mode() {
+        for (query, mode) in [
+            ("useSSL=false", SslMode::Disabled),
+            ("useSSL=true", SslMode::Required),
+            ("tls=true", SslMode::VerifyIdentity),
+            ("sslaccept=accept_invalid_certs", SslMode::Required),
+            ("sslMode=VERIFY_CA&useSSL=false", SslMode::VerifyCa),
+            ("useSSL=false&sslMode=VERIFY_CA", SslMode::VerifyCa),
+        ] {
+            assert_eq!(Options::parse(&format!("mysql://h/d?{query}")).unwrap().ssl_mode(), mode, "{query}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn an_encoded_password_survives(password in r"[a@:/?&=%+#' é]{1,8}") {
+            let encoded = utf8_percent_encode(&password, NON_ALPHANUMERIC);
+            for url in [format!("mysql://u:{encoded}@h/d"), format!("jdbc:mysql://h/d?password={encoded}")] {
+                prop_assert_eq!(Options::parse(&url).unwrap().password, Some(password.clone()));
+            }
+        }
+    }
 }

@@ -157,7 +157,7 @@ impl Target {
 }
 
 fn read(purpose: &str, path: &Path) -> Result<Vec<u8>, SourceError> {
-    std::fs::read(path).map_err(|error| {
+    postbox_input::text::read_bytes(path).map_err(|error| {
         let path = path.display();
         refused(format!("cannot read the {purpose} file {path}: {error}; hint: check the path and its permissions"))
             .caused_by(error)

@@ -6,7 +6,7 @@
 //!
 //! `log::reader` queries an event, `connection::wire` receives it, `schema::event_row` copies it into a page, the
 //! engine publishes it, and `state::settle` records the outcome. A relay of one stream holds five connections (see
-//! `state::connections`), and a sixth while it probes a pooler (see `connection::session`).
+//! `state::connections`), and a sixth while it probes a pooler (see `connection::pooler`).
 
 pub mod admin;
 mod connection;
@@ -18,9 +18,10 @@ mod state;
 
 pub(crate) use admin::PostgresAdmin;
 pub use connection::address::{Address, Connection};
-pub(crate) use connection::error::{failed, sqlstate};
+pub(crate) use connection::error::{failed, sqlstate, with_timeout};
+pub(crate) use connection::pooler::pooler_error;
 pub(crate) use connection::replication::{Received, Replication};
-pub(crate) use connection::session::{Role, Session, connect};
+pub(crate) use connection::session::{Role, Session, connect, connect_admin};
 pub(crate) use connection::target::database_address;
 pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};

@@ -1,11 +1,11 @@
 //! The filters and value parsers that `postbox events` subcommands share.
 
-use crate::config::duration;
+use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use postbox_input::{time, units};
 use postbox_sources::acts::{Moment, Selection};
-use serde::de::IntoDeserializer;
-use serde::de::value::Error;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SelectionArgs {
@@ -18,14 +18,15 @@ pub(crate) struct SelectionArgs {
     /// Filter by aggregate, as in `order` or `order/42`
     #[arg(long, value_name = "TYPE[/ID]")]
     aggregate: Option<String>,
-    /// Written at or after: 2h (ago), or 2026-12-17T09:00:00Z
+    /// Written at or after: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<Moment>,
-    /// Written before: 2h (ago), or 2026-12-17T09:00:00Z
+    /// Written before: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
     #[arg(long, value_name = "TIME", value_parser = moment)]
     until: Option<Moment>,
     /// Filter by state; separate several by commas
-    #[arg(long, value_delimiter = ',', value_parser = STATES)]
+    #[arg(long, value_delimiter = ',', ignore_case = true)]
+    #[arg(value_parser = PossibleValuesParser::new(STATES).map(|state| state.to_lowercase()))]
     state: Vec<String>,
     /// Filter by stream
     #[arg(long)]
@@ -35,12 +36,21 @@ pub(crate) struct SelectionArgs {
 const STATES: [&str; 9] =
     ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
 
-/// Parses an age or a timestamp.
+/// Parses an age or a time. Prints a note if the time has no zone.
 pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
-    let ago = duration(IntoDeserializer::<Error>::into_deserializer(text));
-    let at = || text.parse::<jiff::Timestamp>().map(|time| Moment::At(time.as_microsecond()));
-    let hint = "expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z";
-    ago.map(Moment::Ago).or_else(|error| at().map_err(|_| format!("{hint} ({error})")))
+    let not_an_age = match units::duration(text.trim().trim_end_matches("ago")) {
+        Ok(age) => return Ok(Moment::Ago(age)),
+        Err(error) => error,
+    };
+    let time = time::parse(text, &jiff::tz::TimeZone::try_system().unwrap_or(jiff::tz::TimeZone::UTC));
+    let time = time.map_err(|not_a_time| {
+        let cause = if text.contains(['-', '/', ':']) { not_a_time } else { not_an_age };
+        format!("expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z ({cause})")
+    })?;
+    if let Some(zone) = time.assumed_zone {
+        console::notice(&format!("note: {text} has no time zone; using {zone}, which gives {}", time.at));
+    }
+    Ok(Moment::At(time.at.as_microsecond()))
 }
 
 pub(super) fn rate(text: &str) -> Result<f64, String> {

@@ -13,7 +13,7 @@ pub(super) fn read(path: &Path) -> Result<Options, String> {
 }
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Options, String> {
-    let text = decode(bytes);
+    let text = decode(bytes)?;
     let options = if is_json(&text) { json(&text)? } else { properties::parse(&text)? };
     if options.is_empty() {
         return Err("the file has no options; hint: pass the configuration of the connector or of the worker".into());
@@ -29,19 +29,12 @@ fn is_json(text: &str) -> bool {
 }
 
 /// Follows a byte order mark. Without one, JSON is UTF-8 and properties are ISO 8859-1, as Kafka Connect reads them.
-fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    match bytes {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => String::from_utf8_lossy(rest).into_owned(),
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => match std::str::from_utf8(bytes) {
-            Ok(text) if is_json(text) => text.into(),
-            _ => bytes.iter().copied().map(char::from).collect(),
-        },
-    }
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let unmarked = postbox_input::text::without_mark(bytes.to_vec()).map_err(|error| error.to_string())?;
+    Ok(match std::str::from_utf8(&unmarked) {
+        Ok(text) if unmarked != bytes || is_json(text) => text.into(),
+        _ => unmarked.into_iter().map(char::from).collect(),
+    })
 }
 
 fn json(text: &str) -> Result<Options, String> {

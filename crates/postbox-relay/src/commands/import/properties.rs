@@ -65,3 +65,25 @@ fn unescape(text: &str) -> Option<String> {
     }
     String::from_utf16(&units).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn escaped_text_is_read_back(name in "\\PC{1,8}", value in "\\PC{0,8}", separator in " ?[=: ] ?(\\\\\r?\n )?") {
+            let escaped = |text: &str| text.encode_utf16().map(|unit| format!("\\u{unit:04x}")).collect::<String>();
+            let options = super::parse(&format!("# comment\n{}{separator}{}\n", escaped(&name), escaped(&value))).unwrap();
+            prop_assert_eq!(Vec::from_iter(options), [(name, value.trim().to_owned())]);
+        }
+
+        #[test]
+        fn only_a_unicode_escape_can_be_invalid(text in "[\\\\u0é=:# \r\n]{0,20}") {
+            prop_assert!(super::parse(&text).is_ok() || text.contains('u'));
+        }
+    }
+}

@@ -1,9 +1,9 @@
 //! URL parsing and the version check, which need no server.
 
 use super::{assert_refused, target};
-use crate::mysql::is_url;
 use crate::mysql::options::{Options, SslMode};
 use crate::mysql::target::check_version;
+use crate::scheme::{Product, after_slashes};
 
 #[test]
 fn urls_of_other_drivers_are_understood() {
@@ -17,12 +17,12 @@ fn urls_of_other_drivers_are_understood() {
         ("mysql://u:p@/shop?socket=%2Frun%2Fa.sock", "/run/a.sock", Some("shop")),
         ("mysql:///shop?unix_socket=/run/a.sock", "/run/a.sock", Some("shop")),
     ] {
-        assert!(is_url(url), "{url}");
+        assert!(after_slashes(url, Product::MySql).is_some(), "{url}");
         let target = target(url);
         assert_eq!((&*target.address(), target.database()), (address, database), "{url}");
     }
     for url in ["", "mysql", "mysqlx://db", "postgres://db/mysql://", "sqlite:mysql://a", "jdbc:postgresql://db"] {
-        assert!(!is_url(url), "{url}");
+        assert!(after_slashes(url, Product::MySql).is_none(), "{url}");
     }
 }
 

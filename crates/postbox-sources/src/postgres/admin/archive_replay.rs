@@ -7,6 +7,7 @@ use super::session::{AdminSession, Parameters};
 use crate::acts::{Act, Counts, Done, PIECE};
 use crate::archive::{Lines, files};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::connection::pooler::pooler_error;
 use crate::postgres::connection::values::literal;
 use crate::postgres::schema::layout::sequence_value_sql;
 use postbox_engine::SourceError;
@@ -32,6 +33,9 @@ impl ArchiveReplay<'_> {
         progress: Progress<'_>,
     ) -> Result<ArchiveReplay<'a>, SourceError> {
         let (_, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
+        if admin.session.is_pooled() {
+            return Err(pooler_error("a replay from the archive")); // for its temporary table
+        }
         let table = "CREATE TEMP TABLE recalled (event_id uuid PRIMARY KEY, id bigint, created_at timestamptz, line json); CREATE INDEX ON recalled (id)";
         with_timeout(STATEMENT_TIMEOUT, "prepare the archive replay", admin.session.batch_execute(table)).await?;
         let mut values = Parameters::default();

@@ -3,7 +3,8 @@
 use crate::admin::Finding;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, with_timeout};
 use crate::postgres::connection::listener::writers_notify;
-use crate::postgres::connection::session::{Role, Session, connect};
+use crate::postgres::connection::pooler::pooler_error;
+use crate::postgres::connection::session::{Session, connect_admin};
 use crate::postgres::schema::{layout, migrate, partitions};
 use crate::postgres::state::id_bounds;
 use crate::postgres::state::identity::verify_identity;
@@ -20,7 +21,8 @@ pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention:
         Err(error) => findings.push(bad(error.message, None)),
     }
     if let Some(listen_url) = listen_url {
-        findings.push(match connect(listen_url, Role::Admin, |_| ()).await {
+        findings.push(match connect_admin(listen_url).await {
+            Ok(session) if session.is_pooled() => bad(format!("listen_url: {}", pooler_error("the relay")), None),
             Ok(_) => good("listen_url: connected".into()),
             Err(error) => bad(format!("listen_url: {}", error.message), None),
         });
@@ -99,12 +101,13 @@ async fn check_requirements(
     schema: &str,
     findings: &mut Vec<Finding>,
 ) -> Result<Option<Session>, SourceError> {
-    let session = connect(url, Role::Admin, |_| ()).await?;
+    let session = connect_admin(url).await?;
     let sql =
         "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
     let row = with_timeout(STATEMENT_TIMEOUT, "read the server version and role", session.query_one(sql, &[])).await?;
     let (version, database, role): (String, String, String) = (row.get(0), row.get(1), row.get(2));
     findings.push(good(format!("PostgreSQL {version}: connected to database {database} as role {role}")));
+    findings.extend(session.is_pooled().then(|| bad(pooler_error("the relay").message, None)));
     if row.get(3) {
         findings.push(bad("this server is a standby".into(), Some("connect to the primary".into())));
         return Ok(None);

@@ -3,7 +3,7 @@
 use super::pool::Pool;
 use crate::admin::Migrated;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
-use crate::postgres::connection::session::{Role, connect};
+use crate::postgres::connection::session::connect_admin;
 use crate::postgres::schema::migrate;
 use postbox::schema::{Part, quote};
 use postbox_engine::SourceError;
@@ -25,7 +25,7 @@ pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64,
          SELECT (SELECT owner FROM live), sent FROM never",
         quote(schema)
     );
-    with_timeout(STATEMENT_TIMEOUT, "retire the stream", session.batch_execute("SET statement_timeout = 0")).await?;
+    with_timeout(STATEMENT_TIMEOUT, "retire the stream", session.set(&["statement_timeout = 0"])).await?;
     let row = session.query_one(&sql, &[&stream]).await.map_err(|e| failed("retire the stream", e))?;
     match row.get::<_, Option<&str>>(0) {
         Some(relay) => Err(refused(format!("stream {stream} is in use by relay {relay}"))),
@@ -38,7 +38,7 @@ pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64,
 /// # Errors
 /// The database is unavailable, the role lacks a privilege, or this build cannot use the installed schema.
 pub async fn migrate(url: &str, schema: &str, part: &Part, retention: Duration) -> Result<Migrated, SourceError> {
-    let mut session = connect(url, Role::Admin, |_| ()).await?;
+    let mut session = connect_admin(url).await?;
     migrate::install(&mut session.client, schema, part, retention).await
 }
 

@@ -4,7 +4,8 @@
 //! call never inherits an open transaction. Concurrent calls open further connections instead of waiting.
 
 use crate::postgres::connection::error::with_timeout;
-use crate::postgres::connection::session::{READ_ONLY_SQL, Role, Session, connect};
+use crate::postgres::connection::pooler::pooler_error;
+use crate::postgres::connection::session::{READ_ONLY_SQL, Session, connect_admin};
 use crate::postgres::schema::migrate;
 use postbox_engine::SourceError;
 use std::sync::{Mutex, PoisonError};
@@ -34,7 +35,7 @@ impl Pool {
                 return Ok(session);
             }
         }
-        connect(&self.url, Role::Admin, |_| ()).await
+        connect_admin(&self.url).await
     }
 
     /// A working connection, after checking that this build can use the schema.
@@ -42,6 +43,12 @@ impl Pool {
         let session = self.connection().await?;
         migrate::require(&session, &self.schema).await?;
         Ok(session)
+    }
+
+    /// Like `verified`, for a command that cannot work through a pooler in transaction mode.
+    pub(super) async fn dedicated(&self) -> Result<Session, SourceError> {
+        let session = self.verified().await?;
+        if session.is_pooled() { Err(pooler_error("this command")) } else { Ok(session) }
     }
 
     /// Reuses the idle connection without any check, for a caller that polls and simply tries again after an error.

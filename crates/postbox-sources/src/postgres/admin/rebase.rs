@@ -24,7 +24,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// See [`crate::AnyAdmin::rebase`].
 pub async fn rebase(url: &str, schema: &str, retention: Duration) -> Result<Option<u64>, SourceError> {
-    let mut session = Pool::new(url, schema).verified().await?;
+    let mut session = Pool::new(url, schema).dedicated().await?;
     let before = partitions::generation_sql(schema);
     let before: i16 =
         with_timeout(STATEMENT_TIMEOUT, "read the generation", session.query_one(&before, &[])).await?.get(0);

@@ -38,7 +38,7 @@ pub async fn reshard(
 ) -> Result<u16, SourceError> {
     let shards = i16::try_from(shards).ok().filter(|n| (1..=256).contains(n));
     let shards = shards.ok_or_else(|| refused("a stream must have 1 to 256 shards"))?;
-    let mut session = Pool::new(url, schema).verified().await?;
+    let mut session = Pool::new(url, schema).dedicated().await?;
     let identity = verify_identity(&session, schema).await?;
     let name = quote(schema);
     let sql = format!("SELECT max(shards), bool_or(closed > clock_timestamp()) FROM {name}.lease WHERE stream = $1");

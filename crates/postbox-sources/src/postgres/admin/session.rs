@@ -47,8 +47,8 @@ impl AdminSession {
     ) -> Result<AdminSession, SourceError> {
         let (session, schema) = (pool.verified().await?, pool.schema.as_str());
         // The index on the time supports only bitmap scans. `work_mem` lets many selected keys fit in a hash table.
-        let sql = "SET enable_bitmapscan = on; SET work_mem = '256MB'";
-        with_timeout(STATEMENT_TIMEOUT, "configure the session", session.batch_execute(sql)).await?;
+        let settings = ["enable_bitmapscan = on", "work_mem = '256MB'"];
+        with_timeout(STATEMENT_TIMEOUT, "configure the session", session.set(&settings)).await?;
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
         let now = with_timeout(STATEMENT_TIMEOUT, "read the clock", session.query_one(sql, &[])).await?.get(0);
         let mut admin = AdminSession { session, name: schema.into(), schema: quote(schema), now, ids: (0, 0) };
@@ -72,7 +72,7 @@ impl AdminSession {
 
     /// Undoes the settings of `open`, and returns the connection. A failure here only costs the connection.
     pub(super) async fn release(self, pool: &Pool) {
-        let reset = self.session.batch_execute("SET enable_bitmapscan = off; RESET work_mem");
+        let reset = self.session.set(&["enable_bitmapscan = off", "work_mem = DEFAULT"]);
         if with_timeout(STATEMENT_TIMEOUT, "reset the session", reset).await.is_ok() {
             pool.release(self.session);
         }
@@ -81,8 +81,8 @@ impl AdminSession {
     /// Runs a large read with `READ_TIMEOUT`. The query must lock no rows, so that only the caller waits.
     pub(super) async fn read(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
         let limit = async |limit: Duration| {
-            let sql = format!("SET statement_timeout = {}", limit.as_millis());
-            with_timeout(STATEMENT_TIMEOUT, doing, self.session.batch_execute(&sql)).await
+            let setting = format!("statement_timeout = {}", limit.as_millis());
+            with_timeout(STATEMENT_TIMEOUT, doing, self.session.set(&[&setting])).await
         };
         limit(READ_TIMEOUT).await?;
         let rows = with_timeout(READ_TIMEOUT, doing, self.session.query(sql, &values.all())).await?;

@@ -1,7 +1,10 @@
 //! Splits a PostgreSQL URL or keyword string into its options, as libpq does: the last value of an option wins, and a
 //! query parameter replaces the URL's own host, port, user or database. tokio-postgres would append hosts instead.
 
+use super::foreign;
+use crate::scheme::{self, Product};
 use percent_encoding::percent_decode_str;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Connection options by name. Values are bytes, because a password need not be UTF-8.
@@ -11,13 +14,19 @@ pub(super) struct ConnInfo(BTreeMap<String, Vec<u8>>);
 impl ConnInfo {
     /// Returns `None` if the text is malformed.
     pub(super) fn parse(text: &str) -> Option<ConnInfo> {
-        match text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://")) {
-            Some(url) => ConnInfo::from_url(url),
-            None => ConnInfo::from_keywords(text),
-        }
+        let Some(url) = scheme::split(text).filter(|url| url.product == Product::Postgres) else {
+            return ConnInfo::from_keywords(text);
+        };
+        let mut info = match url.rest.strip_prefix("//") {
+            Some(rest) => ConnInfo::from_url(rest, url.is_jdbc)?,
+            None if url.is_jdbc => ConnInfo::from_url(&format!("/{}", url.rest), true)?, // jdbc:postgresql:DATABASE
+            None => return None,
+        };
+        foreign::translate(&mut info, url.is_jdbc);
+        Some(info)
     }
 
-    fn from_url(url: &str) -> Option<ConnInfo> {
+    fn from_url(url: &str, is_jdbc: bool) -> Option<ConnInfo> {
         let mut info = ConnInfo::default();
         let in_query = |before: &str| {
             before.split_once('?').is_some_and(|(base, query)| base.contains('/') && query.contains('='))
@@ -36,6 +45,7 @@ impl ConnInfo {
         {
             info.set(name, percent_decode_str(value).collect());
         }
+        let query = if is_jdbc { &query.replace('+', " ") } else { query };
         for pair in query.split_terminator('&') {
             let (name, value) = pair.split_once('=')?;
             info.set(&percent_decode_str(name).decode_utf8().ok()?, percent_decode_str(value).collect());
@@ -53,6 +63,7 @@ impl ConnInfo {
             info.set(name, if is_file { percent_decode_str(&value).collect() } else { value.into() });
             text = rest;
         }
+        foreign::translate(&mut info, false);
         Some(info)
     }
 
@@ -63,6 +74,25 @@ impl ConnInfo {
         } else {
             self.0.insert(name.into(), value);
         }
+    }
+
+    /// Sets an option that has no value yet.
+    pub(super) fn set_default(&mut self, name: &str, value: Vec<u8>) {
+        if !self.0.contains_key(name) {
+            self.set(name, value);
+        }
+    }
+
+    pub(super) fn set_defaults(&mut self, defaults: ConnInfo) {
+        defaults.0.into_iter().for_each(|(name, value)| self.set_default(&name, value));
+    }
+
+    pub(super) fn names(&self) -> Vec<String> {
+        self.0.keys().cloned().collect()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.0.get(name).map(|value| String::from_utf8_lossy(value))
     }
 
     pub(super) fn take_bytes(&mut self, name: &str) -> Option<Vec<u8>> {
@@ -106,6 +136,8 @@ fn keyword_value(text: &str) -> Option<(String, &str)> {
 #[cfg(test)]
 mod tests {
     use super::ConnInfo;
+    use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+    use proptest::prelude::*;
 
     #[test]
     fn options_are_split_as_libpq_splits_them() {
@@ -114,12 +146,40 @@ mod tests {
             ("postgres://h/d?port=2&dbname=e&user=a@b", "dbname='e' host='h' port='2' user='a@b'"),
             ("postgresql://[::1]:1,b", "host='::1,b' port='1,'"),
             ("postgres://u:a/b?c@%2Frun", "host='/run' password='a/b?c' user='u'"),
+            // C7
+            ("postgresql+asyncpg://u@h/d?ssl=require", "dbname='d' host='h' sslmode='require' user='u'"),
+            ("\"postgres://h/d?schema=public&connection_limit=5\"", "dbname='d' host='h'"),
+            ("postgres://h?sslmode=require&sslaccept=strict", "host='h' sslmode='verify-full'"),
+            ("jdbc:postgresql://h?password=a+b%2B&ssl=true", "host='h' password='a b+' sslmode='verify-full'"),
+            ("jdbc:postgresql:d?connectTimeout=5&currentSchema=s", "connect_timeout='5' dbname='d'"),
+            ("postgres://h?ssl=true&sslmode=verify-ca&password=a+b", "host='h' password='a+b' sslmode='verify-ca'"),
             (r"host=a password = 'x host=c\'' host=b", r"host='b' password='x host=c\''"),
         ] {
             assert_eq!(ConnInfo::parse(text).unwrap().keywords().trim_end(), options, "{text}");
         }
         for text in ["postgres://[::1/d", "postgres://h?x", "host='a", "host=a b"] {
             assert!(ConnInfo::parse(text).is_none(), "{text}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn any_value_survives_every_form(values in prop::array::uniform3(r"[a@:/?&=%+#'\\ é,\[]{1,8}")) {
+            let [u, p, d] = values.each_ref().map(|value| utf8_percent_encode(value, NON_ALPHANUMERIC).to_string());
+            let keywords = ConnInfo::parse(&format!("postgres://{u}:{p}@h/{d}")).unwrap().keywords();
+            for text in [format!("jdbc:postgresql://h/{d}?user={u}&password={p}"), keywords] {
+                let mut info = ConnInfo::parse(&text).unwrap();
+                prop_assert_eq!(&["user", "password", "dbname"].map(|name| info.take(name).unwrap()), &values);
+            }
+        }
+
+        #[test]
+        fn parsing_any_text_is_stable(text in r"(postgres://|jdbc:postgresql:)?([@:/?&='\\ é,\[\]]|host|%41|1){0,12}") {
+            if let Some(info) = ConnInfo::parse(&text).filter(|info| info.names().iter().all(|name| name == "host")) {
+                prop_assert_eq!(ConnInfo::parse(&info.keywords()).unwrap().keywords(), info.keywords());
+            }
         }
     }
 }

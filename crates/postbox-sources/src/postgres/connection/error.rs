@@ -18,8 +18,12 @@ pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const LAYOUT_CHANGED: &str = "postbox_outbox_layout_changed";
 
 /// The hint for a pooler that assigns a different server session to each transaction.
-pub(crate) const POOLER_HINT: &str = "a pooler in transaction mode (PgBouncer: pool_mode = transaction) is not supported. Point both source.url and \
- source.listen_url, if set, to a pool in session mode or directly to the server";
+pub(crate) const POOLER_HINT: &str = "the URL leads to a pooler in transaction mode (PgBouncer: pool_mode = transaction). Set source.url \
+ (the variable POSTBOX__SOURCE__URL), which overrides DATABASE_URL, to a URL that leads directly to the server or to a \
+ pool in session mode. The same applies to source.listen_url, if set";
+
+/// PgBouncer reports every refusal as a protocol violation, so only its message shows that retrying is pointless.
+const POOLER_LOGIN_ERRORS: [&str; 3] = ["authentication failed", "no such user", "no such database"];
 
 pub(crate) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
@@ -40,6 +44,14 @@ pub(crate) fn failed(action: &str, error: tokio_postgres::Error) -> SourceError 
                  host name in the server's certificate (sslmode=verify-ca skips the host name check, \
                  sslmode=require skips all checks)",
                 chain(&error)
+            ),
+        ),
+        // The driver exposes this kind of error only through `Display`.
+        None if chain(&error).ends_with("password missing") => (
+            SourceErrorKind::Refused,
+            format!(
+                "PostgreSQL: could not {action}: the server requires a password; hint: put it in the URL, \
+                 source.password_file, PGPASSWORD or ~/.pgpass (with mode 600)"
             ),
         ),
         None => (SourceErrorKind::Unavailable, format!("PostgreSQL: could not {action}: {}", chain(&error))),
@@ -91,6 +103,9 @@ fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, S
         }
         c if *c == SqlState::INVALID_PASSWORD || *c == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
             "check the user, the password and pg_hba.conf, and that the role has LOGIN"
+        }
+        c if *c == SqlState::PROTOCOL_VIOLATION && POOLER_LOGIN_ERRORS.iter().any(|text| message.contains(text)) => {
+            "check the user, the password and the database name, and that the pooler knows them"
         }
         c if *c == SqlState::INVALID_SQL_STATEMENT_NAME || *c == SqlState::DUPLICATE_PSTATEMENT => {
             return (SourceErrorKind::Refused, format!("{problem}; hint: {POOLER_HINT}"));

@@ -44,7 +44,7 @@ pub(super) fn with_hint(mut error: SourceError, target: &Target) -> SourceError 
         ConnectFailure::ReadOnly => "; hint: every listed server is a standby or has default_transaction_read_only on",
         ConnectFailure::Tls => {
             "; hint: if the server has no TLS, enable TLS on the server or add sslmode=disable to the database \
-             URL"
+             URL (or set PGSSLMODE=disable)"
         }
         ConnectFailure::Unreachable => "; hint: check that the server is running and that the database URL is correct",
     };

@@ -170,3 +170,44 @@ async fn send(writer: &mut WriteHalf<Stream>, bytes: &[u8]) -> std::io::Result<(
 fn lost(cause: impl std::fmt::Display) -> SourceError {
     unavailable(format!("PostgreSQL: could not {ACTION}: {cause}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::connection::transport::Plain;
+    use proptest::{collection::vec, prelude::*};
+
+    /// Feeds the bytes in chunks. Returns the data messages, and whether the stream stayed valid.
+    fn receive(bytes: &[u8], chunk_size: usize) -> (Vec<Vec<u8>>, bool) {
+        let (reader, _) = tokio::io::split(Box::new(Plain(tokio::io::duplex(1).0)) as Stream);
+        let (mut replication, mut data) =
+            (Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() }, vec![]);
+        for chunk in bytes.chunks(chunk_size) {
+            replication.buffer.put_slice(chunk);
+            while let Some(received) = replication.buffered().transpose() {
+                match received {
+                    Ok(Received::Data { body, .. }) => data.push(body.to_vec()),
+                    Ok(_) => {}
+                    Err(_) => return (data, false),
+                }
+            }
+        }
+        (data, true)
+    }
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn messages_arrive_whole_before_any_damage(
+            bodies in vec(vec(any::<u8>(), 0..30), 0..5),
+            damage in vec(prop::sample::select(&b"dwkEN\0\0\0\0\x05\xff"[..]), 0..20),
+            chunk_size in 1..50_usize,
+        ) {
+            let frame = |body: &Vec<u8>| [&b"d"[..], &(29 + body.len() as u32).to_be_bytes(), b"w", &[0; 24], body].concat();
+            let valid = Vec::from_iter(bodies.iter().flat_map(frame));
+            prop_assert_eq!(&receive(&[&valid[..], &damage].concat(), chunk_size).0, &bodies);
+            prop_assert_eq!(receive(&valid, chunk_size), (bodies, true));
+        }
+    }
+}

@@ -3,9 +3,10 @@
 //! The server must be PostgreSQL 14 or later and, except for admin connections, a writable primary. Errors and log
 //! lines never include the URL.
 
-use super::error::{POOLER_HINT, STATEMENT_TIMEOUT, failed, refused, unavailable, with_timeout};
+use super::error::{STATEMENT_TIMEOUT, failed, refused, unavailable, with_timeout};
 use super::failure::{ConnectFailure, with_hint};
-use super::target::{Target, TlsMode};
+use super::pooler::{Pooled, is_pooled, pooler_error};
+use super::target::Target;
 use super::transport::{Connector, SharedStream, Stream};
 use super::wire::Wire;
 use postbox::schema::quote;
@@ -84,6 +85,9 @@ pub(crate) struct Session {
     pub(crate) backend_pid: i32,
     /// Whether the database's encoding cannot represent all of Unicode.
     limited_encoding: bool,
+    pub(super) role: Role,
+    /// Present behind a pooler in transaction mode.
+    pub(super) pooled: Option<Pooled>,
 }
 
 impl Session {
@@ -136,36 +140,30 @@ pub(crate) async fn connect(
     role: Role,
     on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> Result<Session, SourceError> {
-    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role, on_notice).await?;
-    require_supported(&session, role).await?;
-    require_dedicated(&session, url, role).await?;
-    session.backend_pid = configure(&session, role, sql_ascii).await?;
-    Ok(session)
+    let (session, sql_ascii) = probe(url, role, on_notice).await?;
+    if session.is_pooled() {
+        return Err(pooler_error(if role == Role::Admin { "this operation" } else { "the relay" }));
+    }
+    configure(session, sql_ascii).await
 }
 
-/// Rounds of the pooler probe. Even a pool that picks one of only two sessions at random passes once in 2^48 probes.
-const PROBE_ROUNDS: usize = 16;
+/// Like [`connect`] for [`Role::Admin`], but also accepts a pooler in transaction mode. The caller must leave nothing in
+/// the server's session; see `pooler`.
+pub(crate) async fn connect_admin(url: &str) -> Result<Session, SourceError> {
+    let (session, sql_ascii) = probe(url, Role::Admin, |_| ()).await?;
+    configure(session, sql_ascii).await
+}
 
-/// Refuses a pooler in transaction mode before anything is set, because other clients would inherit the settings.
-///
-/// A pooler invents the process id that it announces at startup, so a matching id proves a direct connection. Otherwise
-/// two connections take turns, and each must keep its own server session throughout.
-async fn require_dedicated(session: &Session, url: &str, role: Role) -> Result<(), SourceError> {
-    const IDENTITY: &str =
-        "SELECT pg_catalog.pg_backend_pid()::text || ' of ' || pg_catalog.pg_postmaster_start_time()";
-    let own = first_cell(session, IDENTITY).await?;
-    if own.starts_with(&format!("{} of ", session.backend_pid)) {
-        return Ok(());
-    }
-    let (second, _) = connect_target(Target::parse(url)?, role, |_| ()).await?;
-    let other = first_cell(&second, IDENTITY).await?;
-    // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
-    for (connection, expected) in [(session, &own), (session, &own), (&second, &other)].repeat(PROBE_ROUNDS) {
-        if own == other || first_cell(connection, IDENTITY).await? != *expected {
-            return Err(pooler_error());
-        }
-    }
-    Ok(())
+/// Connects and examines the server. Sets nothing, because other clients of a pooler would inherit the settings.
+async fn probe(
+    url: &str,
+    role: Role,
+    on_notice: impl FnMut(Option<()>) + Send + 'static,
+) -> Result<(Session, bool), SourceError> {
+    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role, on_notice).await?;
+    require_supported(&session, role).await?;
+    session.pooled = is_pooled(&session, url, role).await?.then(Pooled::default);
+    Ok((session, sql_ascii))
 }
 
 /// Opens a connection without verifying or configuring it. Also returns whether the database's encoding is SQL_ASCII.
@@ -183,10 +181,7 @@ pub(super) async fn connect_target(
     }
     config.tcp_user_timeout(TCP_USER_TIMEOUT).keepalives(true);
     config.keepalives_idle(TCP_USER_TIMEOUT / 2).keepalives_interval(Duration::from_secs(2)).keepalives_retries(2);
-    let tls = match target.tls_mode {
-        TlsMode::Plain => None,
-        _ => Some(MakeRustlsConnect::new(target.tls()?)),
-    };
+    let tls = target.tls()?.map(MakeRustlsConnect::new);
     let connector = Connector::new(tls, &mut target.config, role == Role::Replication);
     let action = format!("connect to {}", target.endpoints());
     let unreachable = |error| with_hint(error, &target);
@@ -201,17 +196,24 @@ pub(super) async fn connect_target(
                 connected => connected,
             };
             let (client, connection) = connected.map_err(unreachable)?;
-            Ok(spawn_driver(client, connection, &connector, on_notice))
+            Ok(spawn_driver(client, connection, &connector, role, on_notice))
         }
         Some(path) => {
             let stream = UnixStream::connect(path).await;
             let stream =
                 stream.map_err(|e| unreachable(unavailable(format!("PostgreSQL: could not {action}: {e}"))))?;
-            let connecting = target.config.connect_raw(stream, connector.clone());
-            let (client, connection) = with_timeout(CONNECT_TIMEOUT, &action, connecting).await.map_err(unreachable)?;
-            Ok(spawn_driver(client, connection, &connector, on_notice))
+            let hosts = target.hosts();
+            let connecting = hosts[0].connect_raw(stream, connector.clone());
+            let (client, connection) =
+                with_timeout(attempt_timeout(&target), &action, connecting).await.map_err(unreachable)?;
+            Ok(spawn_driver(client, connection, &connector, role, on_notice))
         }
     }
+}
+
+/// The timeout for connecting to one host. `connect_timeout` can only raise it.
+fn attempt_timeout(target: &Target) -> Duration {
+    target.config.get_connect_timeout().map_or(CONNECT_TIMEOUT, |time| CONNECT_TIMEOUT.max(*time))
 }
 
 /// Tries each host until one accepts the connection, starting with the last known primary.
@@ -220,14 +222,13 @@ async fn connect_to_any_host(
     connector: &Connector,
     action: &str,
 ) -> Result<(Client, Connection<Socket, SharedStream>), SourceError> {
-    let hosts = target.hosts();
+    let (hosts, limit) = (target.hosts(), attempt_timeout(target));
     if hosts.len() == 1 {
-        return with_timeout(CONNECT_TIMEOUT, action, hosts[0].connect(connector.clone())).await;
+        return with_timeout(limit, action, hosts[0].connect(connector.clone())).await;
     }
     let primary = || LAST_PRIMARY.lock().unwrap_or_else(PoisonError::into_inner);
     let wants_primary = target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite;
     let known = primary().get(action).copied().filter(|_| wants_primary);
-    let limit = target.config.get_connect_timeout().map_or(CONNECT_TIMEOUT, |time| CONNECT_TIMEOUT.max(*time));
     let standby = |error: &SourceError| ConnectFailure::of(error, target) == ConnectFailure::ReadOnly;
     let mut failed: Option<SourceError> = None;
     for n in known.into_iter().chain((0..hosts.len()).filter(|n| Some(*n) != known)) {
@@ -253,14 +254,14 @@ async fn connect_read_only(
     let mut hosts = target.hosts();
     for host in &mut hosts {
         host.target_session_attrs(TargetSessionAttrs::Any);
-        let connected = with_timeout(CONNECT_TIMEOUT, action, host.connect(connector.clone())).await;
+        let connected = with_timeout(attempt_timeout(target), action, host.connect(connector.clone())).await;
         if let Ok((client, connection)) = connected
             && connection.parameter("in_hot_standby") == Some("off")
         {
             return Ok((client, connection));
         }
     }
-    with_timeout(CONNECT_TIMEOUT, action, hosts[0].connect(connector.clone())).await
+    with_timeout(attempt_timeout(target), action, hosts[0].connect(connector.clone())).await
 }
 
 /// Spawns the task that drives the connection. Also returns whether the database's encoding is SQL_ASCII.
@@ -268,6 +269,7 @@ fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     client: Client,
     mut connection: Connection<S, SharedStream>,
     connector: &Connector,
+    role: Role,
     mut on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> (Session, bool) {
     let encoding = connection.parameter("server_encoding").unwrap_or("UTF8");
@@ -282,7 +284,7 @@ fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     });
     let stream = connector.take_stream().expect("a connection has a stream");
     let backend_pid = stream.finish_startup().unwrap_or_default();
-    (Session { client, driver, stream, backend_pid, limited_encoding }, sql_ascii)
+    (Session { client, driver, stream, backend_pid, limited_encoding, role, pooled: None }, sql_ascii)
 }
 
 /// Selects the session's read-only state: `standby`, `on` or `off`.
@@ -311,46 +313,27 @@ async fn require_supported(session: &Session, role: Role) -> Result<(), SourceEr
     }
 }
 
-/// Applies the role's settings, and returns the backend's process id.
-async fn configure(session: &Session, role: Role, sql_ascii: bool) -> Result<i32, SourceError> {
-    // A SQL_ASCII database stores arbitrary bytes. With a UTF-8 client, one invalid byte would fail a whole page.
-    let encoding = if sql_ascii { "; SET client_encoding = SQL_ASCII" } else { "" };
-    let long_timeout = if role == Role::Loader { "; SET statement_timeout = '30min'" } else { "" };
+/// Applies the role's settings, and reads the backend's process id.
+async fn configure(mut session: Session, sql_ascii: bool) -> Result<Session, SourceError> {
+    let mut settings = Vec::from_iter(settings(session.role).split(';').map(str::trim));
     // With row_security off, a query fails where a policy would have hidden rows from the cursor.
-    let settings = format!(
-        "{}; SET row_security = off{encoding}{long_timeout}; SELECT pg_catalog.pg_backend_pid()",
-        settings(role)
-    );
-    let backend_pid = first_cell(session, &settings).await?;
-    if matches!(role, Role::Admin | Role::Loader) {
+    settings.push("row_security = off");
+    // A SQL_ASCII database stores arbitrary bytes. With a UTF-8 client, one invalid byte would fail a whole page.
+    settings.extend(sql_ascii.then_some("client_encoding = SQL_ASCII"));
+    settings.extend((session.role == Role::Loader).then_some("statement_timeout = '30min'"));
+    with_timeout(CONNECT_TIMEOUT, "configure the connection", session.set(&settings)).await?;
+    if matches!(session.role, Role::Admin | Role::Loader) {
         // Makes the server cancel a killed client's statement, which releases its locks and its snapshot. Errors are
         // ignored, because not every platform supports this setting.
-        let _ = session.batch_execute("SET client_connection_check_interval = '1s'").await;
+        let _ = session.set(&["client_connection_check_interval = '1s'"]).await;
     }
-    backend_pid.parse().map_err(|_| unavailable("PostgreSQL: pg_backend_pid() did not return a number"))
+    let backend_pid = first_cell(&session, "SELECT pg_catalog.pg_backend_pid()").await?;
+    session.backend_pid =
+        backend_pid.parse().map_err(|_| unavailable("PostgreSQL: pg_backend_pid() did not return a number"))?;
+    Ok(session)
 }
 
-/// Rejects a pooler that shares or switches server sessions, which would mix up settings, prepared statements and
-/// `LISTEN`. The pool's mode may have changed since `connect` checked it.
-///
-/// `current_pid` is the process id that a statement on `session` just returned, and `other_pid` belongs to another open
-/// connection. On failure, the session's settings are reset, because other clients will use that server session next.
-pub(crate) async fn require_own_backend(
-    session: &Session,
-    current_pid: i32,
-    other_pid: i32,
-) -> Result<(), SourceError> {
-    if current_pid == session.backend_pid && current_pid != other_pid {
-        return Ok(());
-    }
-    let _ = with_timeout(STATEMENT_TIMEOUT, "reset the session", session.batch_execute("RESET ALL")).await;
-    Err(pooler_error())
-}
-
-fn pooler_error() -> SourceError {
-    refused(format!("PostgreSQL: connections do not have dedicated server sessions; hint: {POOLER_HINT}"))
-}
-
+/// The role's settings, separated by semicolons.
 fn settings(role: Role) -> &'static str {
     match role {
         // JIT adds 83 ms per poll. A plan made for an empty table is four times slower, and a custom plan replans all
@@ -359,35 +342,35 @@ fn settings(role: Role) -> &'static str {
         // A stalled command (on a suspended laptop, for example) must release its locks, because relays and writers
         // wait for them. A hung relay must release its snapshot, and only tcp_user_timeout aborts an unread response.
         Role::Reader | Role::Admin | Role::Table => {
-            "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
-             SET idle_in_transaction_session_timeout = '10s'; SET tcp_user_timeout = '20s'; \
-             SET statement_timeout = '60s'; SET lock_timeout = '10s'; SET bytea_output = hex; SET default_transaction_isolation = 'read committed'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
+             idle_in_transaction_session_timeout = '10s'; tcp_user_timeout = '20s'; \
+             statement_timeout = '60s'; lock_timeout = '10s'; bytea_output = hex; default_transaction_isolation = 'read committed'"
         }
         // Heartbeats and retention's deletes can safely be lost in a crash, and must not wait for an unavailable
         // standby.
         Role::State | Role::Loader | Role::Retention => {
-            "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
-             SET statement_timeout = '60s'; SET lock_timeout = '10s'; SET bytea_output = hex; SET default_transaction_isolation = 'read committed'; SET synchronous_commit = off; \
-             SET tcp_user_timeout = '20s'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
+             statement_timeout = '60s'; lock_timeout = '10s'; bytea_output = hex; default_transaction_isolation = 'read committed'; synchronous_commit = off; \
+             tcp_user_timeout = '20s'"
         }
         // A settle that is lost in a server crash causes duplicates, but never loses an event.
         Role::Settler => {
-            "SET standard_conforming_strings = on; SET jit = off; SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; \
-             SET statement_timeout = '10s'; SET synchronous_commit = off; SET default_transaction_isolation = 'read committed'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
+             statement_timeout = '10s'; synchronous_commit = off; default_transaction_isolation = 'read committed'"
         }
         // The output settings fix the text form of values. The relay stops reading during a sink outage, which must not
         // count as a TCP timeout, and an exported snapshot keeps the session in a transaction.
         Role::Replication => {
-            "SET standard_conforming_strings = on; SET DateStyle = ISO; SET TimeZone = 'UTC'; SET IntervalStyle = postgres; \
-             SET bytea_output = hex; SET extra_float_digits = 1; SET client_min_messages = warning; SET tcp_user_timeout = 0; \
-             SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; \
-             SET idle_session_timeout = 0; SET wal_sender_timeout = '60s'"
+            "standard_conforming_strings = on; DateStyle = ISO; TimeZone = 'UTC'; IntervalStyle = postgres; \
+             bytea_output = hex; extra_float_digits = 1; client_min_messages = warning; tcp_user_timeout = 0; \
+             statement_timeout = 0; lock_timeout = 0; idle_in_transaction_session_timeout = 0; \
+             idle_session_timeout = 0; wal_sender_timeout = '60s'"
         }
-        Role::Listener | Role::Sink => "SET standard_conforming_strings = on; SET statement_timeout = '10s'",
+        Role::Listener | Role::Sink => "standard_conforming_strings = on; statement_timeout = '10s'",
     }
 }
 
-async fn first_cell(session: &Session, sql: &str) -> Result<String, SourceError> {
+pub(super) async fn first_cell(session: &Session, sql: &str) -> Result<String, SourceError> {
     let messages = with_timeout(CONNECT_TIMEOUT, "configure the connection", session.simple_query(sql)).await?;
     let cell = messages.iter().find_map(|m| match m {
         SimpleQueryMessage::Row(row) => row.get(0),

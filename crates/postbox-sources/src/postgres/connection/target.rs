@@ -1,41 +1,30 @@
-//! Parses a libpq connection string into the driver's configuration and the TLS settings, which `session` uses.
+//! Turns a URL or a keyword string into the driver's configuration and the TLS settings, which `session` uses.
 //!
-//! A remote host defaults to `sslmode=verify-full`. `allow` and `prefer` are rejected, because they can silently fall
-//! back to plain text. Errors never include the URL, which may contain a password.
+//! Errors never include the URL, which may contain a password.
 
 use super::conninfo::ConnInfo;
 use super::error::refused;
+use super::tls::{Reach, TlsMode, TlsOptions};
+use super::{defaults, foreign, passfile};
 use postbox_engine::SourceError;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::ClientConfig;
 use std::error::Error as _;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-/// The effective `sslmode` of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TlsMode {
-    Plain,
-    /// Encrypts without verifying the server's certificate.
-    Require,
-    /// Verifies the certificate chain, but not the host name.
-    VerifyCa,
-    VerifyFull,
-}
+/// Unlike libpq's default socket, this works wherever the server keeps its sockets.
+const DEFAULT_HOST: &str = "127.0.0.1";
 
 /// The connection settings, parsed from a URL or a key/value string.
 pub(crate) struct Target {
     pub(crate) config: Config,
-    pub(crate) tls_mode: TlsMode,
-    root_cert: Option<String>,
+    tls_mode: TlsMode,
+    tls: TlsOptions,
+    passfile: Option<PathBuf>,
+    has_default_host: bool,
 }
 
 impl Target {
@@ -49,9 +38,10 @@ impl Target {
             )
         };
         let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
-        // The driver knows neither `verify-full`, nor `sslrootcert`, nor a password file.
-        let (mode, root_cert, password_file) =
-            (info.take("sslmode"), info.take("sslrootcert"), info.take("password_file"));
+        defaults::apply(&mut info)?;
+        foreign::reduce(&mut info)?;
+        let (tls, password_file) = (TlsOptions::take_from(&mut info), info.take("password_file"));
+        let passfile = info.take("passfile").map(PathBuf::from).or_else(|| defaults::home_file(".pgpass"));
         let password = info.take_bytes("password");
         let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
             // The driver's error quotes an option name, which could be part of a password that has an unencoded @.
@@ -62,17 +52,18 @@ impl Target {
         })?;
         password.map(|password| config.password(password));
         if let Some(file) = password_file {
-            let password = std::fs::read_to_string(&file);
+            let password = postbox_input::text::read_value(&file);
             let password =
                 password.map_err(|e| refused(format!("cannot read the database password file {file}: {e}")))?;
-            config.password(password.trim_end_matches(['\r', '\n']));
+            config.password(password);
         }
         let addresses = config.get_hostaddrs().to_vec();
         if config.get_hosts().is_empty() {
             addresses.iter().for_each(|address| _ = config.host(address.to_string()));
         }
-        if config.get_hosts().is_empty() {
-            config.host("127.0.0.1");
+        let has_default_host = config.get_hosts().is_empty();
+        if has_default_host {
+            config.host(DEFAULT_HOST);
         }
         let (hosts, ports) = (config.get_hosts().len(), config.get_ports().len());
         if !addresses.is_empty() && addresses.len() != hosts {
@@ -87,29 +78,34 @@ impl Target {
                  all"
             )));
         }
-        let local = config.get_hosts().iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback);
-        let tls_mode = match mode.as_deref() {
-            None if local => TlsMode::Plain,
-            None | Some("verify-full") => TlsMode::VerifyFull,
-            Some("disable") => TlsMode::Plain,
-            Some("require") if root_cert.is_none() => TlsMode::Require,
-            Some("require" | "verify-ca") => TlsMode::VerifyCa, // as in libpq when sslrootcert is set
-            Some("allow" | "prefer") => {
-                return Err(refused(
-                    "sslmode=allow and sslmode=prefer are not supported, because they can fall back to plain \
-                     text; hint: use verify-full, verify-ca, require or disable",
-                ));
-            }
-            Some(_) => return Err(refused("invalid sslmode; hint: use verify-full, verify-ca, require or disable")),
-        };
+        let tls_mode = tls.mode(reach(&config))?;
         config.ssl_mode(if tls_mode == TlsMode::Plain { SslMode::Disable } else { SslMode::Require });
-        Ok(Target { config, tls_mode, root_cert })
+        Ok(Target { config, tls_mode, tls, passfile, has_default_host })
     }
 
     /// # Errors
-    /// `Refused` if the `sslrootcert` file cannot be used.
+    /// `Refused` if a certificate or key file cannot be used.
     pub(crate) fn check(&self) -> Result<(), SourceError> {
-        if self.root_cert.is_some() && self.tls_mode != TlsMode::Plain { self.roots().map(drop) } else { Ok(()) }
+        if self.tls_mode == TlsMode::Plain { Ok(()) } else { self.tls.check() }
+    }
+
+    /// The TLS settings, or `None` for plain text.
+    pub(crate) fn tls(&self) -> Result<Option<ClientConfig>, SourceError> {
+        (self.tls_mode != TlsMode::Plain).then(|| self.tls.client_config(self.tls_mode)).transpose()
+    }
+
+    /// The entry of the password file for one of the hosts.
+    fn stored_password(&self, one: &Config) -> Option<String> {
+        let path = self.passfile.as_deref()?;
+        let user = one.get_user().map(str::to_owned).or_else(|| whoami::username().ok())?;
+        let port = one.get_ports().first().unwrap_or(&5432).to_string();
+        let find = |host: &str| passfile::password(path, [host, &port, one.get_dbname().unwrap_or(&user), &user]);
+        match one.get_hosts().first()? {
+            Host::Tcp(_) if self.has_default_host => find("localhost"),
+            Host::Tcp(name) => find(name),
+            // libpq looks up its default socket folder as localhost, and that folder depends on how it was built.
+            Host::Unix(folder) => find(&folder.to_string_lossy()).or_else(|| find("localhost")),
+        }
     }
 
     /// Returns a separate configuration for each host.
@@ -137,6 +133,9 @@ impl Target {
             one.ssl_mode(all.get_ssl_mode()).ssl_negotiation(all.get_ssl_negotiation());
             one.load_balance_hosts(all.get_load_balance_hosts());
             one.channel_binding(all.get_channel_binding()).target_session_attrs(all.get_target_session_attrs());
+            if one.get_password().is_none() {
+                self.stored_password(&one).map(|password| one.password(password));
+            }
             one
         };
         (0..all.get_hosts().len()).map(one).collect()
@@ -163,42 +162,16 @@ impl Target {
         };
         self.config.get_hosts().iter().enumerate().map(endpoint).collect::<Vec<_>>().join(", ")
     }
+}
 
-    /// Builds the TLS settings. They always use ring, regardless of the process's default crypto provider.
-    pub(crate) fn tls(&self) -> Result<ClientConfig, SourceError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .expect("ring supports TLS 1.2 and 1.3");
-        if self.tls_mode == TlsMode::Require {
-            let verifier = Arc::new(AnyHostVerifier { provider, chain: None });
-            return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
-        }
-        let roots = Arc::new(self.roots()?);
-        if self.tls_mode == TlsMode::VerifyCa {
-            let chain = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
-                .build()
-                .map_err(|e| refused(format!("sslrootcert: {e}")))?;
-            let verifier = Arc::new(AnyHostVerifier { provider, chain: Some(chain) });
-            return Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
-        }
-        Ok(builder.with_root_certificates(roots).with_no_client_auth())
-    }
-
-    fn roots(&self) -> Result<RootCertStore, SourceError> {
-        let mut roots = RootCertStore::empty();
-        if let Some(path) = self.root_cert.as_deref().filter(|r| *r != "system") {
-            let unreadable = |e: &dyn std::fmt::Display| refused(format!("sslrootcert {path}: {e}"));
-            for certificate in CertificateDer::pem_file_iter(path).map_err(|e| unreadable(&e))? {
-                roots.add(certificate.map_err(|e| unreadable(&e))?).map_err(|e| unreadable(&e))?;
-            }
-        } else if self.tls_mode != TlsMode::Plain {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        if roots.is_empty() && self.tls_mode != TlsMode::Plain {
-            return Err(refused("no CA certificates found to verify the database server; hint: set sslrootcert=FILE"));
-        }
-        Ok(roots)
+fn reach(config: &Config) -> Reach {
+    let (hosts, addresses) = (config.get_hosts(), config.get_hostaddrs());
+    if addresses.is_empty() && hosts.iter().all(|host| matches!(host, Host::Unix(_))) {
+        Reach::UnixSocket
+    } else if hosts.iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback) {
+        Reach::Loopback
+    } else {
+        Reach::Remote
     }
 }
 
@@ -209,54 +182,6 @@ fn is_local(host: &Host) -> bool {
         }
         #[cfg(unix)]
         Host::Unix(_) => true,
-    }
-}
-
-/// The verifier for `sslmode=require` and `verify-ca`. Checks handshake signatures, and the certificate chain if
-/// `chain` is set. Never checks the host name.
-#[derive(Debug)]
-struct AnyHostVerifier {
-    provider: Arc<CryptoProvider>,
-    chain: Option<Arc<WebPkiServerVerifier>>,
-}
-
-impl ServerCertVerifier for AnyHostVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        match chain.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
-            Err(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(ServerCertVerified::assertion()),
-            verdict => verdict,
-        }
-    }
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -283,9 +208,10 @@ mod tests {
         assert_eq!(tls_mode("postgres://u@db/shop?sslmode=disable"), TlsMode::Plain);
         assert_eq!(tls_mode("postgres://u@127.0.0.1:5433/shop"), TlsMode::Plain);
         assert_eq!(tls_mode("postgres://u@127.0.0.1/shop?sslmode=verify-full"), TlsMode::VerifyFull);
+        // These modes never fall back to plain text over a network.
         for mode in ["prefer", "allow"] {
-            let error = Target::parse(&format!("postgres://u@127.0.0.1/shop?sslmode={mode}")).err().unwrap();
-            assert!(error.message.contains("plain text"), "{error}");
+            assert_eq!(tls_mode(&format!("postgres://u@db/shop?sslmode={mode}")), TlsMode::Require);
+            assert_eq!(tls_mode(&format!("postgres://u@127.0.0.1/shop?sslmode={mode}")), TlsMode::Plain);
         }
     }
 

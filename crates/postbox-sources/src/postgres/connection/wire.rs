@@ -70,7 +70,9 @@ impl Wire {
                 continue;
             };
             match tag {
-                backend::DATA_ROW_TAG => return Ok(Some(Columns { rest: &self.buffer[body.start + 2..body.end] })),
+                backend::DATA_ROW_TAG if body.len() >= 2 => {
+                    return Ok(Some(Columns { rest: &self.buffer[body.start + 2..body.end] }));
+                }
                 backend::READY_FOR_QUERY_TAG => return Ok(None),
                 backend::ERROR_RESPONSE_TAG => return Err(parse_error_response(&self.buffer[body])),
                 backend::PARSE_COMPLETE_TAG
@@ -227,6 +229,8 @@ mod tests {
     use super::*;
     use crate::postgres::connection::transport::Plain;
     use postbox_engine::SourceErrorKind;
+    use proptest::sample::{Index, select};
+    use proptest::{collection::vec, option, prelude::*};
     use tokio::io::DuplexStream;
 
     fn message(tag: u8, body: &[u8]) -> Vec<u8> {
@@ -281,6 +285,45 @@ mod tests {
             }
             assert!(wire.row().await.unwrap().is_none(), "the answer ends");
             assert_eq!(wire.buffer.len().max(BUFFER_BYTES), wire.buffer.len());
+        }
+    }
+
+    /// Reads a response to its end, and returns its rows and whether it ended normally.
+    fn read_all(response: Vec<u8>, chunk_size: usize) -> (Vec<Vec<Option<Vec<u8>>>>, bool) {
+        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
+            let ((mut wire, server), mut rows) = (wire(), Vec::new());
+            tokio::spawn(respond(server, response, chunk_size));
+            loop {
+                match wire.row().await {
+                    Ok(Some(row)) => rows.push(row.map(|column| column.map(<[u8]>::to_vec)).collect()),
+                    end => return (rows, end.is_ok()),
+                }
+            }
+        })
+    }
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn a_response_is_read_whole_or_fails(
+            rows in vec(vec(option::of(vec(any::<u8>(), 0..20)), 0..4), 0..5),
+            chunk_size in 1..40_usize,
+            cut in any::<Index>(),
+        ) {
+            let encoded = rows.iter().flat_map(|columns| row(&Vec::from_iter(columns.iter().map(Option::as_deref))));
+            let response = Vec::from_iter(encoded.chain(message(backend::READY_FOR_QUERY_TAG, b"I")));
+            let (before_cut, ended) = read_all(response[..cut.index(response.len())].to_vec(), chunk_size);
+            prop_assert!(!ended && rows.starts_with(&before_cut));
+            prop_assert_eq!(read_all(response, chunk_size), (rows, true));
+        }
+
+        #[test]
+        fn malformed_messages_never_end_a_response(
+            messages in vec((select(&b"DDDENC2?"[..]), vec(prop_oneof![Just(0), Just(255), any::<u8>()], 0..12)), 0..5),
+        ) {
+            let response = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
+            prop_assert!(!read_all(response, 7).1);
         }
     }
 

@@ -429,7 +429,7 @@ impl Reader {
         with_timeout(
             STATEMENT_TIMEOUT,
             "write a checkpoint before reading a backlog",
-            self.settler.query_opt(&self.barrier, &[&stream, &shard, &self.context.epoch, &sequence_value]),
+            self.settler.client.query_opt(&self.barrier, &[&stream, &shard, &self.context.epoch, &sequence_value]),
         )
         .await?
         .ok_or_else(SourceError::lease_lost)?;

@@ -280,7 +280,7 @@ impl PostgresLog {
         let renewed = with_timeout(
             o.ttl,
             "renew the lease",
-            term.lease.settler.query_opt(
+            term.lease.settler.client.query_opt(
                 &term.lease.statements.renew,
                 &[&&*o.stream, &o.shard, &term.lease.epoch, &ttl, &last_error],
             ),

@@ -74,7 +74,7 @@ impl Membership {
         let rows = with_timeout(
             HEARTBEAT_TIMEOUT,
             "send the relay's heartbeat",
-            state_session.query(
+            state_session.client.query(
                 &statement,
                 &[
                     &stream,

@@ -78,8 +78,12 @@ pub(crate) async fn record(
     ];
     failpoint::pass(Failpoint::Settling)?;
     let row = if changes.held.is_empty() {
-        with_timeout(options.ttl, "record delivery progress", term.settler.query_opt(&term.statements.record, &cursor))
-            .await?
+        with_timeout(
+            options.ttl,
+            "record delivery progress",
+            term.settler.client.query_opt(&term.statements.record, &cursor),
+        )
+        .await?
     } else {
         let held = HeldColumns::of(&changes.held, &term.settler);
         let cursor_advances = mark.is_some();
@@ -90,7 +94,7 @@ pub(crate) async fn record(
         match with_timeout(
             options.ttl,
             "record delivery progress",
-            term.settler.query_opt(&term.statements.record_held, &all),
+            term.settler.client.query_opt(&term.statements.record_held, &all),
         )
         .await
         {

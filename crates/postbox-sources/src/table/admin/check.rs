@@ -26,8 +26,7 @@ pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
 }
 
 async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-    let connection = table.connect(Purpose::Relay).await?;
-    findings.push(server(&connection, table.dialect()).await?);
+    let connection = connect(table, findings).await?;
     // The mapping is worth seeing before anything is installed.
     let namespace = match schema::require(&connection, table).await {
         Err(error) if table.is_own => return Err(error),
@@ -70,6 +69,15 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
     Ok(())
 }
 
+/// Connects as a relay would. Through a pooler that a relay would refuse, reports that and continues as a command.
+pub(super) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Result<Connection, SourceError> {
+    let command = table.connect(Purpose::Admin).await?;
+    let connection = if command.is_pooled { command } else { table.connect(Purpose::Relay).await? };
+    findings.push(server(&connection, table.dialect()).await?);
+    findings.extend(connection.is_pooled.then(|| failed(&crate::postgres::pooler_error("the relay"))));
+    Ok(connection)
+}
+
 pub(super) fn passed(what: String) -> Finding {
     Finding { ok: true, what, remedy: None }
 }
@@ -84,7 +92,7 @@ pub(super) fn failed(error: &SourceError) -> Finding {
     Finding { ok: false, what: what.into(), remedy: remedy.map(Into::into) }
 }
 
-pub(super) async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {
+async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {
     const ACTION: &str = "read the server's settings";
     if dialect == Dialect::Postgres {
         return Ok(passed(format!(

@@ -40,6 +40,14 @@ impl Server {
         }
     }
 
+    pub(in crate::table) fn postgres_url(&self) -> Option<&str> {
+        match self {
+            Server::Postgres(url) => Some(url),
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => None,
+        }
+    }
+
     pub(in crate::table) fn dialect(&self) -> Dialect {
         match self {
             Server::Postgres(_) => Dialect::Postgres,
@@ -64,7 +72,7 @@ impl Purpose {
 }
 
 enum Driver {
-    Postgres(crate::postgres::Session),
+    Postgres(Box<crate::postgres::Session>),
     #[cfg(feature = "mysql")]
     MySql(mysql_async::Conn),
 }
@@ -88,6 +96,8 @@ pub(in crate::table) struct Connection {
     requests: mpsc::UnboundedSender<Request>,
     task: JoinHandle<()>,
     dialect: Dialect,
+    /// Whether the connection leads to a pooler in transaction mode, which only `Purpose::Admin` accepts.
+    pub(in crate::table) is_pooled: bool,
 }
 
 impl Connection {
@@ -96,42 +106,36 @@ impl Connection {
         purpose: Purpose,
         time_zone: Option<&str>,
     ) -> Result<Connection, SourceError> {
-        let (driver, settings) = match server {
+        match server {
             Server::Postgres(url) => {
-                (Driver::Postgres(Box::pin(postgres::connect(url, purpose)).await?), postgres::settings(purpose))
+                let session = Box::pin(postgres::connect(url, purpose, time_zone)).await?;
+                let is_pooled = session.is_pooled();
+                Ok(Connection::spawn(Driver::Postgres(Box::new(session)), Dialect::Postgres, purpose, is_pooled))
             }
             #[cfg(feature = "mysql")]
-            Server::MySql(target) => (Driver::MySql(Box::pin(target.connect()).await?), mysql::settings(purpose)),
-        };
-        let (requests, receiver) = mpsc::unbounded_channel();
-        let task = tokio::spawn(drive(driver, receiver, purpose));
-        let connection = Connection { requests, task, dialect: server.dialect() };
-        connection.query("configure the connection", settings).await?;
-        if let Some(zone) = time_zone {
-            connection.set_time_zone(zone).await?;
+            Server::MySql(target) => {
+                let driver = Driver::MySql(Box::pin(target.connect()).await?);
+                let connection = Connection::spawn(driver, Dialect::MySql, purpose, false);
+                connection.query("configure the connection", mysql::settings(purpose)).await?;
+                if let Some(zone) = time_zone {
+                    // MySQL knows zones by name only if their tables were loaded.
+                    let zone = Dialect::MySql.literal(if zone.eq_ignore_ascii_case("utc") { "+00:00" } else { zone });
+                    let set = connection.query("set the time zone", format!("SET time_zone = {zone}")).await;
+                    set.map_err(|error| if connection.is_closed() { error } else { invalid_time_zone(error) })?;
+                }
+                Ok(connection)
+            }
         }
-        Ok(connection)
     }
 
-    async fn set_time_zone(&self, zone: &str) -> Result<(), SourceError> {
-        let sql = match self.dialect {
-            Dialect::Postgres if zone.starts_with(['+', '-']) => "SET TIME ZONE INTERVAL {} HOUR TO MINUTE",
-            Dialect::Postgres => "SET TIME ZONE {}",
-            // MySQL knows zones by name only if their tables were loaded.
-            Dialect::MySql if zone.eq_ignore_ascii_case("utc") => "SET time_zone = '+00:00'",
-            Dialect::MySql => "SET time_zone = {}",
-        };
-        let set = self.query("set the time zone", sql.replace("{}", &self.dialect.literal(zone))).await;
-        set.map(drop).map_err(|error| self.blame(error, "time_zone", "use \"UTC\" or an offset such as \"+02:00\""))
+    fn spawn(driver: Driver, dialect: Dialect, purpose: Purpose, is_pooled: bool) -> Connection {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        Connection { requests, task: tokio::spawn(drive(driver, receiver, purpose)), dialect, is_pooled }
     }
 
     /// Attributes a rejected statement to a configuration key. An error of the connection stays as it is.
     pub(in crate::table) fn blame(&self, error: SourceError, key: &str, hint: &str) -> SourceError {
-        if self.is_closed() {
-            return error;
-        }
-        let problem = error.message.split("; hint: ").next().unwrap_or_default();
-        refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
+        if self.is_closed() { error } else { attribute(error, key, hint) }
     }
 
     pub(in crate::table) fn is_closed(&self) -> bool {
@@ -206,6 +210,15 @@ impl Connection {
             Err(SourceError::new(SourceErrorKind::Unavailable, message))
         })
     }
+}
+
+fn attribute(error: SourceError, key: &str, hint: &str) -> SourceError {
+    let problem = error.message.split("; hint: ").next().unwrap_or_default();
+    refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
+}
+
+pub(super) fn invalid_time_zone(error: SourceError) -> SourceError {
+    attribute(error, "time_zone", "use \"UTC\" or an offset such as \"+02:00\"")
 }
 
 impl Drop for Connection {

@@ -1,27 +1,36 @@
 //! Runs statements on PostgreSQL with the simple query protocol.
 
-use super::connection::{Failure, Purpose};
+use super::connection::{Failure, Purpose, invalid_time_zone};
+use super::dialect::Dialect;
 use super::row::{Row, Rows};
 use crate::error::refused;
-use crate::postgres::{self, Role, Session};
+use crate::postgres::{self, Role, Session, with_timeout};
 use futures_util::TryStreamExt;
 use postbox_engine::SourceError;
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 
-pub(super) async fn connect(url: &str, purpose: Purpose) -> Result<Session, SourceError> {
-    postgres::connect(url, if purpose == Purpose::Relay { Role::Table } else { Role::Admin }, |_| ()).await
-}
-
-/// Bitmap scans stay off: unlike index scans, they do not remove the index entries of published rows. A commit of the
-/// relay that is lost in a server crash causes duplicates, but never loses an event.
-pub(super) fn settings(purpose: Purpose) -> String {
-    let durability = if purpose == Purpose::Relay { "; SET synchronous_commit = off" } else { "" };
-    format!(
-        "RESET enable_seqscan; SET max_parallel_workers_per_gather = 0; SET extra_float_digits = 1; \
-         SET statement_timeout = {}{durability}",
-        purpose.statement_timeout().as_millis()
-    )
+pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<&str>) -> Result<Session, SourceError> {
+    let session = match purpose {
+        Purpose::Relay => postgres::connect(url, Role::Table, |_| ()).await?,
+        Purpose::Admin => postgres::connect_admin(url).await?,
+    };
+    // Bitmap scans stay off: unlike index scans, they do not remove the index entries of published rows.
+    let timeout = format!("statement_timeout = {}", purpose.statement_timeout().as_millis());
+    let mut settings =
+        vec!["enable_seqscan = DEFAULT", "max_parallel_workers_per_gather = 0", "extra_float_digits = 1", &timeout];
+    // A commit of the relay that is lost in a server crash causes duplicates, but never loses an event.
+    settings.extend((purpose == Purpose::Relay).then_some("synchronous_commit = off"));
+    with_timeout(purpose.statement_timeout(), "configure the connection", session.set(&settings)).await?;
+    if let Some(zone) = time_zone {
+        let setting = match Dialect::Postgres.literal(zone) {
+            offset if zone.starts_with(['+', '-']) => format!("TIME ZONE INTERVAL {offset} HOUR TO MINUTE"),
+            name => format!("TIME ZONE {name}"),
+        };
+        let set = with_timeout(purpose.statement_timeout(), "set the time zone", session.set(&[&setting])).await;
+        set.map_err(|error| if postgres::sqlstate(&error).is_some() { invalid_time_zone(error) } else { error })?;
+    }
+    Ok(session)
 }
 
 pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
@@ -34,7 +43,10 @@ pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut R
         }
         Ok::<_, tokio_postgres::Error>(())
     };
-    receive.await.map_err(|error| Failure { is_rejection: error.code().is_some(), error: failed(action, error) })
+    session
+        .scoped(sql, receive)
+        .await
+        .map_err(|error| Failure { is_rejection: error.code().is_some(), error: failed(action, error) })
 }
 
 /// The hints of the log source are about postbox's own outbox, so this replaces them.

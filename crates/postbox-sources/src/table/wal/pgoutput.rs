@@ -138,6 +138,17 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn any_row_is_read_back(row in prop::collection::vec(prop::option::of(any::<Vec<u8>>()), 0..6)) {
+            let mut message = [b"I\0\0\0\x07N\0", &[row.len() as u8][..]].concat();
+            for value in &row {
+                message.extend(value.as_ref().map_or(b"n".to_vec(), |v| [&b"t"[..], &(v.len() as u32).to_be_bytes(), v].concat()));
+            }
+            prop_assert_eq!(inserted(&message), Some(row.into_iter().map(|value| value.map(Bytes::from)).collect()));
+        }
+
         #[test]
         fn no_input_panics(tag in prop::sample::select(&b"BCRIM"[..]), rest in prop::collection::vec(0..4u8, 0..40)) {
             prop_assert!(inserted(&[&[tag], &rest[..]].concat()).is_none());

@@ -7,7 +7,7 @@ use crate::error::refused;
 use crate::postgres::{self, Role, Session};
 use crate::table::definition::Table;
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Server};
+use crate::table::sql::Connection;
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::sync::Arc;
 
@@ -133,11 +133,7 @@ pub(in crate::table) async fn connect(connection: &Connection, table: &Table) ->
             "synchronous_standby_names contains *, so every commit could wait for the relay; hint: list the standbys by name",
         ));
     }
-    let url = match &table.server {
-        Server::Postgres(url) => url,
-        #[cfg(feature = "mysql")]
-        Server::MySql(_) => unreachable!("`Table::wal` refuses MySQL"),
-    };
+    let url = table.server.postgres_url().expect("`Table::wal` refuses MySQL");
     // Another connection to this URL works, so a refusal is about replication.
     Box::pin(postgres::connect(url, Role::Replication, |_| ())).await.map_err(|error| match error.kind {
         SourceErrorKind::Refused => {

@@ -1,13 +1,12 @@
 //! `postbox check` for a WAL source: the server's settings, the mapping, and what each stream's slot does.
 
 use super::super::Session;
-use super::super::check::{check_privileges, describe_columns, failed, passed, server, warning};
+use super::super::check::{check_privileges, connect, describe_columns, failed, passed, warning};
 use crate::admin::Finding;
 use crate::size_limit::UNLIMITED;
 use crate::table::definition::{Table, Wal};
 use crate::table::mapping::Mapping;
 use crate::table::mapping::time_zone::{self, Ambiguity};
-use crate::table::sql::Purpose;
 use crate::table::state::schema;
 use crate::table::wal::decode::Decoder;
 use crate::table::wal::plan::{self, Plan, Start};
@@ -19,11 +18,11 @@ pub(in crate::table::admin) async fn run(
     wal: &Wal,
     findings: &mut Vec<Finding>,
 ) -> Result<(), SourceError> {
-    let connection = table.connect(Purpose::Relay).await?;
-    findings.push(server(&connection, table.dialect()).await?);
-    let replication = plan::connect(&connection, table).await;
-    findings
-        .push(replication.map_or_else(|error| failed(&error), |_| passed("replication: the relay can connect".into())));
+    let connection = connect(table, findings).await?;
+    if !connection.is_pooled {
+        let replication = plan::connect(&connection, table).await;
+        findings.push(replication.map_or_else(|e| failed(&e), |_| passed("replication: the relay can connect".into())));
+    }
     if wal.has_table() {
         let outbox = Mapping::load(&connection, &wal.outbox, "").await?;
         findings.push(passed(format!("table {}: its inserts are read from the WAL", outbox.description.label())));

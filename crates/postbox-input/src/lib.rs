@@ -1,0 +1,19 @@
+//! One parser for each kind of value that people type. The configuration, the command line and every connector use these
+//! parsers, so a spelling that works in one place works in all of them.
+
+pub mod choice;
+pub mod de;
+pub mod text;
+pub mod time;
+pub mod units;
+
+/// Why a value cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{problem}; hint: {hint}")]
+#[non_exhaustive]
+pub struct InputError {
+    /// The problem, including the value.
+    pub problem: String,
+    /// How to write the value.
+    pub hint: &'static str,
+}
