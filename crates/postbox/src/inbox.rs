@@ -77,6 +77,7 @@ impl Inbox {
 
     /// Records the event id. Returns `true` if the event is new: apply it in this transaction. Returns `false` for a
     /// duplicate. If two transactions accept the same event concurrently, the second waits for the first.
+    /// [`crate::to_event_id`] converts an id that is not a UUID.
     ///
     /// # Errors
     /// Returns the database error if the statement fails.
@@ -177,7 +178,7 @@ impl Inbox {
     ///
     /// # Errors
     /// Returns the database error. SQLSTATE 23505 means that the last applied event has the same number but a different
-    /// id. PB005 means that `seq` is below 1.
+    /// id. PB005 means that `seq` is below 1, and PB008 that the aggregate id is too long.
     pub async fn accept_in_order(
         &self,
         tx: impl Transaction,
@@ -204,7 +205,7 @@ impl Inbox {
     /// 58.
     ///
     /// # Errors
-    /// Returns the database error if the statement fails.
+    /// Returns the database error if the statement fails. SQLSTATE PB008 means that the aggregate id is too long.
     pub async fn accept_newer(
         &self,
         tx: impl Transaction,

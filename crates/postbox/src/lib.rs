@@ -28,6 +28,7 @@ pub mod diesel;
 #[cfg(feature = "dynamodb")]
 pub mod dynamodb;
 mod event;
+mod event_id;
 mod inbox;
 // The relay uses this module with its own driver, so it is compiled without the feature too.
 #[cfg_attr(not(feature = "sqlx-mysql"), doc(hidden))]
@@ -48,6 +49,7 @@ mod tokio_postgres;
 mod transaction;
 
 pub use event::{Event, EventError, EventId, HEADERS_RESERVED, PAYLOAD_BYTES_MAX, TypedEvent};
+pub use event_id::to_event_id;
 pub use inbox::{InOrder, Inbox};
 pub use outbox::{Outbox, PublishError, Published, audit, next_seq, publish};
 pub use receipt::{Receipt, ReceiptError};

@@ -4,6 +4,7 @@
 use crate::event::PAYLOAD_BYTES_MAX;
 use crate::schema::quote;
 use crate::{DatabaseError, Event, EventError, EventId, Transaction, Value};
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// Publishes an event to the outbox in the default schema, `postbox`, and returns the event id.
@@ -131,7 +132,7 @@ impl Outbox {
     /// publish that version instead.
     ///
     /// # Errors
-    /// Returns the database error if the statement fails.
+    /// Returns the database error if the statement fails. SQLSTATE PB008 means that the aggregate id is too long.
     pub async fn next_seq(
         &self,
         tx: impl Transaction,
@@ -222,8 +223,20 @@ pub struct Published {
     pub schema_version: i32,
     /// The JSON payload. `None` for a tombstone or a binary payload.
     pub payload: Option<serde_json::Value>,
-    pub headers: std::collections::BTreeMap<String, String>,
+    /// A plain `INSERT` can store other values than strings. These appear as their JSON text, and nulls are omitted.
+    #[serde(deserialize_with = "headers_as_text")]
+    pub headers: BTreeMap<String, String>,
     pub destination: Option<String>,
+}
+
+fn headers_as_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+    let headers: BTreeMap<String, serde_json::Value> = serde::Deserialize::deserialize(deserializer)?;
+    let texts = headers.into_iter().filter_map(|(name, value)| match value {
+        serde_json::Value::Null => None,
+        serde_json::Value::String(text) => Some((name, text)),
+        other => Some((name, other.to_string())),
+    });
+    Ok(texts.collect())
 }
 
 /// An event could not be written to the outbox.
@@ -243,7 +256,7 @@ impl PublishError {
     ///
     /// - 40001, 40P01: serialization failure or deadlock. Retry the transaction.
     /// - 23505: the aggregate already has this sequence number or a greater one.
-    /// - PB001 to PB004: the SQL function `publish` rejected the event. See `docs/reference/sql.md`.
+    /// - PB001 to PB004, PB008: the SQL function `publish` rejected the event. See `docs/reference/sql.md`.
     pub fn sqlstate(&self) -> Option<&str> {
         match self {
             PublishError::Database(error) => error.sqlstate(),

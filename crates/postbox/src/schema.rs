@@ -65,10 +65,10 @@ macro_rules! part {
 
 /// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests and audit trail.
 pub const POSTGRES: &[Part] = &[
-    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql"),
-    part!("inbox", 1 => "postgres/0001_inbox.sql"),
-    part!("requests", 1 => "postgres/0001_requests.sql"),
-    part!("audit", 1 => "postgres/0001_audit.sql"),
+    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql"),
+    part!("inbox", 1 => "postgres/0001_inbox.sql", 2 => "postgres/0002_inbox_arguments.sql"),
+    part!("requests", 1 => "postgres/0001_requests.sql", 2 => "postgres/0002_requests_arguments.sql"),
+    part!("audit", 1 => "postgres/0001_audit.sql", 2 => "postgres/0002_audit_arguments.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
@@ -81,7 +81,7 @@ pub const SQLITE: &[Part] = &[
 
 /// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests and outbox.
 pub const MYSQL: &[Part] = &[
-    part!("inbox", 1 => "mysql/0001_inbox.sql"),
+    part!("inbox", 1 => "mysql/0001_inbox.sql", 2 => "mysql/0002_inbox_arguments.sql"),
     part!("requests", 1 => "mysql/0001_requests.sql"),
     part!("outbox", 1 => "mysql/0001_outbox.sql"),
 ];

@@ -170,9 +170,10 @@ fn mysql_parts_have_a_version_record() {
     server.run("root", &MYSQL[0].steps[0].mysql("postbox")).unwrap(); // as released, without a record
     assert_eq!(accept(), "1");
     run(&["requests", "--from", "1"]).expect_err("this part is not installed");
-    for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "1"]] {
+    run(&["inbox", "--from", "2"]).expect_err("this version is not installed");
+    for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "2"]] {
         run(args).unwrap();
     }
-    let recorded = server.run("root", "SELECT part, version FROM postbox.migration ORDER BY part").unwrap();
-    assert_eq!((&*recorded, &*accept()), ("inbox\t1\nrequests\t1", "0"));
+    let recorded = server.run("root", "SELECT part, version FROM postbox.migration ORDER BY 1, 2").unwrap();
+    assert_eq!((&*recorded, &*accept()), ("inbox\t1\ninbox\t2\nrequests\t1", "0"));
 }

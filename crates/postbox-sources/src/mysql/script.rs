@@ -8,7 +8,7 @@ use postbox_engine::key_of;
 ///
 /// ```
 /// let script = postbox_sources::mysql::script("postbox", &postbox::schema::MYSQL[0], 1);
-/// assert!(script.contains("`postbox`.migration") && !script.contains("CREATE FUNCTION"));
+/// assert!(script.contains("`postbox`.migration") && !script.contains("CREATE TABLE `postbox`.inbox"));
 /// ```
 pub fn script(database: &str, part: &Part, installed: i32) -> String {
     let schema = quote(database);
@@ -47,9 +47,15 @@ pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
     )
 }
 
-/// Fails unless the step's tables exist, so that a step that never ran is not recorded.
+/// Fails unless the step's tables exist, or its functions if it has no table. A step that never ran is thus not recorded.
 fn probe(step: &Migration, schema: &str) -> String {
-    let tables =
-        step.template.lines().filter_map(|line| line.strip_prefix("CREATE TABLE {schema}.")?.split(' ').next());
-    tables.map(|table| format!("SELECT 1 FROM {schema}.{table} LIMIT 0;\n")).collect()
+    let created = |prefix: &'static str| {
+        step.template.lines().filter_map(move |line| line.strip_prefix(prefix)?.split([' ', '(']).next())
+    };
+    let tables: String =
+        created("CREATE TABLE {schema}.").map(|table| format!("SELECT 1 FROM {schema}.{table} LIMIT 0;\n")).collect();
+    if !tables.is_empty() {
+        return tables;
+    }
+    created("CREATE FUNCTION {schema}.").map(|name| format!("SHOW CREATE FUNCTION {schema}.{name};\n")).collect()
 }

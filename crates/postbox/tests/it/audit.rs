@@ -124,13 +124,13 @@ async fn the_guides_sql_runs() {
         CREATE TABLE spent (customer text PRIMARY KEY, total integer)";
     client.batch_execute(tables).await.unwrap();
     let listings: Vec<&str> = guide.split("```sql\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-    assert_eq!(listings.len(), 5);
+    assert_eq!(listings.len(), 6);
     for listing in &listings {
         client.batch_execute(listing).await.unwrap_or_else(|e| panic!("{listing}: {e:?}"));
     }
     // The second does as the first, with the same event. Again: it is a duplicate, and a request that goes on although it was answered changes nothing.
     client.batch_execute(listings[0]).await.unwrap();
-    client.batch_execute(listings[4]).await.unwrap_err();
+    client.batch_execute(listings[5]).await.unwrap_err();
     client.batch_execute("ROLLBACK").await.unwrap();
     let found = "SELECT concat_ws(' ', (SELECT total FROM spent), (SELECT count(*) FROM orders))";
     assert_eq!(client.query_one(found, &[]).await.unwrap().get::<_, String>(0), "10 1");

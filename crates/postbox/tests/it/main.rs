@@ -3,9 +3,11 @@
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
 
+mod arguments;
 mod audit;
 mod db;
 mod drivers;
+mod event_ids;
 mod http;
 mod inbox;
 mod looking;

@@ -82,11 +82,12 @@ fn query_sqlite(db: &rusqlite::Connection, sql: &str) -> Set {
 #[tokio::test]
 async fn postgres_functions_match_the_catalog() {
     let db = Db::fresh(PgVersion::V15).await;
-    // The page omits the casts that PostgreSQL adds to defaults.
+    // The page omits the casts that PostgreSQL adds to defaults. It describes overloads by a rule, not by signatures.
     let sql = r"SELECT regexp_replace(replace(
             format('%s(%s) RETURNS %s', proname, pg_get_function_arguments(oid), pg_get_function_result(oid)),
             'timestamp with time zone', 'timestamptz'), '::\w+', '', 'g')
-        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace";
+        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace
+          AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')";
     let internal = cells(section(SQL, "Internal functions"), &[0]);
     let as_documented = |signature: String| {
         let name = signature.split('(').next().unwrap();
@@ -190,6 +191,7 @@ async fn the_examples_publish_an_event_with_headers() {
     let db = Db::fresh(PgVersion::V15).await;
     db.client().await.batch_execute(&format!("{orders}; {}", first_example("Publish an event"))).await.unwrap();
     assert_eq!(query(&db, &format!("{published} postbox.outbox")).await, expected);
+    assert_eq!(query(&db, &first_example("PostgreSQL functions").replace(")) FROM", "))::text FROM")).await.len(), 1);
 
     let db = sqlite();
     db.execute_batch(&format!("{orders}; {}", first_example("SQLite"))).unwrap();

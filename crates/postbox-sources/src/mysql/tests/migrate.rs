@@ -54,11 +54,12 @@ fn scripts_are_split_as_the_client_does() {
 async fn migrate_and_the_script_have_the_same_result() {
     let [direct, scripted] = [(); 2].map(|()| MariaDb::shared().create_database());
     for part in MYSQL {
-        assert_eq!(versions(&root(), &direct, part).await, (0, 1));
-        assert_eq!(versions(&root(), &direct, part).await, (1, 1));
-        sql(&script(&direct, part, 1));
+        let newest = part.steps.len() as i32;
+        assert_eq!(versions(&root(), &direct, part).await, (0, newest));
+        assert_eq!(versions(&root(), &direct, part).await, (newest, newest));
+        sql(&script(&direct, part, newest));
         sql(&script(&scripted, part, 0));
-        assert_eq!(versions(&root(), &scripted, part).await, (1, 1));
+        assert_eq!(versions(&root(), &scripted, part).await, (newest, newest));
     }
     assert_eq!(describe(&direct), describe(&scripted));
     let accept = format!("SELECT {direct}.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b');");
@@ -117,7 +118,7 @@ async fn a_migration_resumes_after_a_missing_privilege_is_granted() {
 
     // With a binary log, creating a function needs SUPER.
     assert_refused(migrate(&owner, &database, INBOX).await, "log_bin_trust_function_creators");
-    assert_eq!(versions(&root(), &database, INBOX).await, (0, 1));
+    assert_eq!(versions(&root(), &database, INBOX).await, (0, 2));
 }
 
 #[tokio::test]
@@ -152,7 +153,7 @@ async fn a_part_from_the_raw_file_must_be_recorded_first() {
     sql(&INBOX.steps[0].mysql(&database));
     assert_refused(migrate(&root(), &database, INBOX).await, "postbox migrate inbox --print --from 1 | mysql");
     sql(&script(&database, INBOX, 1));
-    assert_eq!(versions(&root(), &database, INBOX).await, (1, 1));
+    assert_eq!(versions(&root(), &database, INBOX).await, (2, 2));
 }
 
 #[tokio::test]

@@ -38,10 +38,16 @@ async fn check_database(
 ) -> Result<(), SourceError> {
     let Some(session) = check_requirements(url, schema, findings).await? else { return Ok(()) };
     check_protection(&session, schema, findings).await?;
-    for part in &POSTGRES[1..] {
-        findings.extend(
-            migrate::verified_version(&session, schema, part).await.err().map(|error| bad(error.message, None)),
-        );
+    for part in POSTGRES {
+        let (name, newest) = (part.name, part.steps.len() as i32);
+        match migrate::verified_version(&session, schema, part).await {
+            Ok(version) if (1..newest).contains(&version) => findings.push(Finding {
+                remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
+                ..good(format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"))
+            }),
+            Ok(_) => {}
+            Err(error) => findings.push(bad(error.message, None)),
+        }
     }
     let sql = partitions::read_retention_sql(schema);
     let installed =

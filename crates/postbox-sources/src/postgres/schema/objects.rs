@@ -23,9 +23,9 @@ impl Object {
         self.template.replace("{schema}", &quote(schema))
     }
 
-    /// False for a `DO` block, which completes the table before it.
+    /// False for a `DO` block, which completes the table before it, and for a new version of an earlier function.
     pub(crate) fn is_definition(&self) -> bool {
-        self.template.starts_with("CREATE ")
+        self.template.starts_with("CREATE ") && !self.template.starts_with("CREATE OR REPLACE ")
     }
 
     pub(crate) fn is_table(&self) -> bool {
@@ -37,8 +37,17 @@ impl Object {
         self.is_definition() && !matches!(self.kind, "INDEX" | "TRIGGER")
     }
 
-    fn catalog(&self) -> &'static str {
-        if matches!(self.kind, "FUNCTION" | "TRIGGER") { self.kind } else { "RELATION" }
+    /// The catalog, the name, and the number of a function's parameters whose type is one of postbox's domains. That
+    /// number ranks the overloads of a function, so each overload has another.
+    fn key(&self) -> (&'static str, &'static str, i64) {
+        match self.kind {
+            "FUNCTION" => {
+                let parameters = self.template.split(['(', ')']).nth(1).unwrap_or_default();
+                (self.kind, self.name, parameters.matches("{schema}.").count() as i64)
+            }
+            "DOMAIN" | "TRIGGER" => (self.kind, self.name, 0),
+            _ => ("RELATION", self.name, 0),
+        }
     }
 }
 
@@ -56,7 +65,8 @@ pub(crate) fn of(step: &Migration) -> Vec<Object> {
     let bounds: Vec<usize> = line_starts.filter(is_statement).chain([text.len()]).collect();
     let mut objects: Vec<Object> = Vec::new();
     for template in bounds.windows(2).map(|pair| &text[pair[0]..pair[1]]) {
-        let mut words = template.split([' ', '(']).filter(|word| !matches!(*word, "CONSTRAINT" | "UNIQUE"));
+        let mut words =
+            template.split([' ', '(']).filter(|word| !matches!(*word, "CONSTRAINT" | "UNIQUE" | "OR" | "REPLACE"));
         if let (Some("CREATE"), Some(kind), Some(name)) = (words.next(), words.next(), words.next()) {
             objects.push(Object {
                 kind,
@@ -79,15 +89,17 @@ pub(crate) async fn missing(
     part: &Part,
     version: i32,
 ) -> Result<Vec<Object>, SourceError> {
-    let sql = "SELECT 'RELATION', relname::text FROM pg_class WHERE relnamespace = $1::regnamespace \
-               UNION ALL SELECT 'FUNCTION', proname::text FROM pg_proc WHERE pronamespace = $1::regnamespace \
-               UNION ALL SELECT 'TRIGGER', tgname::text FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid \
+    let sql = "SELECT 'RELATION', relname::text, 0 FROM pg_class WHERE relnamespace = $1::regnamespace \
+               UNION ALL SELECT 'FUNCTION', proname::text, (SELECT count(*) FROM unnest(proargtypes::oid[]) parameter \
+               JOIN pg_type t ON t.oid = parameter WHERE t.typtype = 'd') FROM pg_proc WHERE pronamespace = $1::regnamespace \
+               UNION ALL SELECT 'DOMAIN', typname::text, 0 FROM pg_type WHERE typnamespace = $1::regnamespace AND typtype = 'd' \
+               UNION ALL SELECT 'TRIGGER', tgname::text, 0 FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid \
                WHERE c.relnamespace = $1::regnamespace";
     let name = quote(schema);
     let rows =
         with_timeout(STATEMENT_TIMEOUT, "list the schema's objects", client.query_typed(sql, &[(&name, Type::TEXT)]))
             .await?;
-    let present: HashSet<(&str, &str)> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+    let present: HashSet<(&str, &str, i64)> = rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect();
     let expected = part.steps.iter().filter(|step| step.version <= version).flat_map(of);
-    Ok(expected.filter(|object| !present.contains(&(object.catalog(), object.name))).collect())
+    Ok(expected.filter(|object| !present.contains(&object.key())).collect())
 }

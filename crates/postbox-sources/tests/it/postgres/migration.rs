@@ -92,12 +92,13 @@ async fn case_d6_the_script_does_the_same(pg: PgVersion) {
 async fn the_other_parts_need_no_outbox(pg: PgVersion) {
     let ((url, mut printed), (_, mut migrated)) = (empty(pg).await, empty(pg).await);
     for part in &POSTGRES[1..] {
-        for found in [0, 1] {
+        let newest = part.steps.len() as i32;
+        for found in [0, newest] {
             let done = install(&mut migrated, "postbox", part, WEEK).await.unwrap();
-            assert_eq!((done.from, done.to), (found, 1), "{}", part.name);
+            assert_eq!((done.from, done.to), (found, newest), "{}", part.name);
             psql(&url, &script("postbox", part, WEEK).unwrap(), part.name);
         }
-        assert_eq!(install(&mut printed, "postbox", part, WEEK).await.unwrap().from, 1);
+        assert_eq!(install(&mut printed, "postbox", part, WEEK).await.unwrap().from, newest);
         assert_eq!(shape(&printed, "postbox").await, shape(&migrated, "postbox").await);
     }
     migrated
