@@ -1,7 +1,9 @@
 //! `postbox migrate`: creates or upgrades the tables and functions, or prints their SQL.
 
+mod script;
+
 use super::confirm::Confirm;
-use super::output::{for_each_database, print};
+use super::output::for_each_database;
 use crate::config::{Database, show_duration};
 use crate::console;
 use crate::failure::Failure;
@@ -27,8 +29,8 @@ For an existing table or event store, `outbox` creates only the relay's side tab
 Examples:
   postbox migrate
   DATABASE_URL=postgres://me@db/billing postbox migrate inbox
-  postbox migrate --print > postbox.sql                     # for your own migration tool
-  postbox migrate --print --roles shop,shop_relay | psql    # least privilege for a service and its relay")]
+  postbox migrate --print --dialect postgres --no-transaction > postbox.sql    # for your own migration tool
+  postbox migrate --print --roles shop,shop_relay | psql                       # least privilege")]
 pub(crate) struct Args {
     /// The schema parts to install
     #[arg(value_name = "PART", default_value = "outbox", value_parser = ["outbox", "inbox", "requests", "audit"])]
@@ -36,11 +38,18 @@ pub(crate) struct Args {
     /// Print the SQL instead of running it
     #[arg(long)]
     print: bool,
+    /// Print the SQL for this database instead of the configured one
+    #[arg(long, requires = "print", ignore_case = true)]
+    dialect: Option<script::Dialect>,
+    /// Omit BEGIN and COMMIT, for a migration tool that runs the SQL in its own transaction
+    #[arg(long, requires = "print")]
+    no_transaction: bool,
     /// Print the grants for these roles instead. Only the outbox needs a relay role, and an existing table needs no other
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
     /// MySQL and MariaDB: print only the migrations after this installed version
-    #[arg(long, requires = "print", value_name = "VERSION", value_parser = clap::value_parser!(i32).range(0..))]
+    #[arg(long, requires = "print", conflicts_with = "roles", value_name = "VERSION")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
     from: Option<i32>,
     /// SQLite: migrate even if the file was last written by a version that is too old for postbox's tables
     #[arg(long)]
@@ -51,20 +60,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    if args.print {
+        return script::run(service, args);
+    }
     let selected = service.settings.select_database(args.source.as_deref());
     if let Some(database) = selected.as_ref().ok().filter(|database| database.location().is_mysql()) {
         check_mysql_args(*database, args)?;
-        if args.print {
-            return print(&mysql_script(service, *database, args)?);
-        }
-    }
-    if args.from.is_some() {
-        return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("omit --from"));
-    }
-    if args.print {
-        let database = selected?;
-        let scripts = args.parts.iter().map(|part| service.script(database, part, args.roles.as_ref()));
-        return print(&scripts.collect::<Result<String, _>>()?);
     }
     let databases = if args.source.is_some() { vec![selected?] } else { service.settings.databases() };
     for_each_database(service, databases, async |database| {
@@ -134,18 +135,6 @@ fn check_mysql_args(database: Database<'_>, args: &Args) -> Result<(), Failure> 
         return Err(Failure::usage("this build lacks MySQL support, and can only print the SQL").remedy(hint));
     }
     Ok(())
-}
-
-/// A script for the `mysql` client. Only the outbox, which the relay must read, needs a build with MySQL support.
-fn mysql_script(service: &Service, database: Database<'_>, args: &Args) -> Result<String, Failure> {
-    let mut script = String::new();
-    for part in args.parts.iter().filter_map(|name| MYSQL.iter().find(|part| part.name == name)) {
-        script += &match (part.name, args.from) {
-            ("outbox", None) => service.script(database, part.name, args.roles.as_ref())?,
-            (_, from) => postbox_sources::mysql::script(&database.section.schema, part, from.unwrap_or(0)),
-        };
-    }
-    Ok(script)
 }
 
 fn roles(text: &str) -> Result<Roles, String> {

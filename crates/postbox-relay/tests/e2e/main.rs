@@ -23,6 +23,8 @@ mod failover;
 mod fairness;
 #[cfg(feature = "kafka")]
 mod faults;
+#[cfg(feature = "full")]
+mod frameworks;
 mod guide;
 mod halting;
 mod harness;
@@ -36,6 +38,7 @@ mod kafka_trouble;
 mod letters;
 mod like_psql;
 mod mending;
+mod migrate_script;
 mod moves;
 mod ordinary_input;
 mod outages;

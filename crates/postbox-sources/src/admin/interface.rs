@@ -148,6 +148,12 @@ pub trait Admin: Send + Sync {
         Err(unsupported("printing migrations", self.name()))
     }
 
+    /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. Only MySQL needs it,
+    /// because its scripts cannot skip the applied versions by themselves.
+    fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
+        Err(unsupported("printing an upgrade", self.name()))
+    }
+
     /// The least grants that the users of a schema part need.
     fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
         Err(unsupported("granting roles", self.name()))

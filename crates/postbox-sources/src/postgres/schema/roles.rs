@@ -19,10 +19,11 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
     let (s, w, r) = (quote(schema), quote(writer), quote(relay));
     let mut text = create_roles_sql(&[writer, relay]);
     text += &format!(
-        "\n-- Writer: may only INSERT and call publish(). An ORM that uses RETURNING also needs\n\
-         -- GRANT SELECT (event_id). The columns txid, id and bin are reserved for postbox.\n\
+        "\n-- Writer: may call publish(), INSERT, and read generated values, as ORMs do with RETURNING.\n\
+         -- It cannot read payloads or headers, or set the columns txid, id and bin.\n\
          GRANT USAGE ON SCHEMA {s} TO {w};\n\
          GRANT INSERT ({WRITER_COLUMNS}) ON {s}.outbox TO {w};\n\
+         GRANT SELECT ({GENERATED_COLUMNS}) ON {s}.outbox TO {w};\n\
          GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w}, {r}; -- in case EXECUTE was revoked from PUBLIC\n\
          \n-- Relay: reads events, records progress, truncates partitions. It need not be a superuser.\n\
          -- It also calls pg_control_system(), which PUBLIC may execute by default.\n\
@@ -60,7 +61,7 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
         ),
         "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {s}.request TO {w};\n"),
         _ => format!(
-            "GRANT INSERT (entity, entity_id, action, data) ON {s}.audit TO {w}; -- the audit log is append-only\n"
+            "GRANT INSERT (entity, entity_id, action, data), SELECT (id, at) ON {s}.audit TO {w}; -- the audit log is append-only\n"
         ),
     };
     let text = create_roles_sql(&[service]);
@@ -90,3 +91,6 @@ fn create_roles_sql(roles: &[&str]) -> String {
 /// The outbox columns that a writer may set.
 const WRITER_COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
      payload_binary, content_type, headers, destination, available_at, created_at";
+
+/// The outbox columns with defaults that an ORM reads back after an `INSERT`. None of them holds application data.
+pub(crate) const GENERATED_COLUMNS: &str = "id, event_id, created_at, schema_version, content_type";

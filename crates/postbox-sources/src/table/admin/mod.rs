@@ -182,7 +182,11 @@ impl Admin for TableAdmin {
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
-        schema::script(&self.table, part)
+        schema::script(&self.table, part, 0)
+    }
+
+    fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
+        schema::script(&self.table, part, installed)
     }
 
     fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {

@@ -56,10 +56,16 @@ pub(in crate::table) async fn migrate(table: &Table, name: &str) -> Result<Migra
     Ok(*results.iter().find(|result| result.from < result.to).unwrap_or(&results[0]))
 }
 
-pub(in crate::table) fn script(table: &Table, name: &str) -> Result<String, SourceError> {
-    let script = |part| match table.dialect() {
-        Dialect::Postgres => crate::postgres::migrate::script(&table.location.schema, part, Duration::ZERO),
-        Dialect::MySql => Ok(crate::mysql::script(&table.location.schema, part, 0)),
+/// The script that brings the named part from version `installed` (0: not installed) to the newest.
+pub(in crate::table) fn script(table: &Table, name: &str, installed: i32) -> Result<String, SourceError> {
+    let schema = &table.location.schema;
+    let script = |part: &Part| match table.dialect() {
+        Dialect::Postgres => crate::postgres::migrate::script(schema, part, Duration::ZERO),
+        // The outbox's version does not say whether the side tables exist: its SQL file does not create them.
+        Dialect::MySql if installed > 0 && part.name == MYSQL.name => {
+            Ok(crate::mysql::script(schema, part, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `"))
+        }
+        Dialect::MySql => Ok(crate::mysql::script(schema, part, installed)),
     };
     parts(table, name)?.into_iter().map(script).collect()
 }
@@ -179,7 +185,12 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
         ));
     }
     if table.is_own && roles.relay.is_some() {
-        lines.push(format!("GRANT INSERT ON {name} TO {};", dialect.identifier(&roles.writer)));
+        // On MariaDB, ORMs read the generated values with INSERT .. RETURNING.
+        let writer = dialect.identifier(&roles.writer);
+        lines.push(format!(
+            "GRANT INSERT, SELECT ({}) ON {name} TO {writer};",
+            crate::postgres::roles::GENERATED_COLUMNS
+        ));
     }
     Ok(lines.join("\n") + "\n")
 }

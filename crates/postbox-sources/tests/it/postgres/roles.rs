@@ -108,7 +108,9 @@ async fn case_t3_a_writer_writes_and_nothing_else(pg: PgVersion) {
         &[
             "SELECT * FROM postbox.outbox",
             "SELECT * FROM postbox.outbox_0",
-            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'x') RETURNING id",
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'x') RETURNING payload",
+            "SELECT headers FROM postbox.outbox",
+            "SELECT aggregate_id FROM postbox.outbox",
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, txid) VALUES ('a', '1', 'x', '3')",
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, bin) VALUES ('a', '1', 'x', 3)",
             "INSERT INTO postbox.outbox (id, aggregate_type, aggregate_id, event_type) OVERRIDING SYSTEM VALUE VALUES (7, 'a', '1', 'x')",
