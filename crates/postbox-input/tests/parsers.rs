@@ -8,7 +8,7 @@ use proptest::test_runner::RngSeed;
 use std::time::Duration;
 
 fn berlin() -> TimeZone {
-    TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
+    TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a valid rule")
 }
 
 /// C10.

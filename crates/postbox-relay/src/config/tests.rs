@@ -5,7 +5,6 @@ use super::reference::{Entry, entries};
 use super::*;
 use postbox_sinks::registry::SinkType;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 fn sink_of(table: &str) -> Option<SinkType> {

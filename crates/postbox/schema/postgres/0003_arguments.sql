@@ -1,6 +1,6 @@
 -- compatible-from: 1
 -- Lets publish() and next_seq() take an aggregate id of any type, and publish() a jsonb payload. Reports an aggregate id
--- that is too long for the table `sequence` as PB008.
+-- that is too long for the table `sequence` as PB008. Accepts header values that are not strings.
 
 -- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text, so the
 -- overload with the fewest parameters of this type wins. Every call that fits a version 1 function therefore still
@@ -72,3 +72,12 @@ BEGIN
       HINT = 'Another writer committed first. Retry the transaction, and take the number from next_seq() or from the version of your own row, never from max() + 1.';
   END IF;
 END $body$;
+
+-- As in version 1, but a value need not be a string. The relay sends its JSON text, and omits a null.
+CREATE OR REPLACE FUNCTION {schema}.headers_valid(headers jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN CASE
+  WHEN headers = '{}' THEN true
+  WHEN jsonb_typeof(headers) <> 'object' THEN false
+  ELSE NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[-!#$%&''*+.^_`|~0-9A-Za-z]+$")
+    || @.key like_regex "^(event[-_]id|event[-_]type|aggregate[-_]type|content[-_]type|schema[-_]version|aggregate[-_]seq|replay|tombstone|ce[-_](specversion|id|source|type|subject|time|datacontenttype|schemaversion|sequence|replay))$" flag "i"
+    || @.value like_regex "[\r\n]")') END;

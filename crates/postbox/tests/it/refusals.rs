@@ -19,9 +19,6 @@ async fn case_w5_publish_refuses_with_codes_of_its_own() {
         (r#"postbox.publish('a', '1', 'x', headers => '{"a\n": "v"}')"#, "PB003"),
         (r#"postbox.publish('a', '1', 'x', headers => '{"a": "v\r\nb: c"}')"#, "PB003"),
         (r#"postbox.publish('a', '1', 'x', headers => '{"a": "v\n"}')"#, "PB003"),
-        (r#"postbox.publish('a', '1', 'x', headers => '{"ok": "v", "a": 1}')"#, "PB003"),
-        (r#"postbox.publish('a', '1', 'x', headers => '{"a": null}')"#, "PB003"),
-        (r#"postbox.publish('a', '1', 'x', headers => '{"a": {"b": "c"}}')"#, "PB003"),
         (r#"postbox.publish('a', '1', 'x', headers => '["a"]')"#, "PB003"),
         (r#"postbox.publish('a', '1', 'x', headers => '"a"')"#, "PB003"),
         (r#"postbox.publish('a', '1', 'x', content_type => E'a\nb: c')"#, "PB003"),
@@ -47,7 +44,7 @@ async fn case_w5_publish_refuses_with_codes_of_its_own() {
             let error = client.batch_execute(&call).await.expect_err(name);
             assert_eq!(error.code().map(|c| c.code()), Some("PB003"), "{name}");
         }
-        let headers = r#"SELECT postbox.publish('a', '1', 'y', headers => '{"traceparent": "00-0a-0b-01", "X_y.z": "ünïcode", "my_event_id": "1", "replayed": "1", "empty": ""}')"#;
+        let headers = r#"SELECT postbox.publish('a', '1', 'y', headers => '{"traceparent": "00-0a-0b-01", "X_y.z": "ünïcode", "my_event_id": "1", "replayed": "1", "empty": "", "n": 7, "test": true, "none": null, "o": {"b": "c"}}')"#;
         client.batch_execute(headers).await.unwrap();
         client.batch_execute("SELECT postbox.publish('a', '1', 'z', headers => NULL)").await.unwrap();
         assert_eq!(db.event_types().await, ["x", "y", "z"]);
