@@ -1,12 +1,12 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, config, events, import, init, migrate, publish, rebase, recover, relay, repair, reshard, retire, schema,
-    status, trace,
+    check, completions, config, events, import, init, man, migrate, publish, rebase, recover, relay, repair, reshard,
+    retire, schema, status, trace,
 };
 use crate::failure::Failure;
 use crate::service::Service;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -79,6 +79,10 @@ enum Command {
     /// Print the default or the effective configuration
     #[command(subcommand)]
     Config(config::Command),
+    /// Print the completion script for a shell
+    Completions(completions::Args),
+    /// Write the manual pages into a folder
+    Man(man::Args),
 }
 
 /// Runs the `postbox` command line with this process's arguments and environment.
@@ -101,6 +105,8 @@ impl Cli {
             Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),
             Command::Schema(schema::Command::Check(args)) => schema::check(&args),
             Command::Import(import::Command::Debezium(args)) => import::debezium(&args, &environment()?),
+            Command::Completions(args) => completions::run(Cli::command(), &args),
+            Command::Man(args) => man::run(Cli::command(), &args),
             Command::Init(args) => init::run(&args),
             Command::Relay(args) => relay::run(&service()?, &args),
             Command::Events(command) => block_on(events::run(&service()?, command)),
@@ -141,7 +147,6 @@ fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_command_line_is_consistent() {

@@ -2,10 +2,12 @@
 //! Data goes to stdout. Messages and prompts go to stderr.
 
 pub(crate) mod check;
+pub(crate) mod completions;
 pub(crate) mod config;
 pub(crate) mod events;
 pub(crate) mod import;
 pub(crate) mod init;
+pub(crate) mod man;
 pub(crate) mod migrate;
 pub(crate) mod publish;
 pub(crate) mod rebase;
