@@ -6,7 +6,9 @@ mod audit;
 mod bench;
 mod checks;
 mod crash;
+mod dist;
 mod guide;
+mod installation;
 mod latencies;
 mod lean;
 mod load;
@@ -19,6 +21,7 @@ mod soak;
 mod source_world;
 mod tidy;
 mod tiers;
+mod tools;
 mod world;
 
 use anyhow::{Context, Result, anyhow};
@@ -50,6 +53,8 @@ const EXAMPLES: &str = "Examples:
   cargo x bench s4                          Drain a backlog of 2 million events into Kafka
   cargo x bench s1 s4 s2 --small            Smoke-test three benchmarks in about a minute
   cargo x bench table                       Compare the relay on an existing table with the textbook polling loop
+  cargo x dist                              Build a tarball and a Debian package in target/dist
+  cargo x installation package deploy       Test the Debian package and the files in deploy/
   cargo x guide                             Build the guide as HTML in target/guide
   cargo x services                          Run PostgreSQL and Kafka until Ctrl-C
   cargo x ci                                Run the checks required before a merge";
@@ -93,6 +98,10 @@ enum Task {
     /// Run the textbook polling loop without a separate build, for `bench table --small`
     #[command(hide = true)]
     Textbook { args: Vec<String> },
+    /// Build the relay with all connectors, as a tarball and a Debian package in target/dist
+    Dist(dist::Options),
+    /// Test the crates, packages and deployment files that users install, as the full tier does
+    Installation(installation::Options),
     /// Build the guide as HTML with mdBook
     Guide,
     /// Run PostgreSQL 15 and Kafka on free ports until Ctrl-C
@@ -104,6 +113,18 @@ enum Task {
 }
 
 impl Task {
+    /// The level of `.ci/packages` that the subcommand needs, beyond the build tools.
+    fn packages(&self) -> Option<&'static str> {
+        match self {
+            Task::Test { full: true, .. } | Task::Installation(_) => Some("examples"),
+            Task::Test { .. } | Task::Crash(_) | Task::Mutate { .. } | Task::Soak(_) | Task::Bench { .. } => {
+                Some("servers")
+            }
+            Task::Services => Some("servers"),
+            _ => None,
+        }
+    }
+
     /// Whether the subcommand must end with a line of JSON, even when it fails.
     fn prints_json(&self) -> bool {
         !matches!(self, Task::Services | Task::Guide | Task::Ci | Task::Textbook { .. })
@@ -136,12 +157,8 @@ fn main() -> ExitCode {
 }
 
 fn run(task: Task) -> Result<()> {
-    if matches!(
-        task,
-        Task::Test { .. } | Task::Crash(_) | Task::Mutate { .. } | Task::Soak(_) | Task::Bench { .. } | Task::Services
-    ) {
-        let packages = if matches!(task, Task::Test { full: true, .. }) { "examples" } else { "servers" };
-        shell::run(shell::command("bash", &[".ci/packages", packages]))?;
+    if let Some(level) = task.packages() {
+        shell::run(shell::command("bash", &[".ci/packages", level]))?;
     }
     match task {
         Task::Test { full, cargo } => tiers::run(full, &cargo),
@@ -155,6 +172,8 @@ fn run(task: Task) -> Result<()> {
         Task::Bench { scenarios, scale } => bench::run(scenarios, scale),
         Task::Textbook { args } => xtask_textbook::run(&args),
         Task::Services => checks::services(),
+        Task::Dist(options) => dist::run(&options),
+        Task::Installation(options) => installation::run(&options),
         Task::Guide => guide::guide(),
         Task::Tidy => checks::tidy(),
         Task::Ci => checks::ci(),

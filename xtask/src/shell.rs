@@ -22,6 +22,13 @@ pub(crate) fn command(program: &str, args: &[&str]) -> Command {
     command
 }
 
+/// A command that runs in `folder`.
+pub(crate) fn command_in(folder: &Path, program: impl AsRef<Path>, args: &[&str]) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command.args(args).current_dir(folder);
+    command
+}
+
 /// A command for the same Cargo executable that started xtask.
 pub(crate) fn cargo(args: &[&str]) -> Command {
     let mut cargo = command(&std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()), args);
@@ -65,9 +72,23 @@ pub(crate) fn output(mut command: Command) -> Result<String> {
     let shown = show(&command);
     let output = command.output().with_context(|| format!("cannot start `{shown}`"))?;
     if !output.status.success() {
-        bail!("`{shown}` exited with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        let printed = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
+        bail!("`{shown}` exited with {}: {}", output.status, String::from_utf8_lossy(printed).trim());
     }
     String::from_utf8(output.stdout).with_context(|| format!("`{shown}` printed invalid UTF-8"))
+}
+
+/// Runs a command and parses its stdout as JSON.
+pub(crate) fn json(command: Command) -> Result<serde_json::Value> {
+    let shown = show(&command);
+    serde_json::from_str(&output(command)?).with_context(|| format!("`{shown}` printed invalid JSON"))
+}
+
+/// Cargo's description of the workspace and of its dependencies on this platform, with all features.
+pub(crate) fn packages() -> Result<Vec<serde_json::Value>> {
+    let host = output(command("rustc", &["--print", "host-tuple"]))?;
+    let options = ["metadata", "--format-version=1", "--locked", "--all-features", "--filter-platform", host.trim()];
+    Ok(serde_json::from_value(json(cargo(&options))?["packages"].take())?)
 }
 
 fn show(command: &Command) -> String {
@@ -94,6 +115,12 @@ pub(crate) fn build_postbox_and_textbook() -> Result<(PathBuf, PathBuf)> {
         "--features=postbox-relay/mysql",
     ]))?;
     Ok((target().join("release/postbox"), target().join("release/textbook")))
+}
+
+/// Builds the release binary as users do, with all connectors and no dependency features from other workspace members.
+pub(crate) fn build_for_users() -> Result<PathBuf> {
+    run(cargo(&["build", "--release", "--locked", "--package", "postbox-relay", "--features", "full"]))?;
+    Ok(target().join("release/postbox"))
 }
 
 /// Builds the release binary with all sinks, and returns its path. It also builds xtask, which shares their clients.

@@ -1,8 +1,10 @@
 //! `cargo x test` and its two tiers. The fast tier runs every test that is not listed here. The full tier runs all
 //! tests, and then the checks that need another build or several minutes.
 
-use crate::{Reported, lean, shell};
+use crate::installation::{self, Check};
+use crate::{Reported, dist, lean, shell, tools};
 use anyhow::{Result, ensure};
+use clap::ValueEnum;
 use serde_json::json;
 use std::process::Command;
 use std::time::Instant;
@@ -57,6 +59,9 @@ const LONG_RUNS: &[&str] = &[
     "bench peers --small",
 ];
 
+/// Tests that run a second time, with the installed Debian package's binary in `TEST_RELAY`.
+const WITH_PACKAGED_RELAY: &[&str] = &["django_delivers_to_rabbitmq"];
+
 /// Most tests spend most of their time waiting for servers, leases and timeouts.
 const THREADS_PER_CORE: usize = 4;
 
@@ -81,6 +86,10 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
         }
         step("lean builds", &mut lean::check);
         step("full build", &mut lean::check_full);
+        for check in Check::value_variants() {
+            step(&format!("installation: {check:?}"), &mut || check.run(&dist::Options::default()));
+        }
+        step("tests with the packaged relay", &mut with_packaged_relay);
         step("API documentation", &mut documentation);
     }
     let error = (!errors.is_empty()).then(|| errors.join("; "));
@@ -106,14 +115,20 @@ fn cargo_test(full: bool, extra: &[String]) -> Command {
 /// filter selects every unit, integration and end-to-end test in the workspace whose path contains `mysql`.
 fn on_mysql() -> Result<Command> {
     let home = std::env::var_os("TEST_MYSQL").map_or_else(|| shell::target().join("services/mysql"), Into::into);
-    if !home.join("bin/mysqld").exists() {
-        let mut install = shell::command("micromamba", &["create", "-yq", "-c", "conda-forge", "--override-channels"]);
-        install.arg("-p").arg(&home).arg("mysql-server");
-        shell::run(install)?;
-    }
+    tools::from_conda(&home, "mysql-server", "mysqld")?;
     let mut cargo = cargo_test(true, &["--tests".into(), "mysql".into()]);
     cargo.env("TEST_MYSQL", home);
     Ok(cargo)
+}
+
+fn with_packaged_relay() -> Result<()> {
+    let package = installation::Installed::new(&dist::build(&dist::Options::default())?)?;
+    for name in WITH_PACKAGED_RELAY {
+        let mut cargo = cargo_test(true, &["--tests".into(), (*name).into()]);
+        cargo.env("TEST_RELAY", package.binary());
+        Counts::default().run(cargo)?;
+    }
+    Ok(())
 }
 
 fn documentation() -> Result<()> {

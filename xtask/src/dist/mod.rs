@@ -1,0 +1,122 @@
+//! `cargo x dist`: builds a tarball and a Debian package. Both have the stripped binary, shell completions, manual
+//! pages, licences, and the systemd unit and configuration from `deploy/systemd`.
+
+mod debian;
+mod notices;
+
+use crate::shell;
+use anyhow::{Context, Result};
+use serde_json::json;
+use std::env::consts::{ARCH, OS};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+pub(crate) use debian::library_packages;
+
+/// The workspace has one version, so xtask's version is the relay's.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+const CONFIGURATION: [&str; 2] = ["postbox.toml", "postbox.env"];
+
+#[derive(Default, clap::Args)]
+pub(crate) struct Options {
+    /// Use this `postbox` binary instead of a release build with all connectors
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+}
+
+impl Options {
+    /// The given binary, or else a fresh release build.
+    pub(crate) fn binary(&self) -> Result<PathBuf> {
+        let Some(given) = &self.binary else { return shell::build_for_users() };
+        given.canonicalize().with_context(|| format!("cannot find {}; hint: omit --binary", given.display()))
+    }
+}
+
+pub(crate) struct Artifacts {
+    pub(crate) tarball: PathBuf,
+    /// `None` on a system without Debian's tools.
+    pub(crate) package: Option<PathBuf>,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let Artifacts { tarball, package } = build(options)?;
+    println!("{}", json!({ "tarball": tarball, "package": package }));
+    Ok(())
+}
+
+/// Replaces the contents of `target/dist`.
+pub(crate) fn build(options: &Options) -> Result<Artifacts> {
+    let (binary, scratch) = (options.binary()?, tempfile::tempdir()?);
+    let name = format!("postbox-{VERSION}-{ARCH}-{OS}");
+    let prefix = scratch.path().join(&name);
+    stage(&binary, &prefix)?;
+
+    let output = shell::target().join("dist");
+    if output.exists() {
+        fs::remove_dir_all(&output)?;
+    }
+    fs::create_dir(&output)?;
+    // Files get the time of the last commit, so that the same binary always gives the same archives.
+    let time = shell::output(shell::command("git", &["log", "-1", "--format=%ct"]))?;
+    let package = if shell::output(shell::command("dpkg-shlibdeps", &["--version"])).is_ok() {
+        Some(debian::build(&prefix, time.trim(), &output)?)
+    } else {
+        eprintln!("skipping the Debian package: dpkg-shlibdeps is missing; hint: install dpkg-dev");
+        None
+    };
+
+    let unit = read("deploy/systemd/postbox.service")?.replace("=/usr/bin/", "=/usr/local/bin/");
+    write(&prefix.join("lib/systemd/system/postbox.service"), &unit)?;
+    for file in CONFIGURATION {
+        write(&prefix.join("share/postbox").join(file), &read(&format!("deploy/systemd/{file}"))?)?;
+    }
+    let tarball = output.join(format!("{name}.tar.gz"));
+    let mut tar = shell::command_in(scratch.path(), "tar", &["--sort=name", "--owner=0", "--group=0"]);
+    tar.args(["--numeric-owner", "--mode=u=rwX,go=rX", &format!("--mtime=@{}", time.trim()), "-czf"]);
+    tar.arg(&tarball).arg(&name);
+    shell::run(tar)?;
+
+    let mut sums = shell::command_in(&output, "sha256sum", &[]);
+    sums.args([Some(&tarball), package.as_ref()].into_iter().flatten().filter_map(|file| file.file_name()));
+    write(&output.join("SHA256SUMS"), &shell::output(sums)?)?;
+    Ok(Artifacts { tarball, package })
+}
+
+/// Writes the files that both archives have, as they are laid out under `/usr/local`.
+fn stage(binary: &Path, prefix: &Path) -> Result<()> {
+    let stripped = prefix.join("bin/postbox");
+    fs::create_dir_all(prefix.join("bin"))?;
+    let mut strip = shell::command("strip", &["--remove-section=.comment", "-o"]);
+    strip.arg(&stripped).arg(binary);
+    shell::run(strip)?;
+
+    let postbox = |args: &[&str]| shell::output(shell::command_in(prefix, &stripped, args));
+    for (name, file) in [
+        ("bash", "share/bash-completion/completions/postbox"),
+        ("zsh", "share/zsh/site-functions/_postbox"),
+        ("fish", "share/fish/vendor_completions.d/postbox.fish"),
+    ] {
+        write(&prefix.join(file), &postbox(&["completions", name])?)?;
+    }
+    postbox(&["man", "share/man/man1"])?;
+
+    let documents = prefix.join("share/doc/postbox");
+    write(&documents.join("changelog"), &read("CHANGELOG.md")?)?;
+    write(&documents.join("alerts.yml"), &read("deploy/alerts/postbox.yml")?)?;
+    write(&documents.join("third-party-notices"), &notices::text()?)?;
+    for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
+        write(&documents.join(file), &read(file)?)?;
+    }
+    shell::run(shell::command_in(prefix, "gzip", &["-9nr", "share/man", "share/doc/postbox/changelog"]))
+}
+
+/// Reads a file of the repository.
+pub(crate) fn read(path: &str) -> Result<String> {
+    fs::read_to_string(shell::root().join(path)).with_context(|| format!("cannot read {path}"))
+}
+
+/// Writes a file, and creates its folder.
+fn write(path: &Path, text: &str) -> Result<()> {
+    fs::create_dir_all(path.parent().context("the path has no parent")?)?;
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}

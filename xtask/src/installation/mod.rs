@@ -1,0 +1,81 @@
+//! `cargo x installation`: tests each way to install postbox that docs/guide/install.md describes. The full tier runs
+//! all of these checks.
+
+mod crates;
+mod deploy;
+mod package;
+mod trial;
+
+use crate::{dist, shell, tools};
+use anyhow::Result;
+use clap::ValueEnum;
+use serde_json::json;
+use std::fs;
+use trial::Trial;
+
+pub(crate) use package::Installed;
+
+const CARGO_DENY: &str = "cargo-deny=0.19.0";
+
+#[derive(clap::Args)]
+#[group(skip)] // the group would have the same name as that of `dist::Options`
+pub(crate) struct Options {
+    /// The checks to run [default: all]
+    checks: Vec<Check>,
+    #[command(flatten)]
+    dist: dist::Options,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Check {
+    /// `cargo package` succeeds, and each crate contains all files that it compiles
+    Crates,
+    /// `cargo deny` accepts the licences and finds no banned crate
+    Dependencies,
+    /// The Debian package and the tarball install, and relay an event
+    Package,
+    /// The Dockerfile, the Compose file and the Kubernetes manifests are valid, and their settings relay an event
+    Deploy,
+    /// `cargo install --git` builds the last commit, and the result relays an event. Ignores --binary
+    Git,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let checks = if options.checks.is_empty() { Check::value_variants() } else { &options.checks };
+    for check in checks {
+        check.run(&options.dist)?;
+    }
+    println!("{}", json!({ "passed": checks.len() }));
+    Ok(())
+}
+
+impl Check {
+    pub(crate) fn run(self, options: &dist::Options) -> Result<()> {
+        match self {
+            Check::Crates => crates::check(),
+            Check::Dependencies => dependencies(),
+            Check::Package => package::check(&dist::build(options)?),
+            Check::Deploy => deploy::check(&options.binary()?),
+            Check::Git => from_git(),
+        }
+    }
+}
+
+fn dependencies() -> Result<()> {
+    let deny = tools::from_conda(&tools::folder(CARGO_DENY), CARGO_DENY, "cargo-deny")?;
+    shell::run(shell::command_in(&shell::root(), deny, &["--locked", "check", "licenses", "bans", "sources"]))
+}
+
+/// Cargo runs outside the checkout and compiles postbox's crates from its own clone. It reuses the third-party crates
+/// of the `dist` build, so the C libraries are not compiled again without `.cargo/config.toml`.
+fn from_git() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", shell::root().display());
+    let mut install = shell::cargo(&["install", "--locked", "--git", &url, "postbox-relay", "--features", "full"]);
+    install.arg("--root").arg(folder.path()).arg("--target-dir").arg(shell::target());
+    install.current_dir(folder.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
+    shell::run(install)?;
+
+    fs::write(folder.path().join("postbox.toml"), "[stream.main]\nsink = \"kafka\"\n")?;
+    Trial::new(&folder.path().join("bin/postbox"), folder.path())?.with_kafka()?.migrate_and_relay()
+}
