@@ -17,11 +17,9 @@ const FULL_ONLY: &[&str] = &[
     "on_14",
     "on_18",
     "through_pg_upgrade",
-    // Examples and starters, which download and build their own dependencies.
+    // Examples, which download and build their own dependencies.
     "examples::case_",
     "the_examples_calls_by_orms_publish",
-    "_for_webhooks",
-    "a_starter_in_typescript",
     // Long outages that queue for one broker. The Kafka sink's own tests have short ones.
     "kafka_trouble::case_k2",
     "kafka_trouble::case_k3_what_is_accepted",

@@ -1,44 +1,52 @@
 //! `postbox init` generates a runnable project: a service, its schema, the relay's configuration, alerts, a runbook and
 //! a design document.
 //!
-//! This file collects the answers and writes the files that `project` renders. Everything specific to a sink is in
-//! `starters`.
+//! This file collects the answers and writes the files that `project` renders from the crate's `templates` folder.
 
 mod answers;
 mod choices;
-mod design;
+mod names;
 mod project;
 mod prompt;
-mod readme;
-mod service;
-mod starters;
-mod words;
+mod quote;
+mod source;
+mod templates;
 
 use crate::console;
 use crate::failure::Failure;
 use answers::Answers;
-use choices::{Language, Order};
+use choices::{Database, Existing, Language, Order, Sink};
 use prompt::{ask, ask_choice};
-use starters::Starter;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// The longest `detail-type` that EventBridge accepts.
+const EVENTBRIDGE_TYPE_CHARS_MAX: usize = 128;
+
 #[derive(Debug, clap::Args)]
-#[command(after_help = after_help())]
+#[command(after_help = "\
+Prompts for omitted options. Without a terminal, uses the defaults.
+
+Examples:
+  postbox init
+  postbox init billing --events invoice.issued,invoice.paid --broker kafka --language go
+  postbox init fleet --events delivery.begun --broker webhook --volume 20 --order relaxed --retention 30d
+  postbox init shop --events OrderPlaced,OrderShipped --broker rabbitmq --existing debezium")]
 pub(crate) struct InitArgs {
     /// Directory for the project, which must be new or empty [default: the value of --domain]
     folder: Option<PathBuf>,
     /// Business domain, used as the project's name [default: shop]
     #[arg(long, value_name = "NAME")]
     domain: Option<String>,
-    /// Comma-separated event types, each as AGGREGATE.WHAT_HAPPENED; the service publishes the first
+    /// Comma-separated event types, such as order.placed or OrderPlaced; the service publishes the first
     #[arg(long, value_name = "EVENTS")]
     events: Option<String>,
-    #[arg(long, value_enum, help = format!("Sink that receives the events [default: {}]", starters::ALL[0].name))]
-    broker: Option<&'static Starter>,
+    /// Sink that receives the events [default: kafka]
+    #[arg(long, visible_alias = "sink", value_enum)]
+    broker: Option<Sink>,
     /// Peak events per second, for the estimates in DESIGN.md [default: 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     volume: Option<u32>,
@@ -51,50 +59,68 @@ pub(crate) struct InitArgs {
     /// Programming language of the service [default: python]
     #[arg(long, value_enum)]
     language: Option<Language>,
-}
-
-fn after_help() -> String {
-    let examples: Vec<&str> = starters::ALL.iter().map(|starter| starter.help_example).collect();
-    format!(
-        "Prompts for omitted options. Without a terminal, uses the defaults.\n\nExamples:\n  postbox init\n  {}",
-        examples.join("\n  ")
-    )
+    /// Database of the service; source code is generated only for postgres [default: postgres]
+    #[arg(long, value_enum)]
+    database: Option<Database>,
+    /// Where the application already writes its events, which decides the recommended source [default: none]
+    #[arg(long, value_enum)]
+    existing: Option<Existing>,
 }
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     let answers = collect_answers(args)?;
-    let folder = args.folder.clone().unwrap_or_else(|| answers.domain.clone().into());
+    let folder = args.folder.clone().unwrap_or_else(|| names::default_folder(&answers.domain).into());
     if folder.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Err(Failure::usage(format!("directory {} is not empty; nothing was written", folder.display()))
             .remedy("choose a new or empty directory with `postbox init FOLDER`"));
     }
     let files = project::files(&answers)?;
-    write(&folder, &files, answers.starter)?;
+    write(&folder, &files)?;
+    explain(&answers);
     console::notice(&format!("created {1} files in {0}; start with {0}/README.md", folder.display(), files.len()));
     Ok(())
 }
 
-fn write(folder: &Path, files: &[(String, String)], starter: &Starter) -> std::io::Result<()> {
-    for (name, text) in files {
-        let is_secret = starter.secrets.iter().any(|secret| secret.file == name);
-        let (path, mode) = (folder.join(name), if is_secret { 0o600 } else { 0o644 });
+fn write(folder: &Path, files: &[project::File]) -> std::io::Result<()> {
+    for file in files {
+        let (path, mode) = (folder.join(file.path), if file.is_secret { 0o600 } else { 0o644 });
         path.parent().map(std::fs::create_dir_all).transpose()?;
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-        file?.write_all(text.as_bytes())?;
+        OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?.write_all(file.text.as_bytes())?;
     }
     Ok(())
 }
 
+/// Reports the recommended source, and what the project or this build lacks.
+fn explain(answers: &Answers) {
+    let (source, reason) = source::recommend(answers.database, answers.existing);
+    console::notice(&format!("recommended source: {}, because {reason}", source.description()));
+    let sink = answers.sink.name();
+    if !project::has_service(answers) {
+        console::notice("no service or consumer was generated, because their code needs PostgreSQL");
+    } else if !project::has_consumer(answers) {
+        console::notice(&format!("no consumer was generated for {sink} in {}", answers.language.title()));
+    }
+    for (feature, is_missing) in [
+        (sink, !answers.sink.is_built()),
+        ("mysql", answers.database == Database::Mysql && !cfg!(feature = "mysql")),
+        ("dynamodb", answers.database == Database::Dynamodb && !cfg!(feature = "dynamodb")),
+    ] {
+        if is_missing {
+            console::notice(&format!("this build lacks {feature}; hint: build the relay with `--features {feature}`"));
+        }
+    }
+}
+
 fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
-    let domain = args.domain.as_deref().map(parse_domain).transpose().map_err(Failure::usage)?;
-    let domain = ask(domain, "Project name (business domain)", "shop", parse_domain)?;
-    let starter = ask_choice(args.broker, "Sink that receives the events", starters::ALL[0].name)?;
+    let domain = args.domain.as_deref().map(names::parse_domain).transpose().map_err(Failure::usage)?;
+    let domain = ask(domain, "Project name (business domain)", "shop", names::parse_domain)?;
+    let Sink(sink) = ask_choice(args.broker, "Sink that receives the events", "kafka")?;
     let language = ask_choice(args.language, "Language of the service", "python")?;
-    let parse_events = |text: &str| service::parse_events(text, language, starter);
+    let parse_events = |text: &str| parse_events(text, Sink(sink));
     let events = ask(
         args.events.as_deref().map(parse_events).transpose().map_err(Failure::usage)?,
-        "Event types, comma-separated, each as AGGREGATE.WHAT_HAPPENED",
-        service::default_event(language),
+        "Event types, comma-separated",
+        if language == Language::Go { "payment.taken" } else { "order.placed" },
         parse_events,
     )?;
     let volume = ask(args.volume, "Peak events per second", "100", parse_volume)?;
@@ -105,18 +131,33 @@ fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
         prompt::parse_choice,
     )?;
     let retention = ask(args.retention, "How long to keep published events", "7d", parse_retention)?;
-    Ok(Answers { domain, events, starter, volume, order, retention, language })
+    let (database, existing) = collect_source_answers(args)?;
+    Ok(Answers { domain, events, sink, volume, order, retention, language, database, existing })
 }
 
-/// The domain is also the default directory, so it must be a plain file name.
-fn parse_domain(text: &str) -> Result<String, String> {
-    let is_allowed = |c: char| c.is_alphanumeric() || "-_ ".contains(c);
-    if text.starts_with(char::is_alphanumeric) && text.chars().all(is_allowed) {
-        return Ok(text.to_owned());
+/// A command line that gives all other options never prompts, so that scripts can omit these two.
+fn collect_source_answers(args: &InitArgs) -> Result<(Database, Existing), Failure> {
+    let InitArgs { domain, events, broker, volume, order, retention, language, .. } = args;
+    let is_scripted = matches!(
+        (domain, events, broker, volume, order, retention, language),
+        (Some(_), Some(_), Some(_), Some(_), Some(_), Some(_), Some(_))
+    );
+    let database = args.database.or(is_scripted.then_some(Database::Postgres));
+    let database = ask_choice(database, "Database of the service", "postgres")?;
+    let existing = args.existing.or((is_scripted || database == Database::Dynamodb).then_some(Existing::None));
+    Ok((database, ask_choice(existing, "Where does the application already write its events?", "none")?))
+}
+
+fn parse_events(text: &str, Sink(sink): Sink) -> Result<Vec<names::EventType>, String> {
+    let events = names::parse_events(text)?;
+    let too_long = events.iter().find(|event| event.name.chars().count() > EVENTBRIDGE_TYPE_CHARS_MAX);
+    match too_long.filter(|_| sink.name() == "eventbridge") {
+        Some(event) => Err(format!(
+            "event type {:?} is too long for EventBridge; hint: use at most {EVENTBRIDGE_TYPE_CHARS_MAX} characters",
+            event.name
+        )),
+        None => Ok(events),
     }
-    Err(format!(
-        "invalid domain {text:?}; hint: start with a letter or digit, and use only letters, digits, spaces, `-` and `_`"
-    ))
 }
 
 fn parse_volume(text: &str) -> Result<u32, String> {

@@ -28,7 +28,7 @@ mod frameworks;
 mod guide;
 mod halting;
 mod harness;
-#[cfg(all(feature = "kafka", feature = "webhook"))]
+#[cfg(feature = "full")]
 mod init;
 #[cfg(feature = "kafka")]
 mod kafka;

@@ -1,106 +1,151 @@
-//! Lists the files of a generated project, and renders its schema, configuration, alerts and runbook.
+//! Decides which files a project has, computes the templates' variables, and renders the files.
 
 use super::answers::Answers;
-use super::choices::Order;
-use super::{design, readme, service, starters};
+use super::choices::{Database, Language};
+use super::names;
+use super::source::{SourceType, recommend};
+use super::templates::{self, Renderer};
 use crate::config::show_duration;
 use crate::failure::Failure;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_sources::Location;
+use serde_json::json;
+use std::io::Read;
+use std::time::Duration;
 
-const ALERTS: &str = include_str!("../../../../../deploy/alerts/postbox.yml");
-const RUNBOOK: &str = include_str!("../../../../../docs/guide/runbook.md");
+/// How long the inbox keeps event ids by default.
+const INBOX_DAYS: u64 = 30;
+/// The size of a benchmark event in the outbox, including indexes.
+const EVENT_BYTES: u64 = 900;
 
-/// Returns the relative path and the contents of every file.
-pub(super) fn files(answers: &Answers) -> Result<Vec<(String, String)>, Failure> {
-    let mut files = service::files(answers)?;
-    let mut add = |name: &str, text| files.push((name.to_owned(), text));
-    add("schema.sql", schema(answers)?);
-    add("postbox.toml", configuration(answers));
-    add("DESIGN.md", design::document(answers));
-    add("README.md", readme::document(answers));
-    add("alerts.yml", alerts(answers));
-    add("RUNBOOK.md", without_links(RUNBOOK));
-    add(".gitignore", gitignore());
-    for secret in answers.starter.secrets {
-        add(secret.file, (secret.generate)()?);
+pub(super) struct File {
+    /// The path within the project.
+    pub(super) path: &'static str,
+    pub(super) text: String,
+    /// Whether only the owner may read the file.
+    pub(super) is_secret: bool,
+}
+
+/// The generated code uses PostgreSQL's driver and postbox's SQL functions.
+pub(super) fn has_service(answers: &Answers) -> bool {
+    answers.database == Database::Postgres
+}
+
+pub(super) fn has_consumer(answers: &Answers) -> bool {
+    has_service(answers) && templates::exists(&consumer_template(answers))
+}
+
+fn consumer_template(answers: &Answers) -> String {
+    format!("{}/{}.j2", answers.language.folder(), answers.sink.name())
+}
+
+pub(super) fn files(answers: &Answers) -> Result<Vec<File>, Failure> {
+    let failure = |error: minijinja::Error| Failure::failed(format!("cannot render the project: {error}"));
+    let renderer = Renderer::new(&variables(answers)?, answers.language, answers.database).map_err(failure)?;
+    let mut files = Vec::new();
+    for (path, template) in layout(answers) {
+        files.push(File { path, text: renderer.render(&template).map_err(failure)?, is_secret: false });
+    }
+    if answers.sink.name() == "webhook" {
+        files.push(File { path: "webhook.secret", text: signing_secret()?, is_secret: true });
     }
     Ok(files)
 }
 
-/// Ignores the secrets of every sink, because the project may add another sink later.
-fn gitignore() -> String {
-    let secrets = starters::ALL.iter().flat_map(|starter| starter.secrets).map(|secret| secret.file);
-    secrets.chain([".venv", "node_modules", "target"]).flat_map(|name| [name, "\n"]).collect()
+/// Each file's path, and the name of its template.
+fn layout(answers: &Answers) -> Vec<(&'static str, String)> {
+    let mut shared = vec!["README.md", "DESIGN.md", "RUNBOOK.md", "alerts.yml", "postbox.toml", ".gitignore"];
+    shared.extend((answers.sink.name() == "postgres").then_some("destination.sql"));
+    let mut files = Vec::new();
+    if has_service(answers) {
+        shared.extend(["schema.sql", "service.sql"]);
+        let (service, consumer) = source_files(answers.language);
+        for path in service {
+            let name = path.rsplit('/').next().unwrap_or(path);
+            files.push((*path, format!("{}/{name}.j2", answers.language.folder())));
+        }
+        files.extend(has_consumer(answers).then(|| (consumer, consumer_template(answers))));
+    }
+    files.extend(shared.into_iter().map(|path| (path, format!("{}.j2", path.trim_start_matches('.')))));
+    files
 }
 
-/// The script of `postbox migrate --print` for all schema parts.
-fn schema(answers: &Answers) -> Result<String, Failure> {
+/// The paths of the service's files, and of its consumer. No path depends on the user's names, which could shadow a
+/// standard module (collections.py) or act as a build constraint (shop_windows.go).
+fn source_files(language: Language) -> (&'static [&'static str], &'static str) {
+    match language {
+        Language::Go => (&["service.go", "events.go", "go.mod"], "consumer.go"),
+        Language::Java => {
+            (&["src/main/java/Service.java", "src/main/java/EventType.java", "pom.xml"], "src/main/java/Consumer.java")
+        }
+        Language::Python => {
+            (&["service.py", "events.py", "pyproject.toml", "requirements.txt", "requirements-dev.txt"], "consumer.py")
+        }
+        Language::Rust => (&["src/main.rs", "src/events.rs", "Cargo.toml"], "src/consumer.rs"),
+        Language::Typescript => {
+            (&["service.ts", "events.ts", "package.json", "tsconfig.json", "eslint.config.js"], "consumer.ts")
+        }
+    }
+}
+
+/// `domain` and the names in `events` and `aggregates` are arbitrary text, which templates must quote with a filter.
+fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
+    let (source, reason) = recommend(answers.database, answers.existing);
+    let project = names::identifier(&answers.domain, "app");
+    let entity = names::identifier(&answers.events[0].aggregate, "item");
+    let source_name = json!(source);
+    Ok(json!({
+        "domain": answers.domain,
+        "project": project,
+        "package": format!("{}-service", project.replace('_', "-")),
+        "events": answers.events,
+        "aggregates": names::aggregates(&answers.events),
+        "entity": entity,
+        "table": names::plural(&entity),
+
+        "database": answers.database,
+        "source": source_name,
+        "source_template": format!("sources/{}.j2", source_name.as_str().unwrap_or_default()),
+        "recommendation": { "source": source.description(), "reason": reason },
+        "sink": answers.sink.name(),
+        "sink_template": format!("sinks/{}.j2", answers.sink.name()),
+        "language": answers.language.folder(),
+        "language_title": answers.language.title(),
+        "has_service": has_service(answers),
+        "has_consumer": has_consumer(answers),
+
+        "order": answers.order,
+        "volume": answers.volume,
+        "retention": show_duration(answers.retention),
+        "gigabytes": u64::from(answers.volume) * answers.retention.as_secs() * EVENT_BYTES / 1_000_000_000,
+        "inbox_days": inbox_days(answers.retention),
+        "migrations": migrations(source, answers.retention)?,
+    }))
+}
+
+/// The inbox retention that the project needs, or `None` if the default is enough.
+///
+/// An event can stay in the outbox a quarter longer than the retention period. If it is replayed at the last moment, a
+/// broker can keep it for another week.
+fn inbox_days(retention: Duration) -> Option<u64> {
+    let days = (retention.as_secs() * 5 / 4).div_ceil(86_400) + 7;
+    (days > INBOX_DAYS).then_some(days)
+}
+
+/// The script of `postbox migrate --print` for the schema parts that the service uses.
+fn migrations(source: SourceType, retention: Duration) -> Result<String, Failure> {
     let location =
         Location { url: "postgres://localhost/".into(), listen_url: None, password: None, schema: "postbox".into() };
-    let admin = postbox_sources::open_admin(&location, answers.retention)?;
-    let mut sql = String::new();
-    for part in ["outbox", "inbox", "requests", "audit"] {
-        sql += &admin.migrate_script(part)?;
-    }
-    if let Some(days) = answers.inbox_days() {
-        sql += &format!(
-            "\n-- Keep event ids longer than the default, so that the inbox recognizes every replayed event.\n\
-             CREATE OR REPLACE FUNCTION postbox.inbox_retention() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE\n\
-             RETURN interval '{days} days';\n"
-        );
-    }
-    Ok(sql)
+    let admin = postbox_sources::open_admin(&location, retention)?;
+    let parts = (source == SourceType::Log).then_some("outbox").into_iter().chain(["inbox", "requests", "audit"]);
+    parts.map(|part| Ok(admin.migrate_script(part)?)).collect()
 }
 
-fn configuration(answers: &Answers) -> String {
-    let dead = match answers.order {
-        Order::Strict => "\"block\"    # a dead event blocks its aggregate until you retry or discard it (RUNBOOK.md)",
-        Order::Relaxed => "\"skip\"    # an aggregate's later events continue past a dead event",
-    };
-    format!(
-        r#"# Relay configuration for {domain}. Run `postbox config default` for a description of every key.
-# The environment variable DATABASE_URL selects the database.
-
-[source]
-retention = "{retention}"
-
-[stream.main]
-dead = {dead}
-sink = "{sink}"
-
-[stream.main.{sink}]
-{settings}"#,
-        domain = answers.domain,
-        retention = show_duration(answers.retention),
-        sink = answers.starter.name,
-        settings = answers.starter.configuration,
-    )
-}
-
-fn alerts(answers: &Answers) -> String {
-    let all = ALERTS.replace("docs/guide/runbook.md", "RUNBOOK.md");
-    match (answers.order, all.split_once("alert: PostboxEventDead")) {
-        // A dead event blocks its aggregate, which makes the alert urgent.
-        (Order::Strict, Some((before, dead))) => {
-            format!("{before}alert: PostboxEventDead{}", dead.replacen("severity: warning", "severity: critical", 1))
-        }
-        _ => all,
-    }
-}
-
-/// Replaces links to other pages by their text, because the project does not contain the rest of the manual.
-fn without_links(page: &str) -> String {
-    let mut text = String::new();
-    let mut rest = page;
-    while let Some((before, after)) = rest.split_once("](") {
-        let Some((target, behind)) = after.split_once(')') else { break };
-        match (target.starts_with('#'), before.rsplit_once('[')) {
-            (false, Some((head, words))) => text.extend([head, words]),
-            _ => text.extend([before, "](", target, ")"]),
-        }
-        rest = behind;
-    }
-    text + rest
+/// Generates a random key in the Standard Webhooks format.
+fn signing_secret() -> std::io::Result<String> {
+    let mut bytes = [0; 32];
+    std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(format!("whsec_{}\n", BASE64_STANDARD.encode(bytes)))
 }
 
 #[cfg(test)]
@@ -108,7 +153,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_to_other_pages_become_words() {
-        assert_eq!(without_links("a [b](c.md) [d](#e) f"), "a b [d](#e) f");
+    fn the_inbox_outlasts_every_replay() {
+        let days = [7, 18, 19, 60].map(|days| inbox_days(Duration::from_secs(days * 86_400)));
+        assert_eq!(days, [None, None, Some(31), Some(82)]);
     }
 }

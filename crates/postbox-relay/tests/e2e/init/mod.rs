@@ -1,0 +1,103 @@
+//! `postbox init`: its options and prompts. The submodules test the projects that it generates.
+
+mod full_tier;
+mod names;
+mod sinks;
+mod sources;
+
+use crate::guide::listings;
+use crate::harness::Folder;
+
+/// Event types with reserved words, leading digits, collisions after conversion, and the syntax of every output language.
+const AWKWARD: &str = r#"class.import,3ds.passed,order.placed,OrderPlaced,order_placed,注文.作成,発送.完了,a,type,Main,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
+
+/// A generated project, in the directory `project` of a temporary folder.
+struct Project {
+    home: Folder,
+}
+
+impl Project {
+    fn new(options: &[&str]) -> Project {
+        let home = Folder::new();
+        home.ok(&[&["init", "project"], options].concat());
+        Project { home: home.env("POSTBOX_CONFIG", "project/postbox.toml") }
+    }
+
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.home.file("project").join(name)).unwrap()
+    }
+
+    /// The first listing in `language` below a heading of the README.
+    fn listing(&self, heading: &str, language: &str) -> String {
+        let readme = self.read("README.md");
+        listings(readme.split_once(&format!("\n## {heading}")).unwrap().1, language)[0].to_owned()
+    }
+
+    /// Runs a script in the project's directory, and returns its output.
+    fn shell(&self, script: &str) -> String {
+        let ended = self.home.shell(&format!("set -e; cd project; unset POSTBOX_CONFIG\n{script}"));
+        assert_eq!(ended.code, Some(0), "{script}\n{}{}", ended.stdout, ended.stderr);
+        ended.stdout
+    }
+
+    /// Runs the README's commands that precede the relay, on the PostgreSQL server at `server_url`.
+    fn set_up(&self, server_url: &str, exports: &str) {
+        let commands = self.listing("Run the", "sh");
+        let setup = commands.split_once("postbox relay").unwrap().0.replace("postgres://localhost/", server_url);
+        self.shell(&format!("{exports}\n{setup}"));
+    }
+}
+
+#[test]
+fn prompts_for_omitted_options_on_a_terminal() {
+    let folder = Folder::new();
+    let typed = r"club\nkafka\ngo\n\nmany\n5000\nrelaxed\n\n\ndebezium\n";
+    let ended = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    for expected in ["(business domain) [shop]", "use a number from 1 to 1000000", "write-ahead log", "files in club"] {
+        assert!(ended.stdout.contains(expected), "{}", ended.stdout);
+    }
+    let read = |name: &str| std::fs::read_to_string(folder.file("club").join(name)).unwrap();
+    assert!(read("postbox.toml").contains("dead = \"skip\"") && read("events.go").contains("payment.taken"));
+}
+
+#[test]
+fn a_complete_command_line_of_the_first_release_does_not_prompt() {
+    let command = "postbox init --domain a --events a.b --broker kafka --volume 1 --order strict --retention 1d \
+                   --language go";
+    let ended = Folder::new().shell(&format!("script -qec '{command}' /dev/null"));
+    assert!(ended.code == Some(0) && !ended.stdout.contains("[postgres]"), "{ended:?}");
+}
+
+#[test]
+fn invalid_options_write_nothing() {
+    let folder = Folder::new();
+    folder.ok(&["init"]);
+    folder.run(&["init"]).failed_with(2, &["shop is not empty", "postbox init FOLDER"]);
+    let long = "x".repeat(256);
+    for (options, expected) in [
+        (&["--domain", ""][..], "invalid domain"),
+        (&["--domain", "a\nb"], "invalid domain"),
+        (&["--events", " , "], "no event types"),
+        (&["--events", "a.\u{1b}"], "invalid event type"),
+        (&["--events", &long], "1 to 255 bytes"),
+        (&["--events", &long[..129], "--broker", "eventbridge"], "at most 128 characters"),
+        (&["--broker", "pigeon"], "rabbitmq"),
+    ] {
+        folder.run(&[&["init", "new"], options].concat()).failed_with(2, &[expected]);
+    }
+    assert!(!folder.file("new").exists());
+}
+
+#[test]
+fn the_design_follows_the_answers() {
+    for (options, expected) in [
+        (&["--volume", "5000", "--retention", "60d"][..], ["hundreds of rows", "82 days", "23328 GB"]),
+        (&["--volume", "50000"], ["1.5 database cores", "dead = \"block\"", "its partition waits"]),
+        (&["--broker", "webhook", "--order", "relaxed"], ["enough for your peak of 100", "dead = \"skip\"", "30 days"]),
+    ] {
+        let design = Project::new(options).read("DESIGN.md");
+        assert!(expected.iter().all(|text| design.contains(text)), "{expected:?}: {design}");
+    }
+    assert!(Project::new(&["--retention", "60d"]).read("schema.sql").contains("interval '82 days'"));
+}

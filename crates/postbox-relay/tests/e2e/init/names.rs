@@ -1,0 +1,67 @@
+//! Any domain and event names. `full_tier` also compiles and runs the code for such names.
+
+use super::{AWKWARD, Project};
+use crate::harness::Folder;
+
+/// C12: names are kept, and the code's identifiers adapt.
+#[test]
+fn c12_names_are_kept_and_identifiers_adapt() {
+    for (name, aggregate, table, constant, pascal) in [
+        ("customer.created", "customer", "customers", "CUSTOMER_CREATED", "CustomerCreated"),
+        ("transaction.authorized", "transaction", "transactions", "TRANSACTION_AUTHORIZED", "TransactionAuthorized"),
+        ("OrderPlaced", "Order", "orders", "ORDER_PLACED", "OrderPlaced"),
+        ("order.placed.v1", "order", "orders", "ORDER_PLACED_V1", "OrderPlacedV1"),
+        (
+            "payment-intent.succeeded",
+            "payment-intent",
+            "payment_intents",
+            "PAYMENT_INTENT_SUCCEEDED",
+            "PaymentIntentSucceeded",
+        ),
+        ("transação.concluída", "transação", "transacaos", "TRANSACAO_CONCLUIDA", "TransacaoConcluida"),
+    ] {
+        for (language, file, identifier) in [
+            ("go", "events.go", pascal),
+            ("java", "src/main/java/EventType.java", constant),
+            ("python", "events.py", constant),
+            ("rust", "src/events.rs", constant),
+            ("typescript", "events.ts", constant),
+        ] {
+            let project = Project::new(&["--events", name, "--language", language]);
+            let code = project.read(file);
+            let line = code.lines().find(|line| line.contains(identifier)).unwrap();
+            assert!(line.contains(&format!("\"{aggregate}\"")) && line.contains(&format!("\"{name}\"")), "{line}");
+            assert!(project.listing("Publish events", language).contains(identifier));
+            assert!(project.read("service.sql").contains(&format!("CREATE TABLE \"{table}\"")));
+        }
+    }
+}
+
+/// Publishes with the README's SQL, and routes with the generated configuration.
+#[test]
+fn c12_names_reach_the_sink_unchanged() {
+    for (name, aggregate, destination) in [
+        ("OrderPlaced", "Order", "Order"),
+        ("transação.concluída", "transação", "transacao"),
+        (r#"it's "a" \ {{b}} `c`.d'); --"#, r#"it's "a" \ {{b}} `c`"#, "it_s_a_b_c"),
+    ] {
+        let events = format!("{name},{AWKWARD}");
+        let project = Project::new(&["--events", &events, "--database", "sqlite", "--broker", "stdout"]);
+        project.set_up("", "");
+        let database = rusqlite::Connection::open(project.home.file("project/shop.db")).unwrap();
+        database.execute_batch(&project.listing("Publish events", "sql")).unwrap();
+        let home = project.home.env("DATABASE_URL", "sqlite:project/shop.db");
+        let relay = home.relay(&[]);
+        let event: serde_json::Value = serde_json::from_str(&relay.stdout.wait_for("total")).unwrap();
+        assert_eq!([&event["type"], &event["aggregate_type"], &event["destination"]], [name, aggregate, destination]);
+        relay.stop();
+    }
+}
+
+#[test]
+fn any_domain_is_accepted() {
+    let folder = Folder::new();
+    folder.ok(&["init", "--domain", "../Ann's <Café> *24/7*"]);
+    let readme = std::fs::read_to_string(folder.file("ann_s_cafe_24_7/README.md")).unwrap();
+    assert!(readme.starts_with("# ../Ann's \\<Café\\> \\*24/7\\*\n"), "{readme}");
+}

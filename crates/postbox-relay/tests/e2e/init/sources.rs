@@ -1,0 +1,54 @@
+//! The recommended source, and the configuration for it.
+
+use super::Project;
+use super::sinks::check_operations_files;
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+
+const EXISTING: [&str; 4] = ["none", "outbox-table", "debezium", "event-store"];
+
+#[test]
+fn the_source_follows_the_database_and_the_existing_table() {
+    for (database, sources) in [
+        ("postgres", ["log", "table", "wal", "event_store"]),
+        ("mysql", ["log", "table", "table", "table"]),
+        ("sqlite", ["log"; 4]),
+        ("dynamodb", ["dynamodb"; 4]),
+    ] {
+        for (existing, source) in EXISTING.into_iter().zip(sources) {
+            let project = Project::new(&["--database", database, "--existing", existing]);
+            let commands = project.listing("Run the", "sh");
+            let export = commands.lines().find(|line| line.starts_with("export DATABASE_URL")).unwrap_or_default();
+            let loaded: toml::Table = project.shell(&format!("{export}\npostbox config print")).parse().unwrap();
+            assert_eq!(loaded["source"].get("type").map_or(Some("log"), toml::Value::as_str), Some(source));
+            let readme = project.read("README.md");
+            assert!(readme.lines().any(|line| line.starts_with("The relay reads") && line.contains(", because ")));
+            assert_eq!(readme.contains("no service and no consumer"), database != "postgres");
+            check_operations_files(&project);
+        }
+    }
+}
+
+/// Uses its own server, because creating a replication slot waits for all of a server's transactions.
+#[test]
+fn every_postgres_source_delivers_what_the_service_writes() {
+    let extra = [("max_slot_wal_keep_size".into(), "1GB".into())].into();
+    let server = Postgres::start_with(PgVersion::V15, &PgOptions { extra, ..PgOptions::default() }).unwrap();
+    for existing in EXISTING {
+        let database = existing.replace('-', "_");
+        let project =
+            Project::new(&["--existing", existing, "--domain", &database, "--broker", "stdout", "--language", "go"]);
+        project.set_up(&server.url(""), "");
+        let code = project.read("events.go");
+        let publish = code.split_once("const sql = \"").unwrap().1.split_once('"').unwrap().0;
+        let home = project.home.env("DATABASE_URL", &server.url(&database));
+        let relay = home.leading_relay();
+        let transaction = format!(
+            "PREPARE publish AS {publish}; SELECT postbox.audit('order', '42', 'order.placed');
+             EXECUTE publish('order', '42', 'order.placed', '{{\"total\": 10}}')"
+        );
+        server.execute(&database, &transaction).unwrap();
+        let event: serde_json::Value = serde_json::from_str(&relay.stdout.wait_for("total")).unwrap();
+        assert_eq!([&event["aggregate_type"], &event["aggregate_id"], &event["type"]], ["order", "42", "order.placed"]);
+        relay.stop();
+    }
+}
