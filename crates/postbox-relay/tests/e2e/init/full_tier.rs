@@ -10,7 +10,9 @@ use crate::postgres::execute;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
 use postbox_testkit::brokers::rabbitmq::{self, RabbitMq};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
+use std::collections::BTreeSet;
 use std::process::Command;
+use std::sync::Mutex;
 
 type Environment = Vec<(&'static str, String)>;
 
@@ -105,13 +107,14 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
     match sink {
         "kafka" => {
             let commands = project.listing("Prepare", "sh");
-            let topic = commands.split(' ').skip_while(|word| *word != "--topic").nth(1).unwrap();
-            Kafka::shared().create_topic(topic, 1, &[]).unwrap();
+            let topics: Vec<&str> =
+                commands.split("--topic ").skip(1).filter_map(|rest| rest.split(' ').next()).collect();
+            topics.iter().copied().for_each(create_topic_once);
             let brokers = Kafka::shared().bootstrap();
             vec![
                 ("KAFKA", brokers.clone()),
                 ("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", brokers),
-                ("TOPIC", topic.into()),
+                ("TOPIC", topics[0].into()),
             ]
         }
         "rabbitmq" => {
@@ -143,6 +146,15 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
                 ("POSTBOX__STREAM__MAIN__WEBHOOK__URL", format!("http://127.0.0.1:{port}")),
             ]
         }
+    }
+}
+
+/// The projects share all topics but their first, to which alone they publish.
+fn create_topic_once(topic: &str) {
+    static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut created = CREATED.lock().unwrap();
+    if created.insert(topic.into()) {
+        Kafka::shared().create_topic(topic, 1, &[]).unwrap();
     }
 }
 

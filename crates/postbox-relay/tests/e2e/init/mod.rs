@@ -9,7 +9,7 @@ use crate::guide::listings;
 use crate::harness::Folder;
 
 /// Event types with reserved words, leading digits, collisions after conversion, and the syntax of every output language.
-const AWKWARD: &str = r#"class.import,3ds.passed,order.placed,OrderPlaced,order_placed,注文.作成,発送.完了,a,type,Main,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
+const AWKWARD: &str = r#"class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
 
 /// A generated project, in the directory `project` of a temporary folder.
 struct Project {
