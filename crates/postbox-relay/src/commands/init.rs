@@ -93,7 +93,7 @@ fn write(folder: &Path, files: &[project::File]) -> std::io::Result<()> {
 /// Reports the recommended source, and what the project or this build lacks.
 fn explain(answers: &Answers) {
     let (source, reason) = source::recommend(answers.database, answers.existing);
-    console::notice(&format!("recommended source: {}, because {reason}", source.description()));
+    console::notice(&format!("recommended source: {}, because {reason}", source::describe(source)));
     let sink = answers.sink.name();
     if !project::has_service(answers) {
         console::notice("no service or consumer was generated, because their code needs PostgreSQL");

@@ -33,4 +33,5 @@ pub use sections::{DeadName, HeartbeatSection, HttpSection, Listen, RelaySection
 pub use settings::{DEFAULT_URL, Settings};
 pub(crate) use show::effective_toml;
 pub(crate) use stream::{Routing, StreamSettings};
+pub(crate) use table::SourceType;
 pub(crate) use units::show_duration;

@@ -3,9 +3,9 @@
 use super::answers::Answers;
 use super::choices::{Database, Language};
 use super::names;
-use super::source::{SourceType, recommend};
+use super::source::{describe, recommend};
 use super::templates::{self, Renderer};
-use crate::config::show_duration;
+use crate::config::{SourceType, show_duration};
 use crate::failure::Failure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_sources::Location;
@@ -93,7 +93,6 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
     let (source, reason) = recommend(answers.database, answers.existing);
     let project = names::identifier(&answers.domain, "app");
     let entity = names::identifier(&answers.events[0].aggregate, "item");
-    let source_name = json!(source);
     Ok(json!({
         "domain": answers.domain,
         "project": project,
@@ -104,9 +103,9 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
         "table": names::plural(&entity),
 
         "database": answers.database,
-        "source": source_name,
-        "source_template": format!("sources/{}.j2", source_name.as_str().unwrap_or_default()),
-        "recommendation": { "source": source.description(), "reason": reason },
+        "source": source.name(),
+        "source_template": format!("sources/{}.j2", source.name()),
+        "recommendation": { "source": describe(source), "reason": reason },
         "sink": answers.sink.name(),
         "sink_template": format!("sinks/{}.j2", answers.sink.name()),
         "language": answers.language.folder(),

@@ -1,29 +1,16 @@
 //! Recommends a source from the user's database and from how the application writes events today.
 
 use super::choices::{Database, Existing};
-use serde::Serialize;
+use crate::config::SourceType;
 
-/// A value of `source.type`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum SourceType {
-    Log,
-    Table,
-    EventStore,
-    Wal,
-    Dynamodb,
-}
-
-impl SourceType {
-    /// Completes "The relay reads".
-    pub(super) fn description(self) -> &'static str {
-        match self {
-            SourceType::Log => "postbox's own outbox",
-            SourceType::Table => "your existing table",
-            SourceType::EventStore => "your event store",
-            SourceType::Wal => "PostgreSQL's write-ahead log (WAL)",
-            SourceType::Dynamodb => "the stream of a DynamoDB outbox table",
-        }
+/// Completes "The relay reads".
+pub(super) fn describe(source: SourceType) -> &'static str {
+    match source {
+        SourceType::Log => "postbox's own outbox",
+        SourceType::Table => "your existing table",
+        SourceType::EventStore => "your event store",
+        SourceType::Wal => "PostgreSQL's write-ahead log (WAL)",
+        SourceType::Dynamodb => "the stream of a DynamoDB outbox table",
     }
 }
 
