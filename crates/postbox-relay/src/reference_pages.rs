@@ -21,7 +21,10 @@ fn assert_current(page: &str, generated: &str) {
 }
 
 fn help_sections(command: &mut clap::Command) -> String {
-    let help: String = command.render_help().to_string().lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
+    let is_global = |line: &str| ["--config <FILE>", "-h, --help"].iter().any(|option| line.trim().starts_with(option));
+    let help = command.render_help().to_string();
+    let lines = help.lines().filter(|line| command.get_name() == "postbox" || !is_global(line));
+    let help = lines.flat_map(|line| [line.trim_end(), "\n"]).collect::<String>().replace("\nOptions:\n\n", "\n");
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
     section + &command.get_subcommands_mut().map(help_sections).collect::<String>()
 }

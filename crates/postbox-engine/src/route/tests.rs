@@ -146,7 +146,8 @@ fn case_w5_no_name_that_is_written_here_may_come_from_a_row() {
         let route = Route::new(vec![Rule { envelope, ..rule(None, None, "t") }]).unwrap();
         let message = route.message(&Event::new(&all), true).unwrap().unwrap();
         assert!(message.headers.iter().count() > 0);
-        for (name, _) in message.headers.iter() {
+        let sets_field = |name: &str| matches!(name, "content_type" | "content-type" | "schema_version");
+        for (name, _) in message.headers.iter().filter(|(name, _)| !sets_field(name)) {
             let headers = format!(r#"{{"{name}":"forged"}}"#);
             let refused = route.message(&Event::new(&EventParts { headers: &headers, ..parts() }), false);
             assert!(refused.unwrap_err().to_string().contains("is reserved"), "{name}");

@@ -45,25 +45,25 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "EVENTS")]
     events: Option<String>,
     /// Sink that receives the events [default: kafka]
-    #[arg(long, visible_alias = "sink", value_enum)]
+    #[arg(long, visible_alias = "sink", value_enum, ignore_case = true)]
     broker: Option<Sink>,
     /// Peak events per second, for the estimates in DESIGN.md [default: 100]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     volume: Option<u32>,
     /// What happens to an aggregate's later events when one fails permanently [default: strict]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     order: Option<Order>,
     /// How long to keep published events, in days or hours [default: 7d]
     #[arg(long, value_name = "TIME", value_parser = parse_retention)]
     retention: Option<Duration>,
     /// Programming language of the service [default: python]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     language: Option<Language>,
     /// Database of the service; source code is generated only for postgres [default: postgres]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     database: Option<Database>,
     /// Where the application already writes its events, which decides the recommended source [default: none]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, ignore_case = true)]
     existing: Option<Existing>,
 }
 
@@ -166,10 +166,8 @@ fn parse_volume(text: &str) -> Result<u32, String> {
 }
 
 fn parse_retention(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    match (number.parse::<u64>(), unit) {
-        (Ok(days @ 1..=3_650), "d") => Ok(Duration::from_secs(days * 86_400)),
-        (Ok(hours @ 1..=3_650), "h") => Ok(Duration::from_secs(hours * 3_600)),
-        _ => Err(format!("invalid retention {text:?}; hint: use 1 to 3650 days or hours, such as 7d or 36h")),
-    }
+    let retention = postbox_input::units::duration(text).map_err(|error| format!("invalid retention: {error}"))?;
+    let is_in_range = (1..=3_650 * 24).contains(&(retention.as_secs() / 3_600));
+    let hint = "use 1 hour to 3650 days, such as 7d or 36h";
+    is_in_range.then_some(retention).ok_or_else(|| format!("invalid retention {text:?}; hint: {hint}"))
 }

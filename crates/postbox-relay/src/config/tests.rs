@@ -182,7 +182,7 @@ fn wrong_values_are_named_with_their_place() {
     let error = refused("[relay]\nlease = \"soon\"\n", &[]);
     assert!(error.contains("postbox.toml:2: \"soon\" is not a duration"), "{error}");
     let error = refused("[relay]\nlease = 30\n", &[]);
-    assert!(error.contains("postbox.toml:2:") && error.contains("integer `30`"), "{error}");
+    assert!(error.contains("postbox.toml:2:") && error.contains("\"30\" is not a duration"), "{error}");
     let error = refused("[relay\n", &[]);
     assert!(error.contains("postbox.toml:1:"), "{error}");
     let error = refused("", &[("POSTBOX__RELAY__EVENTS_MAX", "many")]);

@@ -14,14 +14,14 @@ const TEST_VARIABLES: [&str; 2] = ["POSTBOX_CACHE", "POSTBOX_ADVERSARIAL_TRANSAC
 /// them as keys.
 ///
 /// # Errors
-/// A variable differs from a known one only in its underscores, so it was certainly meant for postbox.
+/// A variable differs from a known one only in its underscores and at most one letter, so it was certainly meant for postbox.
 pub(super) fn check(environment: &BTreeMap<String, String>) -> Result<Vec<String>, ConfigError> {
     let is_known = |name: &str| name.starts_with("POSTBOX__") || name == CONFIG || TEST_VARIABLES.contains(&name);
     let ours = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
     let warn = |name: &String| {
         let (problem, nearest) = (format!("unknown environment variable {name}"), nearest(name));
         let hint = "keys are set as POSTBOX__SECTION__KEY; see `postbox config default`";
-        match choice::normalize(&nearest) == choice::normalize(name) {
+        match strsim::levenshtein(&choice::normalize(&nearest), &choice::normalize(name)) <= 1 {
             true => Err(invalid(problem, format!("did you mean {nearest}? All {hint}"))),
             false => Ok(format!("ignoring the {problem}; hint: {hint}. The most similar is {nearest}")),
         }

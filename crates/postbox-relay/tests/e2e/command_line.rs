@@ -89,7 +89,7 @@ fn a_variable_that_nobody_reads_is_named_with_the_one_that_was_meant() {
         ("POSTBOX_SOURCE__URL", "POSTBOX__SOURCE__URL"),
         ("POSTBOX_RELAY_LEESE", "POSTBOX__RELAY__LEASE"),
         ("POSTBOX_STREAM_MAIN_KAFKA_BROKERS", "POSTBOX__STREAM__MAIN__KAFKA__BROKERS"),
-        ("POSTBOX_CONFIG_FILE", "POSTBOX_CONFIG"),
+        ("POSTBOX_KONFIG", "POSTBOX_CONFIG"),
     ] {
         let folder = Folder::new().env(name, "sqlite:other.db");
         let words = [name, &format!("did you mean {meant}?")];

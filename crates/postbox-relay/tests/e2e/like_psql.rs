@@ -40,7 +40,7 @@ impl Server {
         let made = files.shell(&format!(
             "{FILES}; data={}; cp {certificate}.crt $data/server.crt; cp {certificate}.key $data/server.key
             cp ca.crt $data; chown --reference=$data $data/*.crt $data/*.key
-            printf 'ssl = on\\nssl_ca_file = ca.crt\\n' >> $data/postgresql.conf",
+            printf '%s\\n' 'ssl = on' \"ssl_ca_file = 'ca.crt'\" >> $data/postgresql.conf",
             data.display()
         ));
         assert_eq!(made.code, Some(0), "{made:?}");

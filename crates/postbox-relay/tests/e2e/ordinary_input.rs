@@ -33,7 +33,7 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
     let runbook = include_str!("../../../../docs/guide/runbook.md");
     let repair = runbook.lines().find(|line| line.starts_with("UPDATE postbox.outbox SET headers")).unwrap();
     execute(&database, &repair.replace("EVENT_ID", &refused));
-    folder.ok(&["events", "retry", &refused]);
+    folder.ok(&["events", "retry", &refused, "--yes"]);
     assert_eq!(messages(&relay, 2)[1]["headers"]["kept"], "1");
     relay.stop();
 }

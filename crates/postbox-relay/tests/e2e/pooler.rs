@@ -23,7 +23,7 @@ fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
         refused(&through, &words);
         let taken = execute(&database, "SELECT count(*) FROM postbox.lease WHERE until IS NOT NULL");
         assert_eq!(taken[0][0].as_deref(), Some("0"), "who cannot begin keeps no other from it");
-        for command in [&["repair"][..], &["reshard", "main", "2"]] {
+        for command in [&["repair", "--yes"][..], &["reshard", "main", "2"]] {
             through.run(command).failed_with(1, &words);
         }
     }
@@ -63,13 +63,13 @@ fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
     let dead = through.json(&["events", "list", "--state", "dead", "--since", "1 hour", "--json"]);
     let [discarded, retried] = [0, 1].map(|n| dead[n]["event_id"].as_str().unwrap());
     assert!(through.ok(&["events", "show", retried]).stdout.contains("order.placed"));
-    through.ok(&["events", "discard", discarded, "--reason", "a test"]);
-    through.ok(&["events", "retry", retried]);
+    through.ok(&["events", "discard", discarded, "--why", "a test", "--yes"]);
+    through.ok(&["events", "retry", retried, "--yes"]);
 
     std::fs::write(direct.file("postbox.toml"), config("*")).unwrap();
     let relay = direct.leading_relay();
     until("the event is published", || through.json(&["trace", retried, "--json"])[0]["state"] == "published");
-    through.ok(&["events", "replay", retried]);
+    through.ok(&["events", "replay", retried, "--yes"]);
     assert!(messages(&relay, 2).iter().all(|message| message["id"] == retried));
     relay.stop();
 

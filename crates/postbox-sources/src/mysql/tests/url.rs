@@ -51,7 +51,7 @@ fn ssl_mode_has_several_spellings() {
 #[test]
 fn a_bad_url_is_refused_without_its_password() {
     for (url, expected) in [
-        ("mysql://u:secret@db?useSSL=true", "unknown parameter useSSL"),
+        ("mysql://u:secret@db?requireSSL=true", "unknown parameter requireSSL"),
         ("mysql://u@db?passwd=secret", "unknown parameter passwd"),
         ("mysql://u@db?ssl-mode=secret", "unknown ssl-mode"),
         ("mysql://u@db?ssl-key=a.key", "only one of"),

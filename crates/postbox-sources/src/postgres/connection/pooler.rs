@@ -162,7 +162,7 @@ impl Session {
     /// The values with their SQL types, which an unnamed statement needs. Admin sessions use such statements even
     /// without a pooler, so that there is one path to test. Returns `None` for other sessions.
     fn typed<'a>(&self, values: Parameters<'a>) -> Option<Vec<(&'a (dyn ToSql + Sync), Type)>> {
-        const TYPES: [Type; 12] = [
+        const TYPES: [Type; 13] = [
             Type::TEXT,
             Type::INT8,
             Type::INT4,
@@ -175,6 +175,7 @@ impl Session {
             Type::INT4_ARRAY,
             Type::INT2_ARRAY,
             Type::BOOL_ARRAY,
+            Type::BYTEA_ARRAY,
         ];
         // The driver reports a value of any other type, because such a value does not convert to TEXT either.
         let type_of = |value: &dyn ToSql| {
