@@ -28,7 +28,7 @@ spec:
       labels: { app.kubernetes.io/name: postbox }
     spec:
       automountServiceAccountToken: false
-      # postbox rejects unknown POSTBOX_* variables, and needs none of those that describe Services.
+      # postbox needs none of the variables that describe Services.
       enableServiceLinks: false
       # Longer than relay.drain_timeout (10 s) plus 6 s for an unresponsive database.
       terminationGracePeriodSeconds: 30

@@ -100,6 +100,7 @@ impl Cli {
     fn run(self) -> Result<(), Failure> {
         let file = self.config.as_deref();
         let service = || Ok::<_, Failure>(Service::new(&config::load(file, &environment()?)?));
+        let existing = || service().inspect(|service| config::note_missing_url(&service.settings));
         match self.command {
             Command::Config(config::Command::Default) => config::print_default(),
             Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),
@@ -109,17 +110,17 @@ impl Cli {
             Command::Man(args) => man::run(Cli::command(), &args),
             Command::Init(args) => init::run(&args),
             Command::Relay(args) => relay::run(&service()?, &args),
-            Command::Events(command) => block_on(events::run(&service()?, command)),
+            Command::Events(command) => block_on(events::run(&existing()?, command)),
             Command::Migrate(args) => block_on(migrate::run(&service()?, &args)),
-            Command::Publish(args) => block_on(publish::run(&service()?, &args)),
-            Command::Status(args) => block_on(status::run(&service()?, &args)),
-            Command::Check(args) => block_on(check::run(&service()?, &args)),
-            Command::Trace(args) => block_on(trace::run(&service()?, &args)),
-            Command::Reshard(args) => block_on(reshard::run(&service()?, &args)),
-            Command::Rebase(args) => block_on(rebase::run(&service()?, &args)),
-            Command::Recover(args) => block_on(recover::run(&service()?, &args)),
-            Command::Repair(args) => block_on(repair::run(&service()?, &args)),
-            Command::Retire(args) => block_on(retire::run(&service()?, &args)),
+            Command::Publish(args) => block_on(publish::run(&existing()?, &args)),
+            Command::Status(args) => block_on(status::run(&existing()?, &args)),
+            Command::Check(args) => block_on(check::run(&existing()?, &args)),
+            Command::Trace(args) => block_on(trace::run(&existing()?, &args)),
+            Command::Reshard(args) => block_on(reshard::run(&existing()?, &args)),
+            Command::Rebase(args) => block_on(rebase::run(&existing()?, &args)),
+            Command::Recover(args) => block_on(recover::run(&existing()?, &args)),
+            Command::Repair(args) => block_on(repair::run(&existing()?, &args)),
+            Command::Retire(args) => block_on(retire::run(&existing()?, &args)),
         }
     }
 }

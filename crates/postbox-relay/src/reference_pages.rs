@@ -24,7 +24,9 @@ fn help_sections(command: &mut clap::Command) -> String {
     let is_global = |line: &str| ["--config <FILE>", "-h, --help"].iter().any(|option| line.trim().starts_with(option));
     let help = command.render_help().to_string();
     let lines = help.lines().filter(|line| command.get_name() == "postbox" || !is_global(line));
-    let help = lines.flat_map(|line| [line.trim_end(), "\n"]).collect::<String>().replace("\nOptions:\n\n", "\n");
+    let help = lines.flat_map(|line| [line.trim_end(), "\n"]).collect::<String>();
+    // Removes a heading that has no options left.
+    let help = (help + "\n").replace("\nOptions:\n\n", "\n").trim_end().to_owned() + "\n";
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
     section + &command.get_subcommands_mut().map(help_sections).collect::<String>()
 }

@@ -1,7 +1,7 @@
 //! `postbox config`: prints the default or the effective configuration.
 
 use super::output::print;
-use crate::config::{DEFAULT_TOML, Settings, effective_toml};
+use crate::config::{DEFAULT_TOML, DEFAULT_URL, Database, Settings, effective_toml};
 use crate::console;
 use crate::failure::Failure;
 use std::collections::BTreeMap;
@@ -22,6 +22,17 @@ pub(crate) enum Command {
 /// Loads the configuration for any command, and prints its warnings to stderr.
 pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Settings, Failure> {
     Ok(Settings::load_with(file, environment, |warning| console::notice(&format!("postbox: warning: {warning}")))?)
+}
+
+/// Prints a note if a command is about to use the default database before that file exists. The usual cause is a shell
+/// without `DATABASE_URL`.
+pub(crate) fn note_missing_url(settings: &Settings) {
+    let is_new = |database: &Database<'_>| database.location().sqlite_path().is_some_and(|path| !path.exists());
+    if settings.databases().iter().any(|database| database.is_default() && is_new(database)) {
+        console::notice(&format!(
+            "note: no database is configured, so postbox uses {DEFAULT_URL}; hint: set DATABASE_URL or source.url"
+        ));
+    }
 }
 
 pub(crate) fn print_default() -> Result<(), Failure> {

@@ -48,7 +48,7 @@ pub(crate) struct InitArgs {
     #[arg(long, visible_alias = "sink", value_enum, ignore_case = true)]
     broker: Option<Sink>,
     /// Peak events per second, for the estimates in DESIGN.md [default: 100]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", value_parser = parse_volume)]
     volume: Option<u32>,
     /// What happens to an aggregate's later events when one fails permanently [default: strict]
     #[arg(long, value_enum, ignore_case = true)]
@@ -94,6 +94,8 @@ fn write(folder: &Path, files: &[project::File]) -> std::io::Result<()> {
 fn explain(answers: &Answers) {
     let (source, reason) = source::recommend(answers.database, answers.existing);
     console::notice(&format!("recommended source: {}, because {reason}", source::describe(source)));
+    let aggregates = Vec::from_iter(names::aggregates(&answers.events).iter().map(|aggregate| aggregate.name));
+    console::notice(&format!("aggregate types, within which events are ordered: {}", aggregates.join(", ")));
     let sink = answers.sink.name();
     if !project::has_service(answers) {
         console::notice("no service or consumer was generated, because their code needs PostgreSQL");
@@ -161,7 +163,8 @@ fn parse_events(text: &str, Sink(sink): Sink) -> Result<Vec<names::EventType>, S
 }
 
 fn parse_volume(text: &str) -> Result<u32, String> {
-    let number = text.parse().ok().filter(|number| (1..=1_000_000).contains(number));
+    let number =
+        text.replace(",000", "000").replace('_', "").parse().ok().filter(|number| (1..=1_000_000).contains(number));
     number.ok_or_else(|| format!("invalid volume {text:?}; hint: use a number from 1 to 1000000"))
 }
 

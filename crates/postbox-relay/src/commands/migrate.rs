@@ -63,6 +63,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     if args.print {
         return script::run(service, args);
     }
+    super::config::note_missing_url(&service.settings);
     let selected = service.settings.select_database(args.source.as_deref());
     if let Some(database) = selected.as_ref().ok().filter(|database| database.location().is_mysql()) {
         check_mysql_args(*database, args)?;

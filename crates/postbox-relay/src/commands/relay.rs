@@ -63,8 +63,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         .remedy("run it in an empty folder, or omit --demo"));
     }
     let listener = http::bind(settings.http.listen).await?;
-    let is_default = |database: &Database<'_>| database.section.url.is_none() && database.section.dynamodb.is_none();
-    if let Some(database) = unnamed.filter(|database| is_default(database) || args.demo) {
+    if let Some(database) = unnamed.filter(|database| database.is_default() || args.demo) {
         tokio::select! {
             biased; // a stop signal interrupts the wait for a lock
             () = &mut stop => {
@@ -140,6 +139,12 @@ fn announce(settings: &Settings, console: &Console, demo: bool) {
     for (name, stream) in &settings.stream {
         let url = settings.database_of(stream).section.url();
         console.notice(&format!("relay: stream {name}, from {url} to {}; Ctrl-C stops it", stream.sink.name()));
+        if stream.sink_is_implicit && !demo && !settings.database_of(stream).is_default() {
+            console.notice(&format!(
+                "warning: stream {name} has no sink, so its events are printed and recorded as published; hint: set \
+                 stream.{name}.sink, and send them again with `postbox events replay`"
+            ));
+        }
     }
     if demo {
         console.notice(

@@ -52,5 +52,5 @@ pub(super) fn render(traces: &[Trace]) -> String {
             ]
         })
         .collect();
-    table(&["STREAM", "STATE", "WRITTEN", "SENT", "PUBLISHED", "RELAY", "FAILURES", "ERROR", "OPERATOR"], &rows)
+    table(&["STREAM", "STATE", "WRITTEN", "SENT", "PUBLISHED", "RELAY", "ATTEMPTS", "ERROR", "OPERATOR"], &rows)
 }

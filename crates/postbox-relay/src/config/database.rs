@@ -95,6 +95,11 @@ impl<'a> Database<'a> {
         self.table_options().map(|options| Table::new(&self.location(), kind, options)).transpose()
     }
 
+    /// Whether no setting names the database, so that it is the default SQLite file.
+    pub(crate) fn is_default(self) -> bool {
+        self.section.url.is_none() && self.section.dynamodb.is_none()
+    }
+
     pub(crate) fn is_own_outbox(self) -> bool {
         self.section.kind == SourceType::Log
     }

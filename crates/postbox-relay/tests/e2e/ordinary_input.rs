@@ -155,3 +155,14 @@ fn the_relay_exits_when_its_reader_does() {
     assert!(piped.stdout.contains(id.trim()), "{piped:?}");
     piped.failed_with(0, &["standard output is closed", "exit 1\n"]);
 }
+
+#[test]
+fn a_missing_database_url_or_sink_is_pointed_out() {
+    let folder = Folder::new();
+    folder.run(&["status"]).failed_with(1, &["no database is configured", "DATABASE_URL"]);
+    assert!(folder.ok(&["migrate"]).stderr.contains("uses sqlite:postbox.db"));
+    assert!(!folder.ok(&["status"]).stderr.contains("no database is configured"));
+    let relay = folder.env("DATABASE_URL", "sqlite:postbox.db").leading_relay();
+    relay.stderr.wait_for("stream main has no sink");
+    relay.stop();
+}

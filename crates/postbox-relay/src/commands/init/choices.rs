@@ -46,7 +46,9 @@ impl Language {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Database {
+    #[value(alias = "postgresql")]
     Postgres,
+    #[value(alias = "mariadb")]
     Mysql,
     Sqlite,
     Dynamodb,

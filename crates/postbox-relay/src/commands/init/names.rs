@@ -28,7 +28,7 @@ pub(super) struct EventType {
 
 #[derive(Debug, Serialize)]
 pub(super) struct Aggregate<'a> {
-    name: &'a str,
+    pub(super) name: &'a str,
     /// A destination name that every sink accepts: the name itself if possible.
     topic: String,
     is_renamed: bool,
@@ -61,6 +61,12 @@ pub(super) fn parse_events(text: &str) -> Result<Vec<EventType>, String> {
     if events.is_empty() {
         return Err("no event types given; hint: list at least one, such as order.placed".into());
     }
+    // `order.payment.failed` belongs to `order` if another event does.
+    let known: HashSet<String> = events.iter().map(|event| event.aggregate.clone()).collect();
+    for EventType { aggregate, .. } in &mut events {
+        let parent = aggregate.match_indices('.').map(|(at, _)| at).find(|at| known.contains(&aggregate[..*at]));
+        aggregate.truncate(parent.unwrap_or(aggregate.len()));
+    }
     Ok(events)
 }
 
@@ -79,7 +85,8 @@ fn check_name(kind: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The event type without its version and its last part. Dots separate the parts, or else any word boundary.
+/// The event type without its version and its last dotted part, or else its first word. A longer name could split one
+/// entity's events, such as `PetCheckedIn` and `PetPickedUp`, into aggregates that are not ordered against each other.
 fn aggregate_of(event: &str) -> &str {
     let is_version = |word: &str| {
         let digits = word.strip_prefix(['v', 'V']).unwrap_or(word);
@@ -88,8 +95,9 @@ fn aggregate_of(event: &str) -> &str {
     let unversioned = split_last_word(event).filter(|(_, last)| is_version(last)).map_or(event, |(head, _)| head);
     // In `order.v1` and `order.placed_v1`, the aggregate ends at the only dot.
     let dotted = unversioned.rsplit_once('.').or_else(|| event.rsplit_once('.'));
-    let parts = dotted.filter(|(head, _)| !head.trim().is_empty()).or_else(|| split_last_word(unversioned));
-    parts.map_or(unversioned, |(head, _)| head.trim_end())
+    let heads = std::iter::successors(Some(unversioned), |text| Some(split_last_word(text)?.0));
+    let head = dotted.map(|(head, _)| head).filter(|head| !head.trim().is_empty());
+    head.or_else(|| heads.last()).unwrap_or(unversioned).trim_end()
 }
 
 /// Splits before the last word, which starts after punctuation or at a capital in camel case. Neither part is empty.
@@ -175,7 +183,7 @@ mod tests {
             ("order_line.v1", "order_line", "ORDER_LINE_V1"),
             ("customer.subscription.deleted", "customer.subscription", "CUSTOMER_SUBSCRIPTION_DELETED"),
             ("OrderPlaced", "Order", "ORDER_PLACED"),
-            ("PaymentIntentSucceededV2", "PaymentIntent", "PAYMENT_INTENT_SUCCEEDED_V2"),
+            ("PaymentIntentSucceededV2", "Payment", "PAYMENT_INTENT_SUCCEEDED_V2"),
             ("SMSSent", "SMS", "SMS_SENT"),
             ("ORDER_PLACED", "ORDER", "ORDER_PLACED"),
             ("Order Placed", "Order", "ORDER_PLACED"),
@@ -188,6 +196,17 @@ mod tests {
         ] {
             let [event] = &parse_events(name).unwrap()[..] else { panic!("{name}") };
             assert_eq!((&*event.name, &*event.aggregate, &*event.constant), (name, aggregate, constant));
+        }
+    }
+
+    #[test]
+    fn the_events_of_one_entity_share_an_aggregate() {
+        for (names, aggregate) in [
+            ("OrderPlaced, OrderPickedUp, OrderPaymentFailed", "Order"),
+            ("pet_checked_in, pet_picked_up", "pet"),
+            ("order.payment.card.failed, order.payment.failed, order.placed", "order"),
+        ] {
+            assert!(parse_events(names).unwrap().iter().all(|event| event.aggregate == aggregate), "{names}");
         }
     }
 
