@@ -40,8 +40,13 @@ pub(super) fn requested_partition(message: &Message) -> Option<usize> {
     message.partition().and_then(|partition| usize::try_from(partition).ok())
 }
 
-/// Rejects a message that asks for a partition beyond a known partition count.
+/// Rejects a message that asks for a partition beyond a known partition count. A message without a key waits until the
+/// count is known, because a guess could put one aggregate into two partitions.
 pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> Option<SendError> {
+    if partitions == 0 && message.key().is_none() && requested_partition(message).is_none() {
+        let text = format!("the partitions of topic {} are not known yet", message.destination);
+        return Some(SendError::new(SendErrorKind::Unavailable, text));
+    }
     let partition = requested_partition(message).filter(|partition| partitions > 0 && *partition >= partitions)?;
     let text = format!(
         "topic {} has {partitions} partitions, so partition {partition} does not exist; hint: add partitions with \
@@ -49,4 +54,20 @@ pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> O
         message.destination
     );
     Some(SendError::new(SendErrorKind::Rejected, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::{EventParts, PageBuilder, Route, Verbatim};
+
+    #[test]
+    fn a_message_without_a_key_waits_for_the_partition_count() {
+        let mut page = PageBuilder::default();
+        page.push(&EventParts { aggregate_id: "1", destination: Some("orders"), ..EventParts::default() });
+        page.set_last_verbatim(&Verbatim::new(None).encoder(0).finish());
+        let message = Route::new(vec![]).unwrap().message(&page.finish()[0], false).unwrap().unwrap();
+        assert_eq!(missing_partition_error(&message, 0).map(|error| error.kind), Some(SendErrorKind::Unavailable));
+        assert!(missing_partition_error(&message, 2).is_none());
+    }
 }
