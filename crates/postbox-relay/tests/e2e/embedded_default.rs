@@ -107,7 +107,9 @@ fn a_stderr_that_nobody_reads_stops_no_relay() {
     .unwrap();
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     let mut relay = folder.command(&["relay"]).spawn().unwrap();
-    let line = BufReader::new(relay.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    // Standard output stays open, because the relay exits when its reader does.
+    let mut stdout = BufReader::new(relay.stdout.take().unwrap()).lines();
+    let line = stdout.next().unwrap().unwrap();
     assert!(line.contains(id.trim()), "{line}");
     assert!(Command::new("kill").arg(relay.id().to_string()).status().unwrap().success());
     assert!(relay.wait().unwrap().success());

@@ -21,7 +21,8 @@ fn verbatim(topic: &str, number: u8, aggregate: &str, record: Verbatim<'_>) -> M
 #[tokio::test(flavor = "multi_thread")]
 async fn records_arrive_as_described_and_impossible_ones_are_rejected() {
     const YEAR_2200_MS: i64 = 7_258_118_400_000;
-    let (topic, bootstrap) = (topic(2, &[]), Kafka::shared().bootstrap());
+    // The broker would delete the record with the old timestamp at its next retention check.
+    let (topic, bootstrap) = (topic(2, &[("retention.ms", "-1")]), Kafka::shared().bootstrap());
     // "21" hashes to partition 0, and "abc" to partition 1.
     let records = [
         ("21", Verbatim::new(Some(b"abc"))),
