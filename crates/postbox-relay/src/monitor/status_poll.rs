@@ -20,7 +20,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polls until the future is dropped.
 pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     tokio::time::sleep(FIRST_POLL_DELAY).await;
-    let mut warned = false;
+    let (mut warned, mut unexplained) = (false, Vec::from_iter(&monitor.served));
     loop {
         let started = Instant::now();
         let poll = async { Ok::<_, SourceError>((admin.poll_status().await?, admin.slots().await?)) };
@@ -47,9 +47,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
                 }
             }
         }
-        if monitor.lock().polls == 1 {
-            monitor.served.iter().for_each(|served| log_standby(served, monitor.stream_status(&served.stream)));
-        }
+        unexplained.retain(|served| !log_standby(served, monitor.stream_status(&served.stream)));
         let needs_check = monitor.lock().reasons.iter().any(Reason::concerns_database);
         monitor.lock().finding = match needs_check {
             true => tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten(),
@@ -59,13 +57,13 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     }
 }
 
-/// Logs which relay holds the lease, to explain why this relay is idle.
-fn log_standby(served: &MonitoredStream, status: Option<StreamStatus>) {
-    let now = served.counters.snapshot();
-    if now.leading || now.last_error.is_some() {
-        return; // an error was logged already
+/// Logs which relay holds the lease, to explain why this relay is idle. Returns false if a later poll must try again,
+/// for example because this one fell between two owners.
+fn log_standby(served: &MonitoredStream, status: Option<StreamStatus>) -> bool {
+    if served.counters.snapshot().tenures > 0 {
+        return true;
     }
-    if let Some(owner) = status.and_then(|status| status.owner) {
-        tracing::info!(stream = %served.stream, %owner, "standing by: another relay holds the lease");
-    }
+    let Some(owner) = status.and_then(|status| status.owner) else { return false };
+    tracing::info!(stream = %served.stream, %owner, "standing by: another relay holds the lease");
+    true
 }
