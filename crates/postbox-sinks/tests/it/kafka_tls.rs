@@ -51,7 +51,18 @@ fn our_sink(user: &str, password: &str) -> KafkaSink {
 }
 
 async fn outcome(sink: &KafkaSink, topic: &str, number: u32) -> Result<(), SendError> {
-    within(sink.send(&[message(topic, number, "k", number.to_string().as_bytes())])).await.remove(0)
+    let batch = [message(topic, number, "k", number.to_string().as_bytes())];
+    // On a busy machine, a handshake can outlast the sink's first timeout. The sink then raises it, and a relay resends.
+    let is_slow = |error: &SendError| error.kind == SendErrorKind::Unavailable && error.message.contains("Timed out");
+    let answered = async {
+        loop {
+            match sink.send(&batch).await.remove(0) {
+                Err(error) if is_slow(&error) => {}
+                outcome => return outcome,
+            }
+        }
+    };
+    within(answered).await
 }
 
 /// A certificate and its key that nobody else has signed.

@@ -220,12 +220,13 @@ pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
 pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let (source, second) = (open(&outbox, ONE).await, Duration::from_secs(1));
-    let late = |name, tenths: u32| Draft { delay: Some(DELAY + second * tenths / 10), ..draft(name) };
-    outbox.write(&[late("a1", 5), late("a2", 3), draft("b1"), late("a3", 4), late("a4", 3)], End::Commit).await;
+    // Each delay counts from its own write, so the gaps must exceed the time that the writes take on a busy machine.
+    let late = |name, seconds: u32| Draft { delay: Some(DELAY + second * seconds), ..draft(name) };
+    outbox.write(&[late("a1", 6), late("a2", 0), draft("b1"), late("a3", 3), late("a4", 0)], End::Commit).await;
     let written = Instant::now();
     publish_next(&source, 1).await;
     source.release().await.expect("`release` failed");
-    tokio::time::sleep((DELAY + second).saturating_sub(written.elapsed())).await; // the schedule
+    tokio::time::sleep((DELAY + second * 7).saturating_sub(written.elapsed())).await; // the schedule
     let source = open(&outbox, TWO).await;
     assert_eq!(names(&publish_next(&source, 4).await), ["a2", "a4", "a3", "a1"]);
     assert_remaining(&outbox, &source, &[]).await;

@@ -53,6 +53,17 @@ impl Process {
             Err(std::sync::mpsc::RecvTimeoutError::Timeout) => panic!("it says nothing for {DEADLINE:?}"),
         }
     }
+    /// A signal takes effect only some time after `kill` has returned, and for each thread separately.
+    fn wait_until_stopped(&self) {
+        let is_stopped = |thread: std::fs::DirEntry| {
+            std::fs::read_to_string(thread.path().join("status")).map_or(true, |status| status.contains("State:\tT"))
+        };
+        let deadline = std::time::Instant::now() + DEADLINE;
+        while !std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap().flatten().all(is_stopped) {
+            assert!(std::time::Instant::now() < deadline, "the process does not stop");
+            std::thread::yield_now();
+        }
+    }
     /// SIGKILL, then all that it had printed and was not read.
     fn kill(mut self) -> Vec<String> {
         self.child.kill().unwrap();
@@ -199,6 +210,7 @@ fn case_l2_a_paused_relay_finds_its_lease_lost() {
     let lock = file.connect();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
     signal("-STOP", &paused);
+    paused.wait_until_stopped();
     drop(lock);
     sent.extend(paused.lines.try_iter());
     while writer.line().is_some() {}
