@@ -234,10 +234,24 @@ impl Listener {
 pub(crate) fn messages(client: &BaseConsumer, topic: &str) -> Result<u64> {
     let mut sum = 0;
     for partition in 0..PARTITIONS {
-        let (_, high) = client.fetch_watermarks(topic, partition, Duration::from_secs(10))?;
-        sum += u64::try_from(high).context("a partition has a negative end offset")?;
+        sum += u64::try_from(end_offset(client, topic, partition)?).context("a partition has a negative end offset")?;
     }
     Ok(sum)
+}
+
+/// A broker lists a new topic before it leads all of its partitions, so this waits for the leader.
+fn end_offset(client: &BaseConsumer, topic: &str, partition: i32) -> Result<i64> {
+    use rdkafka::error::{KafkaError::MetadataFetch, RDKafkaErrorCode::NotLeaderForPartition};
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    let started = Instant::now();
+    loop {
+        match client.fetch_watermarks(topic, partition, TIMEOUT) {
+            Err(MetadataFetch(NotLeaderForPartition)) if started.elapsed() < TIMEOUT => {
+                std::thread::sleep(TIMEOUT / 200)
+            }
+            result => return Ok(result?.1),
+        }
+    }
 }
 
 /// Creates a client for offset queries. It has no assigned partitions.
