@@ -58,11 +58,8 @@ impl Process {
         let is_stopped = |thread: std::fs::DirEntry| {
             std::fs::read_to_string(thread.path().join("status")).map_or(true, |status| status.contains("State:\tT"))
         };
-        let deadline = std::time::Instant::now() + DEADLINE;
-        while !std::fs::read_dir(format!("/proc/{}/task", self.child.id())).unwrap().flatten().all(is_stopped) {
-            assert!(std::time::Instant::now() < deadline, "the process does not stop");
-            std::thread::yield_now();
-        }
+        let threads = format!("/proc/{}/task", self.child.id());
+        super::until("the process stops", || std::fs::read_dir(&threads).unwrap().flatten().all(is_stopped));
     }
     /// SIGKILL, then all that it had printed and was not read.
     fn kill(mut self) -> Vec<String> {
