@@ -19,6 +19,7 @@ mod log;
 mod log_source;
 mod message;
 mod meter;
+mod observer;
 #[cfg(feature = "planted")]
 pub mod planted;
 #[cfg(not(feature = "planted"))]
@@ -47,6 +48,7 @@ pub use log::{Changes, Log, LogPage};
 pub use log_source::LogSource;
 pub use message::{Headers, Message};
 pub use meter::SourceMeter;
+pub use observer::{Deliveries, Delivery, DeliveryResult, Observer};
 pub use poison::{Crashes, Hands};
 pub use read_ahead::repeated_max;
 pub use relay::{Relay, RelayOptions, Stopped};

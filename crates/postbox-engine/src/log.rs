@@ -27,6 +27,11 @@ pub trait Log: Send + Sync + 'static {
     /// Renews the lease like [`Source::renew`](crate::Source::renew). Also returns the number of the stream's newest
     /// admin operation; see [`Loaded::acts`].
     fn renew(&self) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send;
+    /// Reads whether an operator has paused the stream. Pausing and resuming are admin operations, so this is called
+    /// only after `acquire`, and when `renew` returns a new operation number.
+    fn is_paused(&self) -> impl Future<Output = Result<bool, SourceError>> + Send {
+        std::future::ready(Ok(false))
+    }
     /// Sets or clears the error shown on the lease; see [`Source::trouble`](crate::Source::trouble).
     fn trouble(&self, _: Option<&str>) {}
     /// See [`Source::meter`](crate::Source::meter).

@@ -73,6 +73,10 @@ struct Inner<M> {
     outage_reported: bool,
     /// The sink is currently unavailable.
     sink_unavailable: bool,
+    /// An operator has paused the stream.
+    is_paused: bool,
+    /// The newest admin operation that `is_paused` reflects.
+    pause_read_at: i64,
 }
 
 impl<M: Clone> Inner<M> {
@@ -86,6 +90,8 @@ impl<M: Clone> Inner<M> {
             sequences: Sequences::default(),
             outage_reported: false,
             sink_unavailable: false,
+            is_paused: false,
+            pause_read_at: 0,
         }
     }
 
@@ -238,8 +244,10 @@ impl<L: Log> Source for LogSource<L> {
                 }
             }
         };
+        let is_paused = self.classify(self.log.is_paused().await)?;
         let mut inner = Inner::new(self.policy, self.letters);
         inner.backlog.load(&loaded);
+        (inner.is_paused, inner.pause_read_at) = (is_paused, loaded.acts);
         let crashes = self.log.crashes();
         inner.isolation = Isolation::after(crashes, self.window);
         if crashes.hand_max() < self.window.events_max {
@@ -271,7 +279,16 @@ impl<L: Log> Source for LogSource<L> {
         if !planted::is(Bug::ActsIgnored) {
             self.note_admin_operation(acts);
         }
+        if self.inner().pause_read_at != acts {
+            let is_paused = self.classify(self.log.is_paused().await)?;
+            let mut inner = self.inner();
+            (inner.is_paused, inner.pause_read_at) = (is_paused, acts);
+        }
         Ok(ttl.saturating_sub(requested.elapsed()))
+    }
+
+    fn is_paused(&self) -> bool {
+        self.inner().is_paused
     }
 
     fn trouble(&self, what: Option<&str>) {

@@ -8,7 +8,7 @@ mod timeout;
 
 use crate::planted::{self, Bug};
 use crate::telemetry::Counters;
-use crate::{ClaimLimit, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Throttle};
+use crate::{ClaimLimit, Observer, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Throttle};
 use lease_term::{End, LeaseTerm};
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -74,6 +74,7 @@ pub struct Relay<S, K> {
     /// Treat `Refused` as an outage. Set if the stream has already worked, so that the error may be transient.
     pub(crate) retry_refused: bool,
     throttle: Throttle,
+    pub(crate) observer: Option<Arc<dyn Observer>>,
 }
 
 /// The result of stopping a relay.
@@ -120,6 +121,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             counters: Arc::default(),
             retry_refused: false,
             throttle: Throttle::default(),
+            observer: None,
         }
     }
 
@@ -161,10 +163,13 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 End::Stopped(stopped) => return Ok(self.release_lease(stopped).await),
                 // If the dead event cannot be persisted, back off and keep this source. A new one would resend the
                 // event immediately.
-                End::Halted => match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await {
-                    Ok(Ok(())) => return Ok(self.release_lease(Stopped::Clean).await),
-                    Ok(Err(error)) => error,
-                    Err(_) => SourceError::new(SourceErrorKind::Unavailable, "timed out persisting a dead event"),
+                End::Halted => match self.persist("a dead event").await {
+                    Ok(()) => return Ok(self.release_lease(Stopped::Clean).await),
+                    Err(error) => error,
+                },
+                End::Switched => match self.persist("the stream's progress").await {
+                    Ok(()) => continue,
+                    Err(error) => error,
                 },
                 End::Lost(error) => error,
             };
@@ -191,6 +196,13 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    /// Persists all verdicts. `subject` names them in the error for a timeout.
+    async fn persist(&self, subject: &str) -> Result<(), SourceError> {
+        let timed_out =
+            |_| Err(SourceError::new(SourceErrorKind::Unavailable, format!("timed out persisting {subject}")));
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await.unwrap_or_else(timed_out)
     }
 
     /// Releases the lease. On failure, the next relay only has to wait for it to expire.

@@ -45,6 +45,12 @@ pub trait Source: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whether an operator has paused the stream, as of the last `acquire` or `renew`. The relay then keeps the lease,
+    /// but claims nothing.
+    fn is_paused(&self) -> bool {
+        false
+    }
+
     /// Sets or clears the error that keeps this relay from sending. The next `renew` persists it for operators to see.
     fn trouble(&self, _: Option<&str>) {}
 

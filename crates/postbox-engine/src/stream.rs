@@ -7,7 +7,8 @@ use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};
 use crate::share::{Closed, View};
 use crate::telemetry::StreamCounters;
 use crate::{
-    ClaimLimit, Relay, RelayOptions, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Stopped, Throttle,
+    ClaimLimit, Observer, Relay, RelayOptions, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Stopped,
+    Throttle,
 };
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -42,6 +43,7 @@ pub struct Stream<G, K> {
     options: RelayOptions,
     throttle: Throttle,
     counters: Arc<StreamCounters>,
+    observer: Option<Arc<dyn Observer>>,
 }
 
 /// A shard whose relay is running in this process.
@@ -57,12 +59,17 @@ impl<G: Group, K: Sink> Stream<G, K> {
     /// Creates a stream. It does nothing until [`Stream::run`] is called. `events_max` and `bytes_max` in `options` are
     /// divided among all shards.
     pub fn new(group: G, sink: Arc<K>, route: Route, options: RelayOptions) -> Stream<G, K> {
-        Stream { group, sink, route, options, throttle: Throttle::default(), counters: Arc::default() }
+        Stream { group, sink, route, options, throttle: Throttle::default(), counters: Arc::default(), observer: None }
     }
 
     /// Limits the stream's concurrent sends and its rate. The limits are divided among all shards.
     pub fn with_throttle(self, throttle: Throttle) -> Stream<G, K> {
         Stream { throttle, ..self }
+    }
+
+    /// Reports the outcome of each delivery to `observer`.
+    pub fn with_observer(self, observer: Arc<dyn Observer>) -> Stream<G, K> {
+        Stream { observer: Some(observer), ..self }
     }
 
     /// The stream's counters, which remain readable after it stops.
@@ -192,6 +199,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
         let mut relay = Relay::new(source, self.sink.clone(), self.route.clone(), options)
             .with_throttle(self.throttle.divided(shards));
         (relay.counters, relay.retry_refused) = (self.counters.shard(shard), retry_refused);
+        relay.observer = self.observer.clone();
         relay
     }
 }

@@ -57,6 +57,8 @@ pub struct Counters {
     /// A bounded sample of the keys that failed since the last acknowledgement. The flag is set if the failure cost no
     /// attempt.
     refused: Mutex<Vec<(u64, bool)>>,
+    /// An operator had paused the stream when the last lease term began.
+    paused_by_operator: AtomicBool,
 }
 
 /// The counters at one moment.
@@ -112,6 +114,11 @@ impl Counters {
     /// The current source's measurements. They restart when the shard gets a new source.
     pub fn source(&self) -> Arc<SourceMeter> {
         locked(&self.source).clone()
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_paused_by_operator(&self, is_paused: bool) -> bool {
+        self.paused_by_operator.swap(is_paused, Relaxed)
     }
 
     pub(crate) fn set_meter(&self, meter: Arc<SourceMeter>) {
@@ -249,6 +256,12 @@ impl StreamCounters {
     pub fn membership(&self) -> Snapshot {
         let leading = self.shards().iter().any(|(_, counters)| counters.leading.load(Relaxed));
         Snapshot { leading, ..self.membership.snapshot() }
+    }
+
+    /// Whether this process holds a lease of the stream, but sends nothing because an operator has paused it.
+    pub fn is_paused_by_operator(&self) -> bool {
+        let is_idle = |shard: &Arc<Counters>| shard.leading.load(Relaxed) && shard.paused_by_operator.load(Relaxed);
+        locked(&self.shards).values().any(is_idle)
     }
 
     /// Why no relay may serve the stream, as of the last membership poll.

@@ -7,6 +7,7 @@ use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
 use crate::dead_reason::poison_error;
 use crate::failpoint::{self, Failpoint};
 use crate::message::uuid_text;
+use crate::observer::Deliveries;
 use crate::planted::{self, Bug};
 use crate::poison::POISON_CRASHES;
 use crate::route::correlation_id;
@@ -40,11 +41,15 @@ pub(super) enum End {
     Stopped(Stopped),
     /// The stream halts because of a dead event.
     Halted,
+    /// An operator has paused or resumed the stream. A new term reads the events again, so that it sees every change
+    /// that was made during the pause.
+    Switched,
     Lost(SourceError),
 }
 
-/// A finished send: the batch, its start time, and either one result per message or the timeout that expired.
-type Sent = (Batch, Instant, Result<Vec<Result<(), SendError>>, Duration>);
+/// A finished send: the batch, its messages, its start time, and either one result per message or the timeout that
+/// expired.
+type Sent = (Batch, Vec<Message>, Instant, Result<Vec<Result<(), SendError>>, Duration>);
 type Waiting<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
 
 pub(super) struct LeaseTerm<'a, S, K> {
@@ -77,6 +82,10 @@ pub(super) struct LeaseTerm<'a, S, K> {
     draining: Option<Instant>,
     /// The stream halts because of a dead event.
     halted: bool,
+    /// An operator had paused the stream when the term began. Such a term only renews the lease.
+    is_idle: bool,
+    /// The term drains because an operator has paused or resumed the stream.
+    switching: bool,
     /// Retries since the last log line about them.
     retries: usize,
     retries_logged_at: Option<Instant>,
@@ -88,6 +97,15 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         Counters::add(&relay.counters.tenures, 1);
         tracing::info!(stream = %relay.options.stream, "lease acquired");
         relay.source.trouble(None);
+        let is_idle = relay.source.is_paused();
+        match (relay.counters.set_paused_by_operator(is_idle), is_idle) {
+            (false, true) => tracing::warn!(
+                stream = %relay.options.stream,
+                "stream paused by an operator; hint: continue with `postbox resume`"
+            ),
+            (true, false) => tracing::info!(stream = %relay.options.stream, "stream resumed"),
+            _ => {}
+        }
         let now = Instant::now();
         let mut term = LeaseTerm {
             lanes: Lanes::new(relay.sink.limits().keeps_key_order),
@@ -109,6 +127,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             round_ends: None,
             draining: None,
             halted: false,
+            is_idle,
+            switching: false,
             retries: 0,
             retries_logged_at: None,
         };
@@ -124,19 +144,19 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
 
     pub(super) async fn run(mut self, stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut end = loop {
-            if self.halted && self.draining.is_none() {
+            self.switching |= self.draining.is_none() && self.relay.source.is_paused() != self.is_idle;
+            if self.interruption().is_some() && self.draining.is_none() {
                 self.drain();
             }
             self.start().await;
             if self.draining.is_some() && self.lanes.events() == 0 && self.settling.is_empty() {
-                break if self.halted { End::Halted } else { End::Stopped(Stopped::Clean) };
+                break self.interruption().unwrap_or(End::Stopped(Stopped::Clean));
             }
             match self.step(stop).await {
                 Ok(None) => {}
-                Ok(Some(_)) if self.halted => break End::Halted,
-                Ok(Some(stopped)) => break End::Stopped(stopped),
-                // A halting relay takes the next arm instead: it sends nothing until the source is back.
-                Err(error) if self.draining.is_some() && !self.halted => {
+                Ok(Some(stopped)) => break self.interruption().unwrap_or(End::Stopped(stopped)),
+                // An interrupted term takes the next arm instead: it sends nothing until the source is back.
+                Err(error) if self.draining.is_some() && self.interruption().is_none() => {
                     tracing::warn!(stream = %self.relay.options.stream, %error, "lost the source while stopping");
                     break End::Stopped(self.abandoned());
                 }
@@ -166,6 +186,11 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         end
     }
 
+    /// Why the term ends although the relay has not been told to stop.
+    fn interruption(&self) -> Option<End> {
+        if self.halted { Some(End::Halted) } else { self.switching.then_some(End::Switched) }
+    }
+
     fn abandoned(&self) -> Stopped {
         Stopped::Abandoned { in_flight: self.lanes.in_flight() }
     }
@@ -191,7 +216,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         let room = options.events_max.saturating_sub(self.lanes.events());
         // A small claim costs as many round trips as a large one, so wait until an eighth of the capacity is free.
         let enough = room >= (options.events_max / 8).max(1) && self.lanes.bytes() < options.bytes_max;
-        if self.claiming.is_none() && self.draining.is_none() && enough {
+        if self.claiming.is_none() && self.draining.is_none() && enough && !self.is_idle {
             let source = self.relay.source.clone();
             let limit = ClaimLimit { events_max: room, bytes_max: options.bytes_max - self.lanes.bytes() };
             self.claiming = Some(Box::pin(async move { source.claim(limit).await }));
@@ -265,6 +290,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         }
         if !unsent.is_empty() {
             let unsent = batch.split_off(&unsent);
+            self.observe(Duration::ZERO, &unsent, &[], &outcomes);
             self.lanes.complete(&unsent, outcomes);
         }
         if messages.is_empty() {
@@ -277,7 +303,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         let sent = Instant::now();
         let mut send: Pin<Box<dyn Future<Output = Sent> + Send>> = Box::pin(async move {
             let results = tokio::time::timeout(timeout, send_all(&*sink, &messages)).await;
-            (batch, sent, results.map_err(|_| timeout))
+            (batch, messages, sent, results.map_err(|_| timeout))
         });
         // Poll once here, so that batches reach the sink in the order they were built.
         match poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await {
@@ -301,7 +327,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     }
 
     /// Converts the sink's results into outcomes, and pauses the stream if they indicate an outage.
-    fn complete(&mut self, (batch, sent, results): Sent) {
+    fn complete(&mut self, (batch, messages, sent, results): Sent) {
         self.sent = self.sent.max(sent);
         let results = results.unwrap_or_else(|timeout| {
             self.send_timeout.timed_out(timeout);
@@ -350,6 +376,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             answered |= outcomes.last() == Some(&Outcome::Published);
         }
         self.relay.counters.sent(sent.elapsed(), &batch.events, &outcomes);
+        self.observe(sent.elapsed(), &batch, &messages, &outcomes);
         self.lanes.complete(&batch, outcomes);
         match outage {
             Some(error) => self.pause(&error),
@@ -361,6 +388,12 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 }
             }
             None => {}
+        }
+    }
+
+    fn observe(&self, took: Duration, batch: &Batch, messages: &[Message], outcomes: &[Outcome]) {
+        if let Some(observer) = &self.relay.observer {
+            observer.observe(&Deliveries { took, events: &batch.events, messages, outcomes });
         }
     }
 
@@ -376,7 +409,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         match verdict {
             Verdict::Dead { attempts, error } => {
                 let first = claimed.letter.is_none() && !claimed.replay;
-                self.halted |= self.relay.options.halts && first && self.draining.is_none();
+                self.halted |= self.relay.options.halts && first && (self.draining.is_none() || self.switching);
                 let (aggregate, correlation_id) = log_fields(&claimed.event);
                 tracing::warn!(%stream, event_id, aggregate, correlation_id, attempts, error = %summary(error), "an event is dead");
             }
@@ -460,8 +493,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             }
             () = sleep_until_some(self.round_ends) => self.park_slow_keys(),
             Some(sent) = self.sends.next() => self.complete(sent),
-            () = stop, if self.draining.is_none() || self.halted => {
-                self.halted = false; // a stop signal overrides a halt
+            () = stop, if self.draining.is_none() || self.halted || self.switching => {
+                (self.halted, self.switching) = (false, false); // a stop signal overrides both
                 if self.draining.is_none() {
                     self.drain();
                 }
