@@ -236,7 +236,7 @@ pub struct Record {
     pub id: i64,
     /// When the operation ran, in RFC 3339 format.
     pub at: String,
-    /// `retry`, `discard` or `replay`.
+    /// `retry`, `discard`, `replay`, `pause` or `resume`.
     pub verb: String,
     /// The affected stream.
     pub stream: String,

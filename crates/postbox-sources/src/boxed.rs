@@ -61,6 +61,9 @@ impl Source for BoxSource {
     async fn renew(&self) -> Result<Duration, SourceError> {
         self.0.dyn_renew().await
     }
+    fn is_paused(&self) -> bool {
+        self.0.dyn_is_paused()
+    }
     fn trouble(&self, error: Option<&str>) {
         self.0.dyn_trouble(error);
     }
@@ -88,6 +91,7 @@ impl Source for BoxSource {
 trait DynSource: Send + Sync {
     async fn dyn_acquire(&self) -> Result<Duration, SourceError>;
     async fn dyn_renew(&self) -> Result<Duration, SourceError>;
+    fn dyn_is_paused(&self) -> bool;
     fn dyn_trouble(&self, error: Option<&str>);
     fn dyn_park(&self, slow: &[u64]) -> Vec<u64>;
     fn dyn_meter(&self) -> Arc<SourceMeter>;
@@ -104,6 +108,9 @@ impl<T: Source> DynSource for T {
     }
     async fn dyn_renew(&self) -> Result<Duration, SourceError> {
         self.renew().await
+    }
+    fn dyn_is_paused(&self) -> bool {
+        self.is_paused()
     }
     fn dyn_trouble(&self, error: Option<&str>) {
         self.trouble(error);

@@ -24,6 +24,8 @@ mod orphans;
 pub mod postgres;
 mod registry;
 mod released;
+#[cfg(all(feature = "postgres", feature = "sqlite"))]
+pub mod sandbox;
 mod scheme;
 mod size_limit;
 #[cfg(feature = "sqlite")]

@@ -65,7 +65,7 @@ macro_rules! part {
 
 /// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests and audit trail.
 pub const POSTGRES: &[Part] = &[
-    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql"),
+    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql", 4 => "postgres/0004_operations.sql"),
     part!("inbox", 1 => "postgres/0001_inbox.sql", 2 => "postgres/0002_inbox_arguments.sql"),
     part!("requests", 1 => "postgres/0001_requests.sql", 2 => "postgres/0002_requests_arguments.sql"),
     part!("audit", 1 => "postgres/0001_audit.sql", 2 => "postgres/0002_audit_arguments.sql"),
@@ -73,7 +73,7 @@ pub const POSTGRES: &[Part] = &[
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
 pub const SQLITE: &[Part] = &[
-    part!("outbox", 1 => "sqlite/0001_log.sql"),
+    part!("outbox", 1 => "sqlite/0001_log.sql", 2 => "sqlite/0002_operations.sql"),
     part!("inbox", 1 => "sqlite/0001_inbox.sql"),
     part!("requests", 1 => "sqlite/0001_requests.sql"),
     part!("audit", 1 => "sqlite/0001_audit.sql"),

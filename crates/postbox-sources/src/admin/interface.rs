@@ -1,6 +1,9 @@
 //! The one interface through which commands and monitoring reach any source.
 
-use super::types::{Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace};
+use super::types::{
+    Activity, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
+};
+use super::{Attempt, Filter, Pause, PauseChange, SearchIndex};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
 use async_trait::async_trait;
@@ -104,7 +107,50 @@ pub trait Admin: Send + Sync {
 
     /// The newest events of a selection, at most `limit`.
     async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        self.list_where(selection, &Filter::default(), limit).await
+    }
+
+    /// Like [`Admin::list`], for the events that also match `filter`. Sources implement this method.
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
         Err(unsupported("listing events", self.name()))
+    }
+
+    /// An event's recent failures in all streams. Empty if the event never failed, or the schema keeps no history.
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// The search indexes that exist and are usable.
+    async fn indexes(&self) -> Result<Vec<SearchIndex>, SourceError> {
+        Err(unsupported("a search index", self.name()))
+    }
+
+    /// Creates a search index or, if `exists` is false, drops it. Safe to repeat. Needs the privileges of the tables'
+    /// owner.
+    async fn set_index(&self, index: &SearchIndex, exists: bool) -> Result<(), SourceError> {
+        Err(unsupported("a search index", self.name()))
+    }
+
+    /// The progress since the query that returned `position`. Without a position, only returns the current one. `None`
+    /// if the source keeps no record of its progress over time.
+    async fn activity(&self, position: Option<i64>) -> Result<Option<Activity>, SourceError> {
+        Ok(None)
+    }
+
+    /// The streams that an operator has paused.
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// Pauses or resumes a stream that has run before. Relays notice the change at their next lease renewal. Returns the
+    /// id of the record in the log of admin operations, or `None` if the stream was in that state already.
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        Err(unsupported(change.verb(), self.name()))
     }
 
     /// The stored content of one event.
@@ -119,12 +165,22 @@ pub trait Admin: Send + Sync {
 
     /// Counts the events in an operation's selection, by state. Changes nothing.
     async fn count(&self, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        self.count_where(act, &Filter::default(), progress).await
+    }
+
+    /// Like [`Admin::count`], for the events that also match `filter`. Sources implement this method.
+    async fn count_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Counts, SourceError> {
         Err(unsupported(act.verb.name(), self.name()))
     }
 
     /// Retries, discards or replays events in batches. Finished batches stay applied if a later one fails. Dropping the
     /// future does not necessarily stop the operation.
     async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+        self.apply_where(act, &Filter::default(), progress).await
+    }
+
+    /// Like [`Admin::apply`], for the events that also match `filter`. Sources implement this method.
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
         Err(unsupported(act.verb.name(), self.name()))
     }
 
@@ -148,8 +204,8 @@ pub trait Admin: Send + Sync {
         Err(unsupported("printing migrations", self.name()))
     }
 
-    /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. Only MySQL needs it,
-    /// because its scripts cannot skip the applied versions by themselves.
+    /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. MySQL and SQLite need it,
+    /// because their scripts cannot skip the applied versions by themselves.
     fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
         Err(unsupported("printing an upgrade", self.name()))
     }

@@ -1,10 +1,23 @@
 //! What operators can ask of a source: the [`Admin`] interface and its results. The engine does not use this module.
 
+pub(crate) mod history;
 mod interface;
+pub(crate) mod pause;
 pub(crate) mod progress;
 pub(crate) mod sample;
+pub(crate) mod search;
 mod types;
 
+pub use history::Attempt;
 pub(crate) use interface::find_part;
 pub use interface::{Admin, Progress, StatusUpdates};
-pub use types::{Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace};
+pub use pause::{Pause, PauseChange};
+pub use search::{ErrorMatch, Filter, SearchIndex};
+pub use types::{
+    Activity, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamActivity, StreamStatus, Trace,
+};
+
+/// Microseconds since the Unix epoch, in RFC 3339 format.
+pub(crate) fn rfc3339(micros: i64) -> String {
+    jiff::Timestamp::from_microsecond(micros).map(|time| format!("{time:.6}")).unwrap_or_default()
+}

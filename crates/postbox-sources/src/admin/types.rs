@@ -185,3 +185,25 @@ pub struct SlotStatus {
     /// The size of the events that were moved from the WAL into the spool, and are not sent yet.
     pub spool_bytes: u64,
 }
+
+/// The progress that all relays have recorded since an earlier query.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Activity {
+    /// Pass this to the next query.
+    pub position: i64,
+    /// The streams that have made progress.
+    pub streams: Vec<StreamActivity>,
+}
+
+/// The recent progress of one stream.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct StreamActivity {
+    /// The stream's name.
+    pub stream: String,
+    /// The new events that the stream has published, ignored or held.
+    pub events: u64,
+    /// The mean time from writing the newest event of a batch to recording that batch.
+    pub latency: Option<Duration>,
+}

@@ -41,6 +41,9 @@ impl Source for AnySource {
     async fn renew(&self) -> Result<Duration, SourceError> {
         inner!(self, source => source.renew().await)
     }
+    fn is_paused(&self) -> bool {
+        inner!(self, source => source.is_paused())
+    }
     fn trouble(&self, what: Option<&str>) {
         inner!(self, source => source.trouble(what));
     }

@@ -7,6 +7,7 @@ use super::archive_replay::ArchiveReplay;
 use super::operation;
 use super::schema::open_outbox;
 use crate::acts::{Act, Counts, Done};
+use crate::admin::Filter;
 use postbox_engine::SourceError;
 use std::path::Path;
 
@@ -16,11 +17,21 @@ use std::path::Path;
 /// # Errors
 /// The database or the archive cannot be read, or the stream is unknown or ambiguous.
 pub fn count(path: &Path, schema: &str, act: &Act, progress: &mut dyn FnMut(u64)) -> Result<Counts, SourceError> {
+    count_where(path, schema, act, &Filter::default(), progress)
+}
+
+pub(super) fn count_where(
+    path: &Path,
+    schema: &str,
+    act: &Act,
+    filter: &Filter,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Counts, SourceError> {
     let database = open_outbox(path, schema)?;
     if let Some(folder) = &act.archive {
-        return ArchiveReplay::load(&database, act, folder, progress)?.count();
+        return ArchiveReplay::load(&database, act, filter, folder, progress)?.count();
     }
-    operation::count(&database, act)
+    database.within(filter.timeout, || operation::count(&database, act, filter))
 }
 
 /// Applies the operation in batches. `progress` receives the number of events changed so far.
@@ -28,9 +39,19 @@ pub fn count(path: &Path, schema: &str, act: &Act, progress: &mut dyn FnMut(u64)
 /// # Errors
 /// The same as for [`count`], or a write fails. Batches that have committed stay applied.
 pub fn act(path: &Path, schema: &str, act: &Act, progress: &mut dyn FnMut(u64)) -> Result<Done, SourceError> {
+    apply_where(path, schema, act, &Filter::default(), progress)
+}
+
+pub(super) fn apply_where(
+    path: &Path,
+    schema: &str,
+    act: &Act,
+    filter: &Filter,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Done, SourceError> {
     let database = open_outbox(path, schema)?;
     match &act.archive {
-        Some(folder) => ArchiveReplay::load(&database, act, folder, &mut |_| ())?.send(progress),
-        None => operation::apply(&database, act, progress),
+        Some(folder) => ArchiveReplay::load(&database, act, filter, folder, &mut |_| ())?.send(progress),
+        None => operation::apply(&database, act, filter, progress),
     }
 }

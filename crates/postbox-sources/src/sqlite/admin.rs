@@ -3,11 +3,11 @@
 //! Each function opens its own connection, and works with or without running relays. Each fails if the file or the
 //! outbox does not exist, if this build cannot use the schema, or if SQLite reports an error.
 
-use super::connection::Database;
+use super::connection::{Database, clock, millis};
 use super::error::{Failure, refused};
 use super::lease::{HALT_DETECTION_TIME, HAS_DEAD_EVENT};
-use super::schema::{require_intact, with_outbox};
-use crate::admin::{Finding, StreamStatus, Trace};
+use super::schema::{VERSION, require_intact, with_outbox};
+use crate::admin::{Activity, Finding, StreamActivity, StreamStatus, Trace};
 use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{Closed, SourceError, View};
@@ -75,6 +75,26 @@ pub(crate) async fn latencies(
     .await
 }
 
+/// The progress in the cursor rows that are newer than `position`, which is a time in milliseconds.
+pub(super) async fn activity(path: &Path, schema: &str, position: Option<i64>) -> Result<Activity, SourceError> {
+    with_outbox(path, schema, "read the recent progress", move |database, c| {
+        let now = clock(database, c)?;
+        let sql = "SELECT l.stream, max(c.last_id) - coalesce((SELECT p.last_id FROM \"postbox_cursor\" p WHERE p.stream = l.stream
+              AND (p.at <= ?1 OR p.epoch < 0) ORDER BY p.last_id DESC LIMIT 1), 0),
+            CAST(avg(c.at - (SELECT created_at FROM \"postbox_outbox\" o WHERE o.id = c.last_id)) AS INTEGER)
+            FROM \"postbox_lease\" l CROSS JOIN \"postbox_cursor\" c ON c.stream = l.stream AND c.at > ?1 AND c.at <= ?2 AND c.epoch >= 0
+            GROUP BY l.stream";
+        let stream = |row: &Row<'_>| {
+            let (events, latency) = (row.get::<_, i64>(1)?.max(0) as u64, row.get::<_, Option<i64>>(2)?.map(millis));
+            Ok(StreamActivity { stream: row.get(0)?, events, latency })
+        };
+        let mut statement = c.prepare(&database.sql(sql))?;
+        let streams = statement.query_map(params![position, now], stream)?.collect::<rusqlite::Result<_>>()?;
+        Ok(Activity { position: now, streams })
+    })
+    .await
+}
+
 /// Writes one event in its own transaction. The event is durable when the call returns.
 pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
     let (outbox, event) = (postbox::rusqlite::Outbox::new(schema), event.clone());
@@ -108,6 +128,12 @@ fn check_file(path: &Path, schema: &str) -> Vec<Finding> {
             return Ok(());
         }
         findings.push(good(format!("tables {schema}_*: version {found}")));
+        if found < VERSION {
+            findings.push(Finding {
+                remedy: Some("upgrade all relays, then run: postbox migrate".into()),
+                ..good(format!("outbox: pausing and the history of attempts need version {VERSION}"))
+            });
+        }
         let mode: String = c.query_row("PRAGMA journal_mode", [], |r| r.get(0))?;
         findings.push(if mode == "wal" {
             good("journal_mode: wal")

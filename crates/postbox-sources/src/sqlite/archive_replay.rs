@@ -5,9 +5,10 @@
 use super::archive::file_prefix;
 use super::connection::{Database, clock};
 use super::error::{Failure, unavailable};
-use super::events::{Parameters, conditions, text};
+use super::events::{Criteria, Parameters, conditions, text};
 use super::operation::{ReplayEvent, enqueue_replay, replay_streams, yield_to_writers};
 use crate::acts::{Act, Counts, Done, Moment};
+use crate::admin::Filter;
 use crate::archive::{Lines, files};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_engine::failpoint::{self, Failpoint};
@@ -43,6 +44,7 @@ impl<'a> ArchiveReplay<'a> {
     pub(super) fn load(
         database: &'a Database,
         act: &'a Act,
+        filter: &Filter,
         folder: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<ArchiveReplay<'a>, SourceError> {
@@ -67,7 +69,7 @@ impl<'a> ArchiveReplay<'a> {
                     break;
                 }
                 (lines, read) = (rest, read + some.len() as u64);
-                database.transact("read archived events", Deferred, |c| replay.load_lines(c, some))?;
+                database.transact("read archived events", Deferred, |c| replay.load_lines(c, filter, some))?;
                 progress(read);
             }
         }
@@ -75,15 +77,18 @@ impl<'a> ArchiveReplay<'a> {
     }
 
     /// Inserts the selected events among `lines` into the temporary table, ignoring duplicates.
-    fn load_lines(&self, c: &Connection, lines: Vec<Vec<u8>>) -> Result<(), Failure> {
+    fn load_lines(&self, c: &Connection, filter: &Filter, lines: Vec<Vec<u8>>) -> Result<(), Failure> {
         let mut values = Parameters::default();
         let line = values.add(String::new());
-        let conditions = conditions(&self.act.selection, self.now, &mut values);
+        let conditions =
+            conditions(Criteria { selection: &self.act.selection, filter, now: self.now }, None, &mut values);
         let names = ["id", "event_type", "aggregate_type", "aggregate_id", "created_at", "discarded"];
         let columns = names.map(|name| format!("{line} ->> '$.{name}' AS {name}")).join(", ");
         let sql = format!(
-            "INSERT OR IGNORE INTO temp.postbox_restored SELECT * FROM
-             (SELECT ({line} ->> '$.event_id') COLLATE NOCASE AS event_id, {columns}, {line} AS line) o WHERE {conditions}"
+            "INSERT OR IGNORE INTO temp.postbox_restored SELECT event_id, {}, line FROM
+             (SELECT ({line} ->> '$.event_id') COLLATE NOCASE AS event_id, {columns}, {line} ->> '$.headers' AS headers, {line} AS line) o
+             WHERE {conditions}",
+            names.join(", ")
         );
         let mut insert = c.prepare(&sql)?;
         for line in lines {

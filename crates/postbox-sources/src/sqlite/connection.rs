@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -63,6 +64,21 @@ impl Database {
         let done = work(self);
         self.lock_timeout.store(LOCK_TIMEOUT.as_millis() as u32, Relaxed);
         done
+    }
+
+    /// Runs `work`, and interrupts its statement if that is still running after `timeout`.
+    pub(super) fn within<T>(&self, timeout: Option<Duration>, work: impl FnOnce() -> T) -> T {
+        let Some(timeout) = timeout else { return work() };
+        let (handle, (finished, watched)) = (self.connection.get_interrupt_handle(), mpsc::channel::<()>());
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                if watched.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
+                    handle.interrupt();
+                }
+            });
+            let _finished = finished; // dropping it ends the other thread
+            work()
+        })
     }
 
     /// Runs `work` and adds the path and `action` to any SQLite error. `action` completes "could not ...".

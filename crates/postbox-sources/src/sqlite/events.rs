@@ -3,9 +3,11 @@
 
 use super::connection::{Database, clock};
 use super::error::Failure;
-use super::schema::with_outbox;
+use super::pause;
+use super::schema::{has_operations, with_outbox};
 use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
-use crate::admin::{RoutingSample, sample};
+use crate::admin::search::aggregate_splits;
+use crate::admin::{Attempt, ErrorMatch, Filter, RoutingSample, history, sample};
 use postbox_engine::SourceError;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row, params_from_iter};
@@ -39,9 +41,24 @@ fn json_of(texts: &[String]) -> String {
     format!("[{}]", quoted.collect::<Vec<_>>().join(","))
 }
 
-/// SQL condition for the outbox rows `o` that match the selection, ignoring states and stream. `now` is in
-/// milliseconds.
-pub(super) fn conditions(selection: &Selection, now: i64, values: &mut Parameters) -> String {
+/// What a command selects. Relative times are resolved against `now`, which is in milliseconds.
+#[derive(Clone, Copy)]
+pub(super) struct Criteria<'a> {
+    pub(super) selection: &'a Selection,
+    pub(super) filter: &'a Filter,
+    pub(super) now: i64,
+}
+
+/// SQL for the value of a header. A search index is used only if a query has the same text. The name is a literal of its
+/// own, so that it is never taken for a table's name.
+pub(super) fn header_sql(headers: &str, name: &str) -> String {
+    format!("CAST({headers} ->> ('$.\"' || '{}' || '\"') AS TEXT)", name.replace('\'', "''"))
+}
+
+/// SQL condition for the outbox rows `o` that match, ignoring states and stream. `held` is the alias of the row's held
+/// row, if the query has one.
+pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mut Parameters) -> String {
+    let Criteria { selection, filter, now } = criteria;
     let mut all = vec!["true".to_owned()];
     if !selection.events.is_empty() {
         let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
@@ -52,9 +69,24 @@ pub(super) fn conditions(selection: &Selection, now: i64, values: &mut Parameter
         all.push(format!("o.event_type GLOB {}", values.add(escaped)));
     }
     if let Some(aggregate) = &selection.aggregate {
-        let name = values.add(aggregate.clone());
-        all.push(format!("(o.aggregate_type = {name} OR o.aggregate_type || '/' || o.aggregate_id = {name})"));
+        let mut value = |text: &str| values.add(text.to_owned());
+        let mut readings: Vec<String> = aggregate_splits(aggregate)
+            .map(|(kind, id)| format!("o.aggregate_type = {} AND o.aggregate_id = {}", value(kind), value(id)))
+            .collect();
+        // `+` avoids the index for a whole type, which has too many events to sort.
+        let unindexed = if readings.is_empty() { "+" } else { "" };
+        readings.push(format!("{unindexed}o.aggregate_type = {}", value(aggregate)));
+        all.push(format!("({})", readings.join(" OR ")));
     }
+    for (name, value) in &filter.headers {
+        all.push(format!("{} = {}", header_sql("o.headers", name), values.add(value.clone())));
+    }
+    let line = held.map(|h| format!("substr({h}.error, 1, instr({h}.error || char(10), char(10)) - 1)"));
+    all.extend(filter.error.as_ref().map(|error| match (error, &line) {
+        (_, None) => "false".into(),
+        (ErrorMatch::Contains(text), Some(line)) => format!("instr({line}, {}) > 0", values.add(text.clone())),
+        (ErrorMatch::Is(text), Some(line)) => format!("{line} = {}", values.add(text.clone())),
+    }));
     for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {
         if let Some(moment) = moment {
             let millis = moment.micros(now * 1_000).div_euclid(1_000);
@@ -84,44 +116,63 @@ pub(super) fn streams(database: &Database, c: &Connection, name: Option<&str>) -
     Ok(crate::acts::select_streams(all, name).map_err(super::error::refused)?)
 }
 
-const RFC3339: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', @ / 1000.0, 'unixepoch')";
+pub(super) const RFC3339: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', @ / 1000.0, 'unixepoch')";
 
 /// Lists up to `limit` selected events, newest first.
 ///
 /// # Errors
 /// The outbox cannot be read, or the selected stream does not exist.
 pub async fn list(path: &Path, schema: &str, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-    let selection = selection.clone();
+    search(path, schema, selection, &Filter::default(), limit).await
+}
+
+/// Like [`list`], for the events that also match `filter`.
+pub(super) async fn search(
+    path: &Path,
+    schema: &str,
+    selection: &Selection,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<Listed>, SourceError> {
+    let (selection, filter) = (selection.clone(), filter.clone());
     with_outbox(path, schema, "list events", move |database, c| {
+        let criteria = Criteria { selection: &selection, filter: &filter, now: clock(database, c)? };
         let mut values = Parameters::default();
-        let conditions = conditions(&selection, clock(database, c)?, &mut values);
-        let streams = values.add_all(&streams(database, c, selection.stream.as_deref())?);
-        let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
-        let held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
-        let from = if held {
-            "SELECT h.stream, h.state, h.attempts, h.error, o.* FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id".into()
-        } else {
-            format!(
-                "SELECT coalesce(l.stream, '') AS stream, {} AS state, coalesce(h.attempts, 0) AS attempts, CASE WHEN h.state <> 'done' THEN h.error END AS error, o.*
-                 FROM \"postbox_outbox\" o LEFT JOIN \"postbox_lease\" l ON true LEFT JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay = 0",
-                state_in("l.stream")
-            )
-        };
-        let states = if selection.states.is_empty() {
-            "true".into()
-        } else {
-            format!("state IN {}", values.add_all(&selection.states))
-        };
-        let sql = format!(
-            "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, {}, error FROM ({from} WHERE {conditions}) o
-             WHERE (stream = '' OR stream IN {streams}) AND {states} ORDER BY o.id DESC, stream LIMIT {limit}",
-            RFC3339.replace('@', "o.created_at")
-        );
+        let sql = search_sql(criteria, &streams(database, c, selection.stream.as_deref())?, limit, &mut values);
         let mut statement = c.prepare(&database.sql(&sql))?;
-        let listed = statement.query_map(params_from_iter(values.0), listed)?;
-        Ok(listed.collect::<rusqlite::Result<_>>()?)
+        database.within(filter.timeout, || {
+            Ok(statement.query_map(params_from_iter(values.0), listed)?.collect::<rusqlite::Result<_>>()?)
+        })
     })
     .await
+}
+
+fn search_sql(criteria: Criteria<'_>, streams: &[String], limit: usize, values: &mut Parameters) -> String {
+    let states = &criteria.selection.states;
+    let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
+    let only_held = !states.is_empty() && !states.iter().any(in_log);
+    let (mut conditions, streams) = (conditions(criteria, only_held.then_some("h"), values), values.add_all(streams));
+    if *states == ["pending"] {
+        conditions += &format!(
+            " AND o.id > coalesce((SELECT min(coalesce((SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = p.stream), 0))
+              FROM \"postbox_lease\" p WHERE p.stream IN {streams}), 0)"
+        );
+    }
+    let from = if only_held {
+        "SELECT h.stream, h.state, h.attempts, h.error, o.* FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id".into()
+    } else {
+        format!(
+            "SELECT coalesce(l.stream, '') AS stream, {} AS state, coalesce(h.attempts, 0) AS attempts, CASE WHEN h.state <> 'done' THEN h.error END AS error, o.*
+             FROM \"postbox_outbox\" o LEFT JOIN \"postbox_lease\" l ON true LEFT JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay = 0",
+            state_in("l.stream")
+        )
+    };
+    let states = if states.is_empty() { "true".into() } else { format!("state IN {}", values.add_all(states)) };
+    format!(
+        "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, {}, error FROM ({from} WHERE {conditions}) o
+         WHERE (stream = '' OR stream IN {streams}) AND {states} ORDER BY o.id DESC, stream LIMIT {limit}",
+        RFC3339.replace('@', "o.created_at")
+    )
 }
 
 fn listed(row: &Row<'_>) -> rusqlite::Result<Listed> {
@@ -186,25 +237,43 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
 /// The outbox cannot be read.
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
     with_outbox(path, schema, "list admin operations", move |database, c| {
+        let pauses = if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
         let sql = format!(
             "SELECT a.id, {}, a.verb, a.stream, a.selection, (SELECT sum(b.events) FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request)), a.who, a.why
-             FROM \"postbox_act\" a WHERE a.request IS NULL ORDER BY a.id DESC LIMIT {limit}",
+             FROM \"postbox_act\" a WHERE a.request IS NULL {pauses} ORDER BY 1 DESC LIMIT {limit}",
             RFC3339.replace('@', "a.at")
         );
-        let record = |row: &Row<'_>| {
-            Ok(Record {
-                id: row.get(0)?,
-                at: row.get(1)?,
-                verb: row.get(2)?,
-                stream: row.get(3)?,
-                selection: row.get(4)?,
-                events: row.get(5)?,
-                who: row.get(6)?,
-                why: row.get(7)?,
-            })
-        };
         let mut statement = c.prepare(&database.sql(&sql))?;
         Ok(statement.query_map([], record)?.collect::<rusqlite::Result<_>>()?)
+    })
+    .await
+}
+
+pub(super) fn record(row: &Row<'_>) -> rusqlite::Result<Record> {
+    Ok(Record {
+        id: row.get(0)?,
+        at: row.get(1)?,
+        verb: row.get(2)?,
+        stream: row.get(3)?,
+        selection: row.get(4)?,
+        events: row.get(5)?,
+        who: row.get(6)?,
+        why: row.get(7)?,
+    })
+}
+
+/// The failures of an event and of its replays.
+pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+    let event_id = event_id.to_owned();
+    with_outbox(path, schema, "read the event's attempts", move |database, c| {
+        if !has_operations(database)? {
+            return Ok(Vec::new());
+        }
+        let sql = "SELECT h.stream, h.history FROM \"postbox_outbox\" o CROSS JOIN \"postbox_lease\" l
+            CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay >= 0 WHERE o.event_id = ?1";
+        let mut statement = c.prepare(&database.sql(sql))?;
+        let histories = statement.query_map([event_id], |row| Ok(history::parse(&text(row, 0)?, &text(row, 1)?)))?;
+        Ok(histories.collect::<rusqlite::Result<Vec<_>>>()?.concat())
     })
     .await
 }

@@ -1,9 +1,12 @@
 //! Implements [`Admin`] for SQLite. Each call opens the file on a blocking thread. Opening needs no handshake, and a kept
 //! connection would go on reading a file that a restore has replaced.
 
-use super::{acts, admin, events, repair, schema};
+use super::{acts, admin, events, indexes, pause, repair, schema};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Admin, Finding, Migrated, Progress, RoutingSample, StreamStatus, Trace, find_part, progress};
+use crate::admin::{
+    Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, RoutingSample, SearchIndex,
+    StreamStatus, Trace, find_part, progress,
+};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
 use postbox_engine::SourceError;
@@ -15,7 +18,7 @@ pub(crate) struct SqliteAdmin {
     pub(crate) schema: String,
 }
 
-type Operation<T> = fn(&Path, &str, &Act, &mut dyn FnMut(u64)) -> Result<T, SourceError>;
+type Operation<T> = fn(&Path, &str, &Act, &Filter, &mut dyn FnMut(u64)) -> Result<T, SourceError>;
 
 impl SqliteAdmin {
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Path, &str) -> T + Send + 'static) -> T {
@@ -27,11 +30,14 @@ impl SqliteAdmin {
         &self,
         operation: Operation<T>,
         act: &Act,
+        filter: &Filter,
         report: Progress<'_>,
     ) -> Result<T, SourceError> {
-        let act = act.clone();
+        let (act, filter) = (act.clone(), filter.clone());
         let work = |counts: tokio::sync::mpsc::UnboundedSender<u64>| {
-            self.blocking(move |path, schema| operation(path, schema, &act, &mut |count| _ = counts.send(count)))
+            self.blocking(move |path, schema| {
+                operation(path, schema, &act, &filter, &mut |count| _ = counts.send(count))
+            })
         };
         progress::forward(work, report).await
     }
@@ -63,8 +69,37 @@ impl Admin for SqliteAdmin {
         admin::trace(&self.path, &self.schema, event_id).await
     }
 
-    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        events::list(&self.path, &self.schema, selection, limit).await
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        events::search(&self.path, &self.schema, selection, filter, limit).await
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        events::attempts(&self.path, &self.schema, event_id).await
+    }
+
+    async fn indexes(&self) -> Result<Vec<SearchIndex>, SourceError> {
+        indexes::list(&self.path, &self.schema).await
+    }
+
+    async fn set_index(&self, index: &SearchIndex, exists: bool) -> Result<(), SourceError> {
+        indexes::set(&self.path, &self.schema, index, exists).await
+    }
+
+    async fn activity(&self, position: Option<i64>) -> Result<Option<Activity>, SourceError> {
+        admin::activity(&self.path, &self.schema, position).await.map(Some)
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        pause::list(&self.path, &self.schema).await
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        pause::set(&self.path, &self.schema, change).await
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
@@ -75,12 +110,12 @@ impl Admin for SqliteAdmin {
         events::records(&self.path, &self.schema, limit).await
     }
 
-    async fn count(&self, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
-        self.run(acts::count, act, progress).await
+    async fn count_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        self.run(acts::count_where, act, filter, progress).await
     }
 
-    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-        self.run(acts::act, act, progress).await
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        self.run(acts::apply_where, act, filter, progress).await
     }
 
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
@@ -99,6 +134,10 @@ impl Admin for SqliteAdmin {
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
         Ok(schema::script(&self.schema, find_part(SQLITE, part)?))
+    }
+
+    fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
+        Ok(schema::upgrade_script(&self.schema, find_part(SQLITE, part)?, installed))
     }
 
     async fn repair(&self) -> Result<Vec<String>, SourceError> {

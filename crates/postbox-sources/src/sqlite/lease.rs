@@ -6,9 +6,9 @@
 use super::connection::{Database, clock, millis};
 use super::error::{Failure, is_busy, refused, unavailable};
 use super::options::Options;
-use super::page;
 use super::retention::Retention;
 use super::schema::{open_outbox, require_intact};
+use super::{page, pause};
 use crate::{Told, crashes};
 use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
@@ -152,6 +152,11 @@ impl LeaseTerm {
         })?;
         self.lease = renewed;
         Ok((self.options.lease, acts))
+    }
+
+    pub(super) fn is_paused(&self) -> Result<bool, SourceError> {
+        let read = |c: &Connection| pause::is_paused(&self.database, c, &self.options.stream);
+        self.database.run("read whether the stream is paused", read)
     }
 
     /// See [`postbox_engine::Log::suspect`].

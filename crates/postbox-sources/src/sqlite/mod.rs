@@ -15,12 +15,14 @@ mod connection;
 mod error;
 pub mod events;
 mod expiry;
+mod indexes;
 mod interface;
 mod lease;
 mod operation;
 mod options;
 mod orphans;
 mod page;
+mod pause;
 mod repair;
 mod retention;
 mod schema;
@@ -112,6 +114,9 @@ impl Log for SqliteLog {
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.call(move |worker| worker.renew(last_error.as_deref())).await
+    }
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        self.call(|worker| worker.term()?.is_paused()).await
     }
     fn trouble(&self, error: Option<&str>) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =

@@ -5,8 +5,9 @@
 
 use super::connection::{Database, clock};
 use super::error::{Failure, refused};
-use super::events::{Parameters, conditions, state_in, streams, text};
+use super::events::{Criteria, Parameters, conditions, state_in, streams, text};
 use crate::acts::{Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, PIECE, Verb, due};
+use crate::admin::Filter;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, replay_key_of};
 use rusqlite::TransactionBehavior::Immediate;
@@ -14,16 +15,17 @@ use rusqlite::{Connection, params, params_from_iter};
 use std::time::Duration;
 
 /// Counts the selected events by state.
-pub(super) fn count(database: &Database, act: &Act) -> Result<Counts, SourceError> {
+pub(super) fn count(database: &Database, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
     database.run("count the events", |c| {
-        let (mut values, now) = (Parameters::default(), clock(database, c)?);
+        let criteria = Criteria { selection: &act.selection, filter, now: clock(database, c)? };
+        let mut values = Parameters::default();
         let sql = if act.verb == Verb::Replay {
             let state = replayable(&replay_streams(database, c, act)?, &mut values);
-            let conditions = conditions(&act.selection, now, &mut values);
+            let conditions = conditions(criteria, None, &mut values);
             format!("SELECT {state}, count(*) FROM \"postbox_outbox\" o WHERE {conditions} GROUP BY 1")
         } else {
-            let affected = affected(act, now, 0, &mut values);
-            let conditions = conditions(&act.selection, now, &mut values);
+            let affected = affected(act, criteria, 0, &mut values);
+            let conditions = conditions(criteria, Some("h"), &mut values);
             let streams = values.add_all(&streams(database, c, act.selection.stream.as_deref())?);
             format!(
                 "SELECT {}, count(*) FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
@@ -39,7 +41,12 @@ pub(super) fn count(database: &Database, act: &Act) -> Result<Counts, SourceErro
 }
 
 /// Applies the operation in batches. `progress` receives the number of events changed so far.
-pub(super) fn apply(database: &Database, act: &Act, progress: &mut dyn FnMut(u64)) -> Result<Done, SourceError> {
+pub(super) fn apply(
+    database: &Database,
+    act: &Act,
+    filter: &Filter,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Done, SourceError> {
     let plan = |c: &Connection| {
         let newest = "SELECT coalesce(max(id), 0) FROM \"postbox_outbox\"";
         let newest: i64 = c.query_row(&database.sql(newest), [], |row| row.get(0))?;
@@ -50,14 +57,14 @@ pub(super) fn apply(database: &Database, act: &Act, progress: &mut dyn FnMut(u64
         Ok((clock(database, c)?, newest, streams))
     };
     let (now, newest, streams) = database.run("list the streams", plan)?;
-    let mut done = Done::default();
+    let (criteria, mut done) = (Criteria { selection: &act.selection, filter, now }, Done::default());
     for route in &streams {
         let mut next = Some((0, 0));
         while let Some(after) = next {
             next = database.transact("change events", Immediate, |c| {
                 let next = match act.verb {
-                    Verb::Replay => replay(database, c, act, route, (after.0, newest, now), &mut done),
-                    _ => change(database, c, act, &route.0, (after, now), &mut done),
+                    Verb::Replay => replay(database, c, act, route, (after.0, newest, criteria), &mut done),
+                    _ => change(database, c, act, &route.0, (after, criteria), &mut done),
                 }?;
                 failpoint::pass(Failpoint::Acting)?;
                 Ok(next)
@@ -93,9 +100,9 @@ fn replayable((from, to): &(String, String), values: &mut Parameters) -> String 
 ///
 /// Retrying a dead event retries all dead and failed events of its key, which would otherwise block it. `request` is
 /// the id of the command's first audit record. It finds the keys that earlier batches have already changed.
-fn affected(act: &Act, now: i64, request: i64, values: &mut Parameters) -> String {
-    let (states, conditions) = (values.add_all(&act.states()), conditions(&act.selection, now, values));
-    let selected = format!("{} IN {states} AND {conditions}", act.state());
+fn affected(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Parameters) -> String {
+    let states = values.add_all(&act.states());
+    let selected = format!("{} IN {states} AND {}", act.state(), conditions(criteria, Some("h"), values));
     if act.verb != Verb::Retry {
         let old = act.unchanged.map(|time| {
             let millis = i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2);
@@ -103,7 +110,7 @@ fn affected(act: &Act, now: i64, request: i64, values: &mut Parameters) -> Strin
         });
         return format!("({selected}{})", old.unwrap_or_default());
     }
-    let request = values.add(request);
+    let (request, conditions) = (values.add(request), conditions(criteria, Some("s"), values));
     format!(
         "({selected} AND {NOT_DISCARDED_REPLAY} OR h.state IN ('dead', 'retry') AND (
            (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s CROSS JOIN \"postbox_outbox\" o ON o.id = s.id
@@ -147,12 +154,12 @@ fn change(
     c: &Connection,
     act: &Act,
     stream: &str,
-    (after, now): ((i64, i64), i64),
+    (after, criteria): ((i64, i64), Criteria<'_>),
     done: &mut Done,
 ) -> Next {
     let mut values = Parameters::default();
     let (stream_at, id, replay) = (values.add(stream.to_owned()), values.add(after.0), values.add(after.1));
-    let affected = affected(act, now, done.record, &mut values);
+    let affected = affected(act, criteria, done.record, &mut values);
     let sql = format!(
         "SELECT h.id, h.replay FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
          WHERE h.stream = {stream_at} AND (h.id, h.replay) > ({id}, {replay}) AND {affected} ORDER BY h.id, h.replay LIMIT {PIECE}"
@@ -188,7 +195,7 @@ fn replay(
     c: &Connection,
     act: &Act,
     route: &(String, String),
-    (after, newest, now): (i64, i64, i64),
+    (after, newest, criteria): (i64, i64, Criteria<'_>),
     done: &mut Done,
 ) -> Next {
     let end = "SELECT max(id) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3)";
@@ -198,7 +205,7 @@ fn replay(
     };
     let Some(end) = end else { return Ok(None) };
     let mut values = Parameters::default();
-    let (state, conditions) = (replayable(route, &mut values), conditions(&act.selection, now, &mut values));
+    let (state, conditions) = (replayable(route, &mut values), conditions(criteria, None, &mut values));
     let sql = format!(
         "SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0) FROM \"postbox_outbox\" o WHERE o.id > {} AND o.id <= {} AND {conditions} AND {state} IN {} ORDER BY o.id",
         values.add(after),
@@ -210,7 +217,7 @@ fn replay(
         .query_map(params_from_iter(values.0), |row| Ok((row.get(0)?, text(row, 1)?, text(row, 2)?, row.get(3)?)))?;
     let events: Vec<ReplayEvent> = events.collect::<rusqlite::Result<_>>()?;
     if !events.is_empty() {
-        enqueue_replay(database, c, act, &route.1, (&events, now), done)?;
+        enqueue_replay(database, c, act, &route.1, (&events, criteria.now), done)?;
     }
     Ok((end < newest).then_some((end, 0)))
 }

@@ -2,7 +2,7 @@
 
 use super::connection::{Database, prefixed};
 use super::error::{Failure, refused};
-use super::schema::{CREATE_MIGRATION_TABLE, missing, record_version_sql, recorded_version};
+use super::schema::{CREATE_MIGRATION_TABLE, has_operations, missing, record_version_sql, recorded_version};
 use crate::ledger;
 use postbox::schema::{SQLITE, quote};
 use postbox_engine::SourceError;
@@ -84,6 +84,11 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
         // New ids must continue after those that the streams have passed.
         let sql =
             "INSERT INTO sqlite_sequence SELECT ?1 || '_outbox', coalesce(max(last_id), 0) FROM \"postbox_cursor\"";
+        c.execute(&database.sql(sql), [&database.schema])?;
+    }
+    if recreated.contains(&"act") && has_operations(database)? {
+        // Pauses share their numbers with this table, and the newest pause must keep the highest.
+        let sql = "INSERT INTO sqlite_sequence SELECT ?1 || '_act', coalesce(max(id), 0) FROM \"postbox_pause\"";
         c.execute(&database.sql(sql), [&database.schema])?;
     }
     if recreated.contains(&"lease") {

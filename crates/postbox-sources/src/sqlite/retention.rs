@@ -10,6 +10,7 @@ use super::expiry::{not_held_within, slowest_cursor};
 use super::operation;
 use super::options::Options;
 use crate::acts::Act;
+use crate::admin::Filter;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{SourceError, SourceMeter};
 use rusqlite::{Connection, TransactionBehavior, params};
@@ -73,7 +74,7 @@ impl Retention {
                 |after| self.dead_discarded_at.is_none_or(|at: Instant| at.elapsed() > rescan_interval(Some(after)));
             if let Some(after) = options.dead_retention.filter(|after| quiet && due(*after)) {
                 let act = Act::discard_expired_dead(&options.stream, &options.relay, after);
-                act.log_discarded(operation::apply(database, &act, &mut |_| ())?);
+                act.log_discarded(operation::apply(database, &act, &Filter::default(), &mut |_| ())?);
                 self.dead_discarded_at = Some(Instant::now());
             }
             Ok((left, archiving))

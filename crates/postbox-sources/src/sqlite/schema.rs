@@ -67,9 +67,15 @@ fn apply(database: &Database, schema: &str, part: &Part) -> Result<i64, SourceEr
 
 /// The SQL that [`install`] would run on a file without this part, for use with your own migration tool.
 pub fn script(schema: &str, part: &Part) -> String {
+    upgrade_script(schema, part, 0)
+}
+
+/// Like [`script`], for a file that has version `installed` of the part.
+pub(super) fn upgrade_script(schema: &str, part: &Part, installed: i32) -> String {
     let mut script =
         format!("PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n{}\n", prefixed(CREATE_MIGRATION_TABLE, schema));
-    part.steps.iter().for_each(|migration| script.push_str(&step(part, migration, schema)));
+    let pending = part.steps.iter().filter(|migration| migration.version > installed);
+    script.extend(pending.map(|migration| step(part, migration, schema)));
     script.push_str("COMMIT;\n");
     script
 }
@@ -122,7 +128,7 @@ pub(super) fn open_outbox(path: &Path, schema: &str) -> Result<Database, SourceE
     }
 }
 
-/// Runs `work` with a new connection on a blocking thread.
+/// Runs `work` with a new connection on a blocking thread. Dropping the future does not stop the work.
 pub(super) async fn with_outbox<T: Send + 'static>(
     path: &Path,
     schema: &str,
@@ -190,11 +196,26 @@ fn step(part: &Part, step: &Migration, schema: &str) -> String {
     prefixed(&(step.template.to_owned() + &record_version_sql(part, step)), schema).into_owned()
 }
 
+/// The migration table of a version 1 file has no column for compatibility. Only the outbox has a version 2, so only
+/// its step adds the column.
 pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
     let (name, version, checksum) = (part.name, step.version, checksum(step));
+    let extend = match (name, version) {
+        ("outbox", 2) => "\nALTER TABLE \"postbox_migration\" ADD COLUMN compatible_from INTEGER;",
+        _ => "",
+    };
+    let (column, value) = match version {
+        1 => ("", String::new()),
+        _ => (", compatible_from", format!(", {}", step.compatible_from())),
+    };
     format!(
-        "\nINSERT INTO \"postbox_migration\" (part, version, checksum, at) VALUES ('{name}', {version}, '{checksum}', {NOW});\n"
+        "{extend}\nINSERT INTO \"postbox_migration\" (part, version, checksum, at{column}) VALUES ('{name}', {version}, '{checksum}', {NOW}{value});\n"
     )
+}
+
+/// Whether the outbox has the table `pause` and the column `history`.
+pub(super) fn has_operations(database: &Database) -> rusqlite::Result<bool> {
+    Ok(part_version(&database.connection, &database.schema, OUTBOX)? >= 2)
 }
 
 fn checksum(step: &Migration) -> String {

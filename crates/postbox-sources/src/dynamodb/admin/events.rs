@@ -2,7 +2,7 @@
 //! is not held is reported as unknown.
 
 use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, Verb, select_streams};
-use crate::admin::{Progress, Trace};
+use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
 use crate::dynamodb::client::Aws;
 use crate::dynamodb::now;
 use crate::dynamodb::state::lease::{self, Stored};
@@ -11,14 +11,47 @@ use crate::dynamodb::state::row::Described;
 use crate::dynamodb::state::store::Store;
 use crate::error::refused;
 use postbox_engine::SourceError;
+use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
 const HELD_STATES: [&str; 6] = ["retry", "waiting", "delayed", "dead", "replay", "discarded"];
 const ONLY_HELD: &str = "a DynamoDB source knows only held events, and not which others are pending or published";
 
-fn rfc3339(micros: i64) -> String {
-    jiff::Timestamp::from_microsecond(micros).map_or_else(|_| String::new(), |time| format!("{time:.6}"))
+/// How many copies are in memory at a time while their headers are compared.
+const COPIES_MAX: usize = 25;
+
+/// Restricts a selection to the ids of the stream's held events that match `filter`.
+async fn narrowed(store: &Store, selection: &Selection, filter: &Filter) -> Result<Selection, SourceError> {
+    if filter.headers.is_empty() && filter.error.is_none() {
+        return Ok(selection.clone());
+    }
+    let (mut rows, now) = (Vec::new(), now());
+    let keep = |held: Described| {
+        let has_error =
+            filter.error.as_ref().is_none_or(|wanted| held.error.as_ref().is_some_and(|e| wanted.matches(e)));
+        rows.extend((has_error && held.matches(selection, now)).then_some((held.row, held.event_id)));
+    };
+    store.each_row(keep).await?;
+    // An empty list would select every event.
+    let mut events = vec![uuid::Uuid::nil()];
+    if filter.headers.is_empty() {
+        events.extend(rows.iter().map(|(_, id)| *id));
+        return Ok(Selection { events, ..selection.clone() });
+    }
+    for rows in rows.chunks(COPIES_MAX) {
+        let copies = store.events(&Vec::from_iter(rows.iter().map(|(row, _)| *row))).await?;
+        let matching = copies.iter().filter(|(event, _)| has_headers(event.headers(), &filter.headers));
+        events.extend(matching.map(|(event, _)| uuid::Uuid::from_bytes(event.event_id())));
+    }
+    Ok(Selection { events, ..selection.clone() })
+}
+
+/// A value that is not a string is compared as JSON text, which is how it is sent.
+fn has_headers(json: &str, wanted: &[(String, String)]) -> bool {
+    let headers: Value = serde_json::from_str(json).unwrap_or_default();
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    wanted.iter().all(|(name, value)| headers.get(name).map(text).as_ref() == Some(value))
 }
 
 /// The named stream, or else all streams.
@@ -30,10 +63,15 @@ async fn streams(aws: &Aws, name: Option<&str>) -> Result<Vec<(Store, Stored)>, 
 }
 
 /// For each selected stream, its newest `limit` matching events, without dead letters.
-async fn find(aws: &Aws, selection: &Selection, limit: usize) -> Result<Vec<(Store, Vec<Described>)>, SourceError> {
+async fn find(
+    aws: &Aws,
+    selection: &Selection,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<(Store, Vec<Described>)>, SourceError> {
     let (mut all, now) = (Vec::new(), now());
     for (store, stored) in streams(aws, selection.stream.as_deref()).await? {
-        let mut found = std::collections::VecDeque::new();
+        let (selection, mut found) = (&narrowed(&store, selection, filter).await?, std::collections::VecDeque::new());
         let keep = |held: Described| {
             let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
             if held.row.id.0 <= stored.last_id && held.row.id.1 == 0 && has_state && held.matches(selection, now) {
@@ -50,7 +88,7 @@ async fn find(aws: &Aws, selection: &Selection, limit: usize) -> Result<Vec<(Sto
 /// The event's row in each stream. Fails if no stream holds the event.
 async fn find_one(aws: &Aws, event_id: &str) -> Result<Vec<(Store, Option<Described>)>, SourceError> {
     let id = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
-    let found = find(aws, &Selection { events: vec![id], ..Selection::default() }, 1).await?;
+    let found = find(aws, &Selection { events: vec![id], ..Selection::default() }, &Filter::default(), 1).await?;
     if found.iter().all(|(_, rows)| rows.is_empty()) {
         return Err(not_held(event_id));
     }
@@ -61,13 +99,18 @@ fn not_held(event_id: &str) -> SourceError {
     refused(format!("the state of event {event_id} is unknown: {ONLY_HELD}; hint: look for it at the destination"))
 }
 
-pub(super) async fn list(aws: &Aws, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
+pub(super) async fn list(
+    aws: &Aws,
+    selection: &Selection,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<Listed>, SourceError> {
     if let Some(state) = selection.states.iter().find(|state| !HELD_STATES.contains(&state.as_str())) {
         let states = HELD_STATES.join(", ");
         return Err(refused(format!("cannot list {state} events: {ONLY_HELD}; hint: set --state to one of: {states}")));
     }
     let mut all = Vec::new();
-    for (store, rows) in find(aws, selection, limit).await? {
+    for (store, rows) in find(aws, selection, filter, limit).await? {
         all.extend(rows.into_iter().map(|held| Listed {
             stream: store.stream.clone(),
             event_id: held.event_id.to_string(),
@@ -104,7 +147,7 @@ pub(super) async fn trace(aws: &Aws, event_id: &str) -> Result<Vec<Trace>, Sourc
             let batches = if row.operation > 0 { store.batches_after(row.operation - 1).await? } else { Vec::new() };
             let operator = batches.first().map(|batch| {
                 let why = batch.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-                format!("{} by {}{why}", batch.verb.name(), batch.who)
+                format!("{} by {}{why}", batch.verb, batch.who)
             });
             trace = Trace { state: row.state.name().into(), relay, attempts: row.attempts, error, operator, ..trace };
         }
@@ -136,23 +179,28 @@ pub(super) async fn show(aws: &Aws, event_id: &str) -> Result<Shown, SourceError
     })
 }
 
+pub(super) async fn attempts(aws: &Aws, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+    let found = find_one(aws, event_id).await?.into_iter();
+    Ok(found.filter_map(|(store, held)| Some(history::parse(&store.stream, &held?.history))).flatten().collect())
+}
+
+pub(super) async fn pauses(aws: &Aws) -> Result<Vec<Pause>, SourceError> {
+    let mut pauses = Vec::new();
+    for (store, stored) in streams(aws, None).await? {
+        if let Some(operation) = stored.paused_by {
+            pauses.extend(store.pause(operation).await?);
+        }
+    }
+    Ok(pauses)
+}
+
 pub(super) async fn records(aws: &Aws, limit: usize) -> Result<Vec<Record>, SourceError> {
     let mut all: Vec<Record> = Vec::new();
     for (store, _) in streams(aws, None).await? {
         let mut batches = store.batches_after(0).await?;
         batches.sort_by_key(|batch| batch.request);
         all.extend(batches.chunk_by(|a, b| a.request == b.request).map(|batches| {
-            let first = &batches[0];
-            Record {
-                id: first.request,
-                at: rfc3339(first.at),
-                verb: first.verb.name().into(),
-                stream: store.stream.clone(),
-                selection: first.selection.clone(),
-                events: batches.iter().map(|batch| batch.rows.len() as i64).sum(),
-                who: first.who.clone(),
-                why: first.why.clone(),
-            }
+            batches[0].record(&store.stream, batches.iter().map(|batch| batch.rows.len() as i64).sum())
         }));
     }
     all.sort_by_key(|record| Reverse(record.at.clone()));
@@ -171,9 +219,10 @@ async fn targets(aws: &Aws, act: &Act) -> Result<Vec<(Store, Stored)>, SourceErr
     streams(aws, act.selection.stream.as_deref()).await
 }
 
-pub(super) async fn count(aws: &Aws, act: &Act) -> Result<Counts, SourceError> {
+pub(super) async fn count(aws: &Aws, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
     let mut counts = Counts::new();
     for (store, stored) in targets(aws, act).await? {
+        let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
         for row in selected.affected.iter().chain(&selected.unaffected) {
             *counts.entry(state_name(row).into()).or_default() += 1;
@@ -182,9 +231,10 @@ pub(super) async fn count(aws: &Aws, act: &Act) -> Result<Counts, SourceError> {
     Ok(counts)
 }
 
-pub(super) async fn apply(aws: &Aws, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
+pub(super) async fn apply(aws: &Aws, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
     let mut total = Done::default();
     for (store, _) in targets(aws, act).await? {
+        let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
         total.events += done.events;
         total.record = if total.record == 0 { done.record } else { total.record };

@@ -11,7 +11,9 @@ use super::client::{Aws, Connector};
 use super::state::store::Store;
 use super::stream::shards::RECORDS_MAX;
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Admin, Finding, Migrated, Progress, Resend, RoutingSample, StreamStatus, Trace};
+use crate::admin::{
+    Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
+};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 
@@ -60,8 +62,25 @@ impl Admin for DynamodbAdmin {
         events::trace(self.aws().await?, event_id).await
     }
 
-    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        events::list(self.aws().await?, selection, limit).await
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        events::list(self.aws().await?, selection, filter, limit).await
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        events::attempts(self.aws().await?, event_id).await
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        events::pauses(self.aws().await?).await
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        self.store(&change.stream).await?.set_paused(change).await
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
@@ -72,12 +91,12 @@ impl Admin for DynamodbAdmin {
         events::records(self.aws().await?, limit).await
     }
 
-    async fn count(&self, act: &Act, _: Progress<'_>) -> Result<Counts, SourceError> {
-        events::count(self.aws().await?, act).await
+    async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
+        events::count(self.aws().await?, act, filter).await
     }
 
-    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-        events::apply(self.aws().await?, act, progress).await
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        events::apply(self.aws().await?, act, filter, progress).await
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {

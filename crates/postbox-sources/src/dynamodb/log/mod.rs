@@ -139,6 +139,11 @@ impl Log for DynamodbLog {
         Ok((self.settings.config.lease, operation))
     }
 
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        let lease = self.term()?.lease.clone();
+        Ok(Box::pin(lease.verify()).await?.paused_by.is_some())
+    }
+
     fn trouble(&self, error: Option<&str>) {
         *lock(&self.error) = error.map(Into::into);
     }

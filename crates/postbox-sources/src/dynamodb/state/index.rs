@@ -3,6 +3,7 @@
 
 use super::operation::Batch;
 use super::row::Row;
+use crate::acts::Verb;
 use postbox_engine::{DeadPolicy, HeldId, HeldQuery, HeldState, Loaded};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -54,8 +55,9 @@ impl Index {
 
     /// Repeats an admin operation's changes.
     pub(in crate::dynamodb) fn apply(&mut self, batch: &Batch) {
+        let verb = if batch.verb == Verb::Discard.name() { Verb::Discard } else { Verb::Retry };
         for id in &batch.rows {
-            self.set(*id, self.get(*id).map(|row| row.after_operation(batch.verb, batch.number, batch.at)));
+            self.set(*id, self.get(*id).map(|row| row.after_operation(verb, batch.number, batch.at)));
         }
         self.operation = batch.number;
     }

@@ -36,6 +36,8 @@ pub(in crate::dynamodb) struct Stored {
     pub(in crate::dynamodb) last_id: i64,
     /// The number of the newest admin operation.
     pub(in crate::dynamodb) operation: i64,
+    /// The admin operation that paused the stream. `None` unless the stream is paused.
+    pub(in crate::dynamodb) paused_by: Option<i64>,
     /// The number of committed dead events, without dead letters.
     pub(in crate::dynamodb) dead: i64,
     /// See [`postbox_engine::Crashes`]. Events are in their stored form.
@@ -130,6 +132,7 @@ impl Stored {
             settled_at: item.optional("settled_at"),
             last_id: item.required("last_id")?,
             operation: item.required("operation")?,
+            paused_by: item.optional("paused_by"),
             dead: item.required("dead")?,
             crashes: item.optional("crashes").unwrap_or(0),
             suspect: item.optional("suspect"),

@@ -1,4 +1,4 @@
-//! Retries and discards held rows, for an operator or for `dead_retention`.
+//! Retries and discards held rows, for an operator or for `dead_retention`, and pauses and resumes the stream.
 //!
 //! Each batch is one transaction that changes the rows, increments the lease's operation number and logs the batch.
 //! A relay's writes require the number that it knows, so it reads the new batches before it writes again.
@@ -6,7 +6,8 @@
 use super::row::{Described, Row};
 use super::store::{ITEMS_MAX, Store};
 use super::write::{Fields, Update, Write, damaged, number, short_text, text};
-use crate::acts::{Act, Done, Moment, Verb};
+use crate::acts::{Act, Done, Moment, Record, Verb};
+use crate::admin::{Pause, PauseChange, rfc3339};
 use crate::dynamodb::item::Item;
 use crate::dynamodb::now;
 use postbox_engine::{HeldId, HeldState, SourceError};
@@ -22,7 +23,8 @@ pub(in crate::dynamodb) struct Batch {
     pub(in crate::dynamodb) number: i64,
     /// The number of the operation's first batch.
     pub(in crate::dynamodb) request: i64,
-    pub(in crate::dynamodb) verb: Verb,
+    /// `retry`, `discard`, `pause` or `resume`. The last two change no rows.
+    pub(in crate::dynamodb) verb: String,
     pub(in crate::dynamodb) at: i64,
     pub(in crate::dynamodb) rows: Vec<HeldId>,
     pub(in crate::dynamodb) selection: String,
@@ -35,9 +37,16 @@ fn batch_key(number: i64) -> String {
 }
 
 impl Batch {
+    /// The operation's entry in the log of admin operations, if it has changed `events` events in all its batches.
+    pub(in crate::dynamodb) fn record(&self, stream: &str, events: i64) -> Record {
+        let (verb, selection, who, why) =
+            (self.verb.clone(), self.selection.clone(), self.who.clone(), self.why.clone());
+        Record { id: self.request, at: rfc3339(self.at), verb, stream: stream.into(), selection, events, who, why }
+    }
+
     fn parse(item: &Item) -> Result<Batch, SourceError> {
-        let name: String = item.required("verb")?;
-        let verb = [Verb::Retry, Verb::Discard].into_iter().find(|verb| verb.name() == name);
+        let verb =
+            item.optional("verb").filter(|verb: &String| ["retry", "discard", "pause", "resume"].contains(&&**verb));
         Ok(Batch {
             number: item.required("number")?,
             request: item.required("request")?,
@@ -131,21 +140,62 @@ impl Store {
         Err(self.contended(act.verb.name()))
     }
 
+    /// The pause that is in force, given the operation number that the lease names for it.
+    pub(in crate::dynamodb) async fn pause(&self, operation: i64) -> Result<Option<Pause>, SourceError> {
+        let Some(item) = self.get(self.key(batch_key(operation))).await? else { return Ok(None) };
+        Ok(Pause::after(Batch::parse(&item)?.record(&self.stream, 0)))
+    }
+
+    /// See [`Admin::set_paused`](crate::admin::Admin::set_paused).
+    pub(in crate::dynamodb) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        for _ in 0..CONFLICTS_MAX {
+            let stored = self.existing_lease().await?;
+            if stored.paused_by.is_some() == change.pauses {
+                return Ok(None);
+            }
+            let (id, verb, who, why) =
+                (stored.operation + 1, change.verb().into(), change.who.clone(), change.why.clone());
+            let batch = Batch {
+                number: id,
+                request: id,
+                verb,
+                at: now(),
+                rows: Vec::new(),
+                selection: String::new(),
+                who,
+                why,
+            };
+            let [lease, record] = self.log(&batch);
+            let lease = lease.set("paused_by", change.pauses.then(|| number(id)));
+            if self.transact(vec![lease.into(), record.into()]).await? {
+                return Ok(Some(id));
+            }
+        }
+        Err(self.contended(change.verb()))
+    }
+
+    /// The updates that raise the lease's operation number and store the batch's log record.
+    fn log(&self, batch: &Batch) -> [Update; 2] {
+        let lease = Update::new(self.lease_key())
+            .require("operation", number(batch.number - 1))
+            .set("operation", number(batch.number));
+        let record = Update::new(self.key(batch_key(batch.number)))
+            .set("number", number(batch.number))
+            .set("request", number(batch.request))
+            .set("verb", text(&batch.verb))
+            .set("at", number(batch.at))
+            .set("rows", text(serde_json::to_string(&batch.rows).expect("numbers are JSON")))
+            .set("selection", short_text(&batch.selection))
+            .set("who", short_text(&batch.who))
+            .set("why", batch.why.as_deref().map(short_text));
+        [lease, record]
+    }
+
     fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
         let (at, ids) = (now(), Vec::from_iter(rows.iter().map(|row| row.id)));
-        let lease = Update::new(self.lease_key())
-            .require("operation", number(operation - 1))
-            .set("operation", number(operation))
-            .add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
-        let record = Update::new(self.key(batch_key(operation)))
-            .set("number", number(operation))
-            .set("request", number(request))
-            .set("verb", text(act.verb.name()))
-            .set("at", number(at))
-            .set("rows", text(serde_json::to_string(&ids).expect("numbers are JSON")))
-            .set("selection", short_text(&act.words))
-            .set("who", short_text(&act.who))
-            .set("why", act.why.as_deref().map(short_text));
+        let (verb, selection, who, why) = (act.verb.name().into(), act.words.clone(), act.who.clone(), act.why.clone());
+        let [lease, record] = self.log(&Batch { number: operation, request, verb, at, rows: ids, selection, who, why });
+        let lease = lease.add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
         let change = |row: &Row| {
             row.after_operation(act.verb, operation, at).update(self).require("state", text(row.state.name()))
         };

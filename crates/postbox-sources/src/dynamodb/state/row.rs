@@ -4,6 +4,7 @@ use super::copy;
 use super::store::Store;
 use super::write::{Fields, Update, Write, damaged, number, short_text, text};
 use crate::acts::{Moment, Selection, Verb};
+use crate::admin::history;
 use crate::dynamodb::item::{Item, Written};
 use crate::dynamodb::micros;
 use aws_sdk_dynamodb::primitives::Blob;
@@ -40,7 +41,12 @@ pub(in crate::dynamodb) struct Described {
     pub(in crate::dynamodb) created_at: i64,
     pub(in crate::dynamodb) error: Option<String>,
     pub(in crate::dynamodb) relay: Option<String>,
+    /// The recent failures, in the form of [`history`].
+    pub(in crate::dynamodb) history: String,
 }
+
+/// Each failure is an attribute with this prefix and a slot number, so that recording one needs no read.
+const ATTEMPT_PREFIX: &str = "attempt_";
 
 fn row_key((id, replay): HeldId) -> String {
     format!("held#{id:019}#{replay}")
@@ -97,7 +103,11 @@ impl Row {
         };
         let HeldChange { state, attempts, failing, .. } = *change;
         let row = Row { state, attempts, failing, due_at, changed_at: now, ..self };
-        let update = row.update(store).set("relay", short_text(relay));
+        let mut update = row.update(store).set("relay", short_text(relay));
+        if let Some((before, after)) = history::entry(change, Some(relay)) {
+            let slot = attempts as usize % history::ATTEMPTS_MAX;
+            update = update.set(&format!("{ATTEMPT_PREFIX}{slot}"), text(format!("{before}{now}{after}")));
+        }
         match &change.error {
             Some(error) => (row, update.set("error", short_text(error))),
             None => (row, update),
@@ -167,6 +177,11 @@ impl Described {
             created_at: item.required("created_at")?,
             error: item.optional("error"),
             relay: item.optional("relay"),
+            history: item
+                .keys()
+                .filter(|name| name.starts_with(ATTEMPT_PREFIX))
+                .filter_map(|name| item.optional::<String>(name))
+                .collect(),
         })
     }
 

@@ -3,7 +3,7 @@
 //! in the target stream.
 
 use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
-use super::session::{AdminSession, Parameters};
+use super::session::{AdminSession, Parameters, Rows};
 use crate::acts::{Act, Counts, Done, PIECE};
 use crate::archive::{Lines, files};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
@@ -69,7 +69,7 @@ impl ArchiveReplay<'_> {
     /// partition, so for the target stream they count as archived.
     async fn load_kept(&self) -> Result<(), SourceError> {
         let (mut values, schema) = (Parameters::default(), &self.admin.schema);
-        let conditions = self.admin.conditions(&self.act.selection, "created_at", &mut values).replace('@', "o");
+        let conditions = self.admin.conditions(&self.act.selection, "o", Rows::Outbox, &mut values);
         let to = values.add(self.to.clone());
         let sql = format!(
             "INSERT INTO recalled SELECT o.event_id, o.id, o.created_at, json_build_object('aggregate_type', o.aggregate_type, 'aggregate_id', o.aggregate_id, \
@@ -85,10 +85,10 @@ impl ArchiveReplay<'_> {
     async fn load_lines(&self, lines: Vec<Vec<u8>>) -> Result<(), SourceError> {
         let mut values = Parameters::default();
         let lines = values.add(lines);
-        let conditions = self.admin.conditions(&self.act.selection, "created_at", &mut values).replace('@', "r");
+        let conditions = self.admin.conditions(&self.act.selection, "r", Rows::Outbox, &mut values);
         let sql = format!(
             "INSERT INTO recalled SELECT event_id, id, created_at, line FROM (SELECT line::json, (line::json->>'event_id')::uuid AS event_id, (line::json->>'id')::bigint AS id, \
-             line::json->>'event_type' AS event_type, line::json->>'aggregate_type' AS aggregate_type, line::json->>'aggregate_id' AS aggregate_id, \
+             (line::json->>'headers')::jsonb AS headers, line::json->>'event_type' AS event_type, line::json->>'aggregate_type' AS aggregate_type, line::json->>'aggregate_id' AS aggregate_id, \
              (line::json->>'created_at')::timestamptz AS created_at FROM (SELECT convert_from(bytes, current_setting('client_encoding')) AS line FROM unnest({lines}::bytea[]) bytes OFFSET 0) l) r WHERE {conditions} ON CONFLICT DO NOTHING"
         );
         let insert = async { self.admin.session.execute(&sql, &values.all()).await };

@@ -43,7 +43,10 @@ async fn check_database(
         match migrate::verified_version(&session, schema, part).await {
             Ok(version) if (1..newest).contains(&version) => findings.push(Finding {
                 remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
-                ..good(format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"))
+                ..good(match name {
+                    "outbox" => format!("outbox: {} need version {newest}", missing_features(version)),
+                    _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
+                })
             }),
             Ok(_) => {}
             Err(error) => findings.push(bad(error.message, None)),
@@ -64,6 +67,14 @@ async fn check_database(
             .into()
     }));
     Ok(())
+}
+
+/// What an outbox of this version cannot do.
+fn missing_features(version: i32) -> &'static str {
+    match version {
+        ..3 => "pausing, the history of attempts, and passing ids of any type and jsonb to its functions",
+        _ => "pausing and the history of attempts",
+    }
 }
 
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.

@@ -2,10 +2,11 @@
 //! because connecting is part of what it tests. So do the rare schema tasks, which change session settings.
 
 use super::pool::Pool;
-use super::{check, commands, events, operations, rebase, repair, reshard, status};
+use super::{check, commands, events, indexes, operations, pause, rebase, repair, reshard, search, status};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
-    Admin, Finding, Migrated, Progress, Roles, RoutingSample, StatusUpdates, StreamStatus, Trace, find_part,
+    Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Roles, RoutingSample,
+    SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
 };
 use crate::error::refused;
 use crate::postgres::schema::{migrate, roles};
@@ -56,8 +57,37 @@ impl Admin for PostgresAdmin {
         status::trace(&self.pool, event_id).await
     }
 
-    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        events::list(&self.pool, selection, limit).await
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        search::list(&self.pool, selection, filter, limit).await
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        events::attempts(&self.pool, event_id).await
+    }
+
+    async fn indexes(&self) -> Result<Vec<SearchIndex>, SourceError> {
+        indexes::list(&self.pool).await
+    }
+
+    async fn set_index(&self, index: &SearchIndex, exists: bool) -> Result<(), SourceError> {
+        indexes::set(&self.pool, index, exists).await
+    }
+
+    async fn activity(&self, position: Option<i64>) -> Result<Option<Activity>, SourceError> {
+        status::activity(&self.pool, position).await.map(Some)
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        pause::list(&self.pool).await
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        pause::set(&self.pool, change).await
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
@@ -68,12 +98,12 @@ impl Admin for PostgresAdmin {
         events::records(&self.pool, limit).await
     }
 
-    async fn count(&self, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
-        operations::count(&self.pool, act, progress).await
+    async fn count_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        operations::count(&self.pool, act, filter, progress).await
     }
 
-    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-        operations::act(&self.pool, act, progress).await
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        operations::act(&self.pool, act, filter, progress).await
     }
 
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {

@@ -4,14 +4,20 @@
 use super::archive_replay::ArchiveReplay;
 use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
 use super::pool::Pool;
-use super::session::{AdminSession, Parameters, state_index_condition};
+use super::session::{AdminSession, Parameters, Rows, state_index_condition};
 use crate::acts::{Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, PIECE, Verb};
+use crate::admin::Filter;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use postbox_engine::SourceError;
 
 /// Counts the selected events by state, including states that the operation does not change.
-pub(crate) async fn count(pool: &Pool, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
-    let admin = open_for(pool, act).await?;
+pub(crate) async fn count(
+    pool: &Pool,
+    act: &Act,
+    filter: &Filter,
+    progress: Progress<'_>,
+) -> Result<Counts, SourceError> {
+    let admin = open_for(pool, act, filter).await?;
     if let Some(folder) = &act.archive {
         return ArchiveReplay::load(admin, act, folder, progress).await?.count().await;
     }
@@ -20,7 +26,7 @@ pub(crate) async fn count(pool: &Pool, act: &Act, progress: Progress<'_>) -> Res
         let (from, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
         let mut at = admin.ids.0;
         while at < admin.ids.1 {
-            let end = admin.batch_end(&act.selection, at, true).await?;
+            let end = admin.batch_end(&act.selection, at).await?;
             for found in replay_candidates(&admin, act, (at, end), (&from, &to)).await? {
                 *counts.entry(found.state).or_default() += 1;
             }
@@ -41,20 +47,20 @@ pub(crate) async fn count(pool: &Pool, act: &Act, progress: Progress<'_>) -> Res
         act.state(),
         held.collect::<Vec<_>>().join(" UNION ALL "),
         values.add(streams),
-        admin.conditions(&act.selection, "event_created_at", &mut values).replace('@', "h"),
+        admin.conditions(&act.selection, "h", Rows::Held, &mut values),
     );
     let rows = admin.read("count the events", &sql, &values).await?;
     admin.release(pool).await;
     Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).unsigned_abs())).collect())
 }
 
-async fn open_for(pool: &Pool, act: &Act) -> Result<AdminSession, SourceError> {
-    AdminSession::open(pool, &act.selection, act.verb == Verb::Replay && act.archive.is_none()).await
+async fn open_for(pool: &Pool, act: &Act, filter: &Filter) -> Result<AdminSession, SourceError> {
+    AdminSession::open(pool, &act.selection, filter, act.verb == Verb::Replay && act.archive.is_none()).await
 }
 
 /// Applies the operation in batches.
-pub(crate) async fn act(pool: &Pool, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-    let admin = open_for(pool, act).await?;
+pub(crate) async fn act(pool: &Pool, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+    let admin = open_for(pool, act, filter).await?;
     if let Some(folder) = &act.archive {
         return ArchiveReplay::load(admin, act, folder, &mut |_| ()).await?.send(progress).await;
     }
@@ -63,7 +69,7 @@ pub(crate) async fn act(pool: &Pool, act: &Act, progress: Progress<'_>) -> Resul
         let (from, to) = crate::acts::replay_streams(&admin.streams(None).await?, act).map_err(refused)?;
         let mut at = admin.ids.0;
         while at < admin.ids.1 {
-            let end = admin.batch_end(&act.selection, at, true).await?;
+            let end = admin.batch_end(&act.selection, at).await?;
             replay(&admin, act, (at, end), (&from, &to), &mut done).await?;
             at = end;
             progress(done.events);
@@ -87,8 +93,7 @@ pub(crate) async fn act(pool: &Pool, act: &Act, progress: Progress<'_>) -> Resul
 /// Retrying a dead event also retries all dead and failed events of its key, which would otherwise block it. `request`
 /// is the id of the operation's first batch. It finds the rows that earlier batches have already changed.
 fn affected_sql(admin: &AdminSession, act: &Act, request: i64, values: &mut Parameters) -> String {
-    let conditions = admin.conditions(&act.selection, "event_created_at", values);
-    let (states, selected) = (values.add(act.states()), conditions.replace('@', "h"));
+    let (states, selected) = (values.add(act.states()), admin.conditions(&act.selection, "h", Rows::Held, values));
     let in_outbox = format!("EXISTS (SELECT FROM {}.outbox o WHERE o.id = h.id)", admin.schema);
     let live = if act.state() == "h.state" { state_index_condition(&act.states()) } else { "" };
     if act.verb != Verb::Retry {
@@ -103,7 +108,7 @@ fn affected_sql(admin: &AdminSession, act: &Act, request: i64, values: &mut Para
          WHERE s.state IN ('retry', 'waiting', 'dead') AND (s.state = 'dead' AND s.state = ANY ({states}) AND {1} \
          OR s.act IN (SELECT id FROM {0}.act WHERE {2} IN (id, request))))",
         admin.schema,
-        conditions.replace('@', "s"),
+        admin.conditions(&act.selection, "s", Rows::Held, values),
         values.add(request),
     );
     format!(
@@ -168,7 +173,9 @@ async fn replay_candidates(
     (from, to): (&str, &str),
 ) -> Result<Vec<ReplayEvent>, SourceError> {
     let (mut values, streams) = (Parameters::default(), [from.to_owned(), to.to_owned()]);
-    let seen = admin.event_states_sql(&act.selection, above, up_to, &streams, &mut values);
+    let selected = admin.conditions(&act.selection, "o", Rows::Outbox, &mut values);
+    let seen =
+        admin.event_states_sql(&format!("o.id > {above} AND o.id <= {up_to} AND {selected}"), &streams, &mut values);
     // For each event, the row of the target stream comes last.
     let sql = format!(
         "SELECT id, aggregate_type, aggregate_id, state FROM ({seen}) e ORDER BY id, stream = {}",

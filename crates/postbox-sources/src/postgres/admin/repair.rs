@@ -117,7 +117,7 @@ impl Repair<'_> {
     }
 
     async fn recreate_objects(&mut self) -> Result<(), SourceError> {
-        let mut recreated = Vec::new();
+        let (mut recreated, before) = (Vec::new(), self.changes.len());
         for part in POSTGRES {
             let version = migrate::recorded_version(self.session, self.schema, part).await?;
             ledger::require_known(part, version).map_err(refused)?;
@@ -131,6 +131,10 @@ impl Repair<'_> {
                 self.changes.extend(object.is_definition().then(|| format!("recreated {object}")));
                 recreated.extend(object.is_table().then_some(object.name));
             }
+        }
+        // Version 4 changes the tables of version 1, and its triggers are dropped together with their function.
+        if self.changes.len() > before && migrate::version(self.session, self.schema).await? >= 4 {
+            self.run(&format!("SELECT {}.extend_tables()", self.name)).await?;
         }
         self.restore_streams(&recreated).await
     }

@@ -2,8 +2,11 @@
 
 use super::pool::Pool;
 use crate::acts::{PIECE, Selection};
+use crate::admin::search::aggregate_splits;
+use crate::admin::{ErrorMatch, Filter};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::connection::session::Session;
+use crate::postgres::connection::values::literal;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -36,6 +39,24 @@ pub(super) struct AdminSession {
     pub(super) now: i64,
     /// The id range of the selected events. The lower bound is exclusive and the upper bound inclusive.
     pub(super) ids: (i64, i64),
+    filter: Filter,
+}
+
+/// The kind of row that a condition is written for.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Rows {
+    Outbox,
+    Held,
+}
+
+/// SQL for the value by which a search index finds `text`. A hash keeps long values from failing a writer's INSERT.
+pub(super) fn indexed(text: &str) -> String {
+    format!("hashtextextended({text}, 0)")
+}
+
+/// SQL for the value of a header.
+pub(super) fn header_sql(headers: &str, name: &str) -> String {
+    format!("({headers} ->> {})", literal(name))
 }
 
 impl AdminSession {
@@ -43,6 +64,7 @@ impl AdminSession {
     pub(super) async fn open(
         pool: &Pool,
         selection: &Selection,
+        filter: &Filter,
         scans_outbox: bool,
     ) -> Result<AdminSession, SourceError> {
         let (session, schema) = (pool.verified().await?, pool.schema.as_str());
@@ -51,13 +73,13 @@ impl AdminSession {
         with_timeout(STATEMENT_TIMEOUT, "configure the session", session.set(&settings)).await?;
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
         let now = with_timeout(STATEMENT_TIMEOUT, "read the clock", session.query_one(sql, &[])).await?.get(0);
-        let mut admin = AdminSession { session, name: schema.into(), schema: quote(schema), now, ids: (0, 0) };
+        let (name, filter) = (schema.into(), filter.clone());
+        let mut admin = AdminSession { session, name, schema: quote(schema), now, ids: (0, 0), filter };
         if !scans_outbox {
             return Ok(admin);
         }
         let mut values = Parameters::default();
-        let bounds = Selection { event_type: None, aggregate: None, ..selection.clone() };
-        let conditions = admin.conditions(&bounds, "created_at", &mut values).replace('@', "o");
+        let conditions = admin.range_conditions(selection, "o", Rows::Outbox, &mut values).join(" AND ");
         // Without a filter, the primary key gives `max(id)` at once. With a filter, `+ 0` makes the planner use the
         // indexes on the time and the event id instead.
         let (least, greatest) = if values.0.is_empty() { ("1", "max(id)") } else { ("min(id + 0)", "max(id + 0)") };
@@ -78,13 +100,13 @@ impl AdminSession {
         }
     }
 
-    /// Runs a large read with `READ_TIMEOUT`. The query must lock no rows, so that only the caller waits.
+    /// Runs a large read with the filter's timeout, or else `READ_TIMEOUT`. The query must lock no rows, so that only the caller waits.
     pub(super) async fn read(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
         let limit = async |limit: Duration| {
             let setting = format!("statement_timeout = {}", limit.as_millis());
             with_timeout(STATEMENT_TIMEOUT, doing, self.session.set(&[&setting])).await
         };
-        limit(READ_TIMEOUT).await?;
+        limit(self.filter.timeout.unwrap_or(READ_TIMEOUT)).await?;
         let rows = with_timeout(READ_TIMEOUT, doing, self.session.query(sql, &values.all())).await?;
         limit(STATEMENT_TIMEOUT).await?;
         Ok(rows)
@@ -98,31 +120,50 @@ impl AdminSession {
         with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &values.all())).await
     }
 
-    /// The selection as a SQL condition, without its states and stream. The caller replaces `@` with a table alias.
-    /// `created` names the column with the event's creation time.
-    pub(super) fn conditions(&self, selection: &Selection, created: &str, values: &mut Parameters) -> String {
+    /// The selection and the filter as a SQL condition on the table alias `t`, without the states and the stream.
+    pub(super) fn conditions(&self, selection: &Selection, t: &str, rows: Rows, values: &mut Parameters) -> String {
+        let mut all = self.range_conditions(selection, t, rows, values);
+        if let Some(pattern) = &selection.event_type {
+            let escaped = pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%");
+            all.push(format!("{t}.event_type LIKE {}", values.add(escaped)));
+        }
+        all.extend(selection.aggregate.as_deref().map(|aggregate| aggregate_condition(t, aggregate, values)));
+        for (name, value) in &self.filter.headers {
+            let value = format!("{}::text", values.add(value.clone()));
+            let has_header = |t: &str| equals(&header_sql(&format!("{t}.headers"), name), &value);
+            all.push(match rows {
+                Rows::Outbox => has_header(t),
+                Rows::Held => {
+                    format!("EXISTS (SELECT FROM {}.outbox m WHERE m.id = {t}.id AND {})", self.schema, has_header("m"))
+                }
+            });
+        }
+        let line = format!("split_part({t}.error, chr(10), 1)");
+        all.extend(self.filter.error.as_ref().map(|error| match error {
+            _ if rows == Rows::Outbox => "false".into(),
+            ErrorMatch::Contains(text) => format!("strpos({line}, {}) > 0", values.add(text.clone())),
+            ErrorMatch::Is(text) => format!("{line} = {}", values.add(text.clone())),
+        }));
+        all.join(" AND ")
+    }
+
+    /// The conditions on the event id and the time, for which the outbox always has indexes. The list is never empty.
+    fn range_conditions(&self, selection: &Selection, t: &str, rows: Rows, values: &mut Parameters) -> Vec<String> {
         let mut all = vec!["true".to_owned()];
         if !selection.events.is_empty() {
             let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
-            all.push(format!("@.event_id = ANY ({}::text[]::uuid[])", values.add(ids)));
+            all.push(format!("{t}.event_id = ANY ({}::text[]::uuid[])", values.add(ids)));
         }
-        if let Some(pattern) = &selection.event_type {
-            let escaped = pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%");
-            all.push(format!("@.event_type LIKE {}", values.add(escaped)));
-        }
-        if let Some(aggregate) = &selection.aggregate {
-            let name = values.add(aggregate.clone());
-            all.push(format!("(@.aggregate_type = {name} OR @.aggregate_type || '/' || @.aggregate_id = {name})"));
-        }
+        let created = if rows == Rows::Held { "event_created_at" } else { "created_at" };
         for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {
             if let Some(moment) = moment {
                 let micros = values.add(moment.micros(self.now));
                 let time =
                     format!("timestamptz '1970-01-01 00:00:00+00' + {micros}::bigint * interval '1 microsecond'");
-                all.push(format!("@.{created} {comparison} {time}"));
+                all.push(format!("{t}.{created} {comparison} {time}"));
             }
         }
-        all.join(" AND ")
+        all
     }
 
     /// The named stream, or all streams.
@@ -135,20 +176,12 @@ impl AdminSession {
         crate::acts::select_streams(rows.iter().map(|row| row.get(0)).collect(), name).map_err(refused)
     }
 
-    /// A query for the state in each stream of the selected events with `from < id <= to`.
+    /// A query for the state in each stream of the outbox rows `o` that meet `condition`.
     ///
     /// The lateral join looks up one `held` row by its full key. With a plain join the planner, which assumes that the
     /// table is empty, would scan all of the stream's rows for each event.
-    pub(super) fn event_states_sql(
-        &self,
-        selection: &Selection,
-        from: i64,
-        to: i64,
-        streams: &[String],
-        v: &mut Parameters,
-    ) -> String {
-        let (s, conditions) = (&self.schema, self.conditions(selection, "created_at", v).replace('@', "o"));
-        let (from, to, streams) = (v.add(from), v.add(to), v.add(streams.to_vec()));
+    pub(super) fn event_states_sql(&self, condition: &str, streams: &[String], values: &mut Parameters) -> String {
+        let (s, streams) = (&self.schema, values.add(streams.to_vec()));
         format!(
             "WITH at AS MATERIALIZED (SELECT l.stream, l.shard, l.shards, c.since, c.until, c.last_id, c.generation FROM {s}.lease l \
              LEFT JOIN LATERAL (SELECT * FROM {s}.cursor c WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c ON true \
@@ -166,32 +199,42 @@ impl AdminSession {
              OR pg_visible_in_snapshot(o.txid, a.until) AND o.id <= a.last_id THEN 'published' ELSE 'pending' END AS state, \
              o.event_id, o.event_type, o.aggregate_type, o.aggregate_id, o.created_at, coalesce(h.attempts, 0) AS attempts, \
              CASE WHEN h.state <> 'done' THEN h.error END AS error \
-             FROM (SELECT * FROM {s}.outbox o WHERE o.id > {from} AND o.id <= {to} AND {conditions}) o \
+             FROM (SELECT * FROM {s}.outbox o WHERE {condition}) o \
              LEFT JOIN at a ON {s}.slot(o.aggregate_type, o.aggregate_id) % a.shards = a.shard \
              LEFT JOIN LATERAL (SELECT * FROM {s}.held h WHERE h.stream = a.stream AND h.id = o.id AND h.replay = 0 LIMIT 1) h ON true \
              WHERE o.bin >= 0 OR h.state IS NOT NULL" // the state of an event kept for another stream is unknown
         )
     }
 
-    /// The id at which the batch that starts at `at` ends, scanning up or down. Events selected by id form one batch.
-    pub(super) async fn batch_end(&self, selection: &Selection, at: i64, up: bool) -> Result<i64, SourceError> {
-        let (least, greatest) = self.ids;
+    /// The id at which the batch that starts after `at` ends. Events selected by id form one batch.
+    pub(super) async fn batch_end(&self, selection: &Selection, at: i64) -> Result<i64, SourceError> {
+        let greatest = self.ids.1;
         if !selection.events.is_empty() {
-            return Ok(if up { greatest } else { least });
+            return Ok(greatest);
         }
-        let mut values = Parameters::default();
-        let at = values.add(at);
-        let (end, range, order) = match up {
-            true => ("max(id)", format!("id > {at} AND id <= {}", values.add(greatest)), ""),
-            false => ("min(id) - 1", format!("id <= {at} AND id > {}", values.add(least)), "DESC"),
-        };
         let sql = format!(
-            "SELECT coalesce({end}, {}) FROM (SELECT id FROM {}.outbox WHERE {range} ORDER BY id {order} LIMIT {PIECE}) w",
-            if up { greatest } else { least },
+            "SELECT coalesce(max(id), {greatest}) FROM (SELECT id FROM {}.outbox WHERE id > {at} AND id <= {greatest} ORDER BY id LIMIT {PIECE}) w",
             self.schema
         );
-        Ok(self.one("find the next events", &sql, &values).await?.get(0))
+        Ok(self.one("find the next events", &sql, &Parameters::default()).await?.get(0))
     }
+}
+
+/// Compares two texts in a way that can use a search index.
+fn equals(text: &str, value: &str) -> String {
+    format!("{} = {} AND {text} = {value}", indexed(text), indexed(value))
+}
+
+/// The condition for `TYPE` or `TYPE/ID`. Only the second form uses the index, because a type has too many events.
+fn aggregate_condition(t: &str, aggregate: &str, values: &mut Parameters) -> String {
+    let (kind, id) = (format!("{t}.aggregate_type"), format!("{t}.aggregate_id"));
+    let mut value = |text: &str| format!("{}::text", values.add(text.to_owned()));
+    let mut readings: Vec<String> = aggregate_splits(aggregate)
+        .map(|(before, after)| format!("{} AND {}", equals(&kind, &value(before)), equals(&id, &value(after))))
+        .collect();
+    let whole = value(aggregate);
+    readings.push(if readings.is_empty() { format!("{kind} = {whole}") } else { equals(&kind, &whole) });
+    format!("({})", readings.join(" OR "))
 }
 
 /// A condition prefix that matches the partial index on `held`, if that index covers all `states`. Without it, the

@@ -1,9 +1,9 @@
 //! The public functions that run one admin call on a connection of their own.
 
 use super::pool::Pool;
-use super::{commands, events, operations};
+use super::{commands, events, operations, search};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
-use crate::admin::{Progress, StreamStatus, Trace};
+use crate::admin::{Filter, Progress, StreamStatus, Trace};
 use postbox_engine::SourceError;
 
 /// See [`Admin::status`](crate::admin::Admin::status).
@@ -23,7 +23,7 @@ pub async fn publish(url: &str, schema: &str, event: &postbox::Event) -> Result<
 
 /// See [`Admin::list`](crate::admin::Admin::list).
 pub async fn list(url: &str, schema: &str, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-    events::list(&Pool::new(url, schema), selection, limit).await
+    search::list(&Pool::new(url, schema), selection, &Filter::default(), limit).await
 }
 
 /// See [`Admin::show`](crate::admin::Admin::show).
@@ -38,10 +38,10 @@ pub async fn records(url: &str, schema: &str, limit: usize) -> Result<Vec<Record
 
 /// See [`Admin::count`](crate::admin::Admin::count).
 pub async fn count(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> Result<Counts, SourceError> {
-    operations::count(&Pool::new(url, schema), act, progress).await
+    operations::count(&Pool::new(url, schema), act, &Filter::default(), progress).await
 }
 
 /// See [`Admin::apply`](crate::admin::Admin::apply).
 pub async fn act(url: &str, schema: &str, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-    operations::act(&Pool::new(url, schema), act, progress).await
+    operations::act(&Pool::new(url, schema), act, &Filter::default(), progress).await
 }

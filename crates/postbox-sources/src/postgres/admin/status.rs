@@ -1,8 +1,8 @@
-//! Read-only reports: the lag of each stream, and the delivery history of one event.
+//! Read-only reports: the lag and recent progress of each stream, and the delivery history of one event.
 
 use super::pool::Pool;
 use super::session::rfc3339;
-use crate::admin::{StreamStatus, Trace};
+use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{READ_ONLY_SQL, Session};
 use crate::postgres::state::identity::verify_identity;
@@ -106,4 +106,25 @@ pub(super) async fn latencies(pool: &Pool, event_id: &str) -> Result<Vec<(String
     let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
     pool.release(session);
     Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
+}
+
+/// The progress in the cursor rows after `position`. Only the newest rows of each shard are sampled for latency.
+pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activity, SourceError> {
+    let (session, s) = (pool.for_polling().await?, quote(&pool.schema));
+    let sql = format!(
+        "WITH newest AS MATERIALIZED (SELECT coalesce(max(seq), 0) AS seq FROM {s}.cursor), \
+         moves AS (SELECT stream, events, at, max_id, row_number() OVER (PARTITION BY stream, shard ORDER BY seq DESC) AS age \
+         FROM {s}.cursor WHERE seq > $1::bigint AND seq <= (SELECT seq FROM newest) AND events > 0) \
+         SELECT newest.seq, m.* FROM newest LEFT JOIN (SELECT stream, sum(events)::bigint, avg(CASE WHEN age <= 50 THEN \
+         (SELECT greatest(extract(epoch FROM at - o.created_at), 0)::float8 FROM {s}.outbox o WHERE o.id = max_id LIMIT 1) END) \
+         FROM moves GROUP BY stream) m ON true"
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the recent progress", session.query(&sql, &[&position])).await?;
+    pool.release(session);
+    let stream = |row: &Row| {
+        let (stream, latency) = (row.get::<_, Option<_>>(1)?, row.get::<_, Option<f64>>(3));
+        let events = row.get::<_, i64>(2).unsigned_abs();
+        Some(StreamActivity { stream, events, latency: latency.map(Duration::from_secs_f64) })
+    };
+    Ok(Activity { position: rows[0].get(0), streams: rows.iter().filter_map(stream).collect() })
 }

@@ -309,6 +309,11 @@ impl Log for PostgresLog {
         self.renew_lease().await
     }
 
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        let term = self.current_term()?;
+        Box::pin(lease::is_paused(&term.lease.settler, &self.options.schema, &self.options.stream)).await
+    }
+
     fn trouble(&self, what: Option<&str>) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
             what.map(|text| LeaseError::Delivery.encode(text));

@@ -2,6 +2,7 @@
 
 use super::task::{ROWS_MAX, RetentionTask};
 use crate::acts::Act;
+use crate::admin::Filter;
 use crate::postgres::admin::{operations, pool::Pool};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_engine::SourceError;
@@ -19,7 +20,8 @@ impl RetentionTask {
         let query = async { self.session.query_one(&sql, &[&stream, &seconds]).await };
         if with_timeout(STATEMENT_TIMEOUT, "check for expired dead events", query).await?.get(0) {
             let act = Act::discard_expired_dead(&o.stream, &o.relay, after);
-            let done = Box::pin(operations::act(&Pool::new(&o.url, &o.schema), &act, &mut |_| ())).await?;
+            let done =
+                Box::pin(operations::act(&Pool::new(&o.url, &o.schema), &act, &Filter::default(), &mut |_| ())).await?;
             act.log_discarded(done);
         }
         Ok(())

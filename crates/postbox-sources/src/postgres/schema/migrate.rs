@@ -319,11 +319,12 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_numbered_without_gaps_and_drop_nothing() {
+    fn steps_are_numbered_without_gaps_and_drop_no_data() {
         for (n, step) in POSTGRES.iter().flat_map(|part| part.steps.iter().enumerate()) {
             assert_eq!(step.version, n as i32 + 1);
             let statements = step.template.lines().filter(|line| !line.trim_start().starts_with("--"));
-            assert!(!statements.flat_map(str::split_whitespace).any(|word| word.eq_ignore_ascii_case("drop")));
+            let words: Vec<String> = statements.flat_map(str::split_whitespace).map(str::to_lowercase).collect();
+            assert!(words.windows(2).all(|pair| pair[0] != "drop" || pair[1] == "constraint"));
         }
     }
 }

@@ -8,7 +8,7 @@ use super::identity::Identity;
 use crate::Told;
 use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
-use crate::postgres::connection::error::{unavailable, with_timeout};
+use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
 use crate::postgres::connection::pooler::require_own_backend;
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;
@@ -99,6 +99,17 @@ pub(crate) async fn require_same_server(
         )
     })?;
     require_own_backend(session, row.get(0), settler_pid).await
+}
+
+/// Whether an operator has paused the stream. This is never the case on a schema that cannot record a pause.
+pub(crate) async fn is_paused(session: &Session, schema: &str, stream: &str) -> Result<bool, SourceError> {
+    let sql = format!(
+        "SELECT verb = 'pause' FROM {}.act WHERE stream = $1 AND verb IN ('pause', 'resume') ORDER BY id DESC LIMIT 1",
+        quote(schema)
+    );
+    let row = with_timeout(STATEMENT_TIMEOUT, "read whether the stream is paused", session.query_opt(&sql, &[&stream]))
+        .await?;
+    Ok(row.is_some_and(|row| row.get(0)))
 }
 
 /// The statements on the `lease` table.

@@ -28,15 +28,20 @@ pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
 async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
     // The mapping is worth seeing before anything is installed.
-    let namespace = match schema::require(&connection, table).await {
+    let installed = match schema::require(&connection, table).await {
         Err(error) if table.is_own => return Err(error),
-        namespace => namespace,
+        installed => installed,
     };
-    findings.push(match &namespace {
+    findings.push(match &installed {
+        Ok(installed) if !installed.has_operations => warning(
+            "pausing and the history of attempts need version 2 of the side tables",
+            "upgrade all relays, then run: postbox migrate".into(),
+        ),
         Ok(_) => passed(format!("schema {}: postbox's tables are installed", table.location.schema)),
         Err(error) => failed(error),
     });
-    let mapping = Arc::new(Mapping::load(&connection, table, namespace.as_deref().unwrap_or_default()).await?);
+    let namespace = installed.as_ref().map_or("", |installed| &installed.namespace);
+    let mapping = Arc::new(Mapping::load(&connection, table, namespace).await?);
     if !table.is_own {
         findings.extend(describe(&mapping));
         findings.push(order(&mapping));
@@ -55,7 +60,7 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
             positions::verify_sequence(&connection, sequence, &Checkpoint::parse(None)?).await?
         }
     }
-    if namespace.is_ok() {
+    if installed.is_ok() {
         for stored in lease::streams(&connection, &mapping).await? {
             stored.verify(&mapping)?;
             if let Progress::Position(sequence) = &mapping.progress {

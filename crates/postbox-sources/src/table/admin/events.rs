@@ -2,7 +2,7 @@
 
 use super::{Session, rfc3339};
 use crate::acts::{Listed, Payload, Selection, Shown};
-use crate::admin::{Preview, RoutingSample, Trace};
+use crate::admin::{Attempt, Preview, RoutingSample, Trace, history};
 use crate::error::refused;
 use crate::size_limit::UNLIMITED;
 use crate::table::read::pending;
@@ -185,6 +185,21 @@ impl Session {
             )));
         }
         Ok(traces)
+    }
+
+    /// The failures of an event and of its replays.
+    pub(super) async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        if !self.mapping.has_operations {
+            return Ok(Vec::new());
+        }
+        let sql = format!(
+            "SELECT stream, history FROM {} WHERE event_id = '{}' AND replay >= 0 AND stream IN {}",
+            self.mapping.table.side_table("held"),
+            self.mapping.ids.uuid(event_id),
+            self.mapping.dialect.literals(self.streams_or_none(None)?),
+        );
+        let rows = self.connection.query("read the event's attempts", sql).await?;
+        Ok(rows.iter().flat_map(|row| history::parse(&row.text(0), &row.text(1))).collect())
     }
 
     pub(super) async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {

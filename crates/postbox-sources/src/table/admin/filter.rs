@@ -2,6 +2,7 @@
 
 use super::Session;
 use crate::acts::{Selection, select_streams};
+use crate::admin::{ErrorMatch, Filter};
 use crate::error::refused;
 use crate::table::mapping::{Field, Guarantee, Mapping};
 use crate::table::read::checkpoint::Checkpoint;
@@ -60,12 +61,25 @@ impl Session {
         }
         all.extend(selection.since.map(|since| format!("h.created_at >= {}", since.micros(now))));
         all.extend(selection.until.map(|until| format!("h.created_at < {}", until.micros(now))));
+        if !self.filter.headers.is_empty() {
+            let mapping = &*self.mapping;
+            let headers = header_filter(mapping, &self.filter).join(" AND ");
+            all.push(format!("h.row_key IN (SELECT {} FROM {} WHERE {headers})", mapping.key_text(), mapping.name));
+        }
+        let line = dialect.exact(match dialect {
+            Dialect::Postgres => "split_part(h.error, chr(10), 1)",
+            Dialect::MySql => "substring_index(h.error, '\n', 1)",
+        });
+        all.extend(self.filter.error.as_ref().map(|error| match error {
+            ErrorMatch::Contains(text) => format!("position({} IN {line}) > 0", dialect.exact(&dialect.literal(text))),
+            ErrorMatch::Is(text) => format!("{line} = {}", dialect.literal(text)),
+        }));
         all.join(" AND ")
     }
 
     /// The condition on the source table. It ignores the selection's states and stream.
     pub(super) fn table_filter(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
-        RowFilter { mapping: &self.mapping, known_ids: &self.known_ids }.condition(selection, now)
+        RowFilter { mapping: &self.mapping, known_ids: &self.known_ids, filter: &self.filter }.condition(selection, now)
     }
 }
 
@@ -73,6 +87,7 @@ impl Session {
 pub(super) struct RowFilter<'a> {
     pub(super) mapping: &'a Mapping,
     pub(super) known_ids: &'a HashMap<Uuid, String>,
+    pub(super) filter: &'a Filter,
 }
 
 impl RowFilter<'_> {
@@ -90,6 +105,8 @@ impl RowFilter<'_> {
         if !selection.events.is_empty() {
             all.push(self.id_filter(&selection.events));
         }
+        all.extend(header_filter(mapping, self.filter));
+        all.extend(self.filter.error.as_ref().map(|_| "false".into())); // only held rows have an error
         for (operator, moment) in [(">=", selection.since), ("<", selection.until)] {
             let Some(moment) = moment else { continue };
             let Some(time) = &fields.created_at else {
@@ -166,4 +183,27 @@ fn name_filter(
         all.push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
     }
     all
+}
+
+/// The conditions on the headers of a mapped table. A table without headers matches none of them.
+fn header_filter(mapping: &Mapping, filter: &Filter) -> Vec<String> {
+    let (dialect, headers) = (mapping.dialect, mapping.text(mapping.fields.headers.as_ref()));
+    let condition = |(name, value): &(String, String)| {
+        let key = dialect.literal(&format!("\"{name}\""));
+        let header = match dialect {
+            // The column may be text, and then only the rows that mention the header have to be valid JSON.
+            Dialect::Postgres => {
+                format!(
+                    "CASE WHEN strpos({headers}, {key}) > 0 THEN ({headers})::json ->> {} END",
+                    dialect.literal(name)
+                )
+            }
+            Dialect::MySql => {
+                let json = format!("CONVERT({headers} USING utf8mb4)");
+                format!("CASE WHEN json_valid({json}) THEN json_unquote(json_extract({json}, concat('$.', {key}))) END")
+            }
+        };
+        format!("{} = {}", dialect.exact(&header), dialect.literal(value))
+    };
+    filter.headers.iter().map(condition).collect()
 }

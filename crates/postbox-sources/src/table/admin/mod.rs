@@ -4,6 +4,7 @@ mod check;
 mod events;
 mod filter;
 mod operations;
+mod pause;
 mod status;
 mod streams;
 mod wal;
@@ -15,7 +16,8 @@ use super::state::lease::{self, Stored};
 use super::state::schema;
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
-    Admin, Finding, Migrated, Preview, Progress, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
+    Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, Roles, RoutingSample,
+    SlotStatus, StreamStatus, Trace, rfc3339,
 };
 use crate::error::refused;
 use async_trait::async_trait;
@@ -43,6 +45,7 @@ struct Session {
     /// The streams that read the table.
     streams: Vec<Stored>,
     known_ids: HashMap<Uuid, String>,
+    filter: Filter,
 }
 
 impl TableAdmin {
@@ -59,11 +62,20 @@ impl TableAdmin {
         let mapping = schema::open(&connection, &self.table).await?;
         let streams = lease::streams(&connection, &mapping).await?;
         let known_ids = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Ok(Session { connection, mapping, streams, known_ids })
+        Ok(Session { connection, mapping, streams, known_ids, filter: Filter::default() })
+    }
+
+    /// Like `open`, for a call that applies a filter. A connection with a changed timeout is not reused.
+    async fn open_with(&self, filter: &Filter) -> Result<Session, SourceError> {
+        let session = Session { filter: filter.clone(), ..self.open().await? };
+        if let Some(timeout) = filter.timeout {
+            session.connection.limit_queries(timeout).await?;
+        }
+        Ok(session)
     }
 
     fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
-        if result.is_ok() {
+        if result.is_ok() && session.filter.timeout.is_none() {
             *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.connection);
         }
         result
@@ -72,8 +84,11 @@ impl TableAdmin {
 
 /// Runs a method of a new [`Session`].
 macro_rules! in_session {
-    ($admin:ident.$method:ident($($argument:expr),*)) => {{
-        let session = $admin.open().await?;
+    ($admin:ident.$method:ident($($argument:expr),*)) => {
+        in_session!($admin.$method($($argument),*), &Filter::default())
+    };
+    ($admin:ident.$method:ident($($argument:expr),*), $filter:expr) => {{
+        let session = $admin.open_with($filter).await?;
         $admin.finish(Box::pin(session.$method($($argument),*)).await, session)
     }};
 }
@@ -135,8 +150,25 @@ impl Admin for TableAdmin {
         in_session!(self.trace(event_id))
     }
 
-    async fn list(&self, selection: &Selection, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        in_session!(self.list(selection, limit))
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        in_session!(self.list(selection, limit), filter)
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        in_session!(self.attempts(event_id))
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        in_session!(self.pauses())
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        in_session!(self.set_paused(change))
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
@@ -147,12 +179,12 @@ impl Admin for TableAdmin {
         in_session!(self.records(limit))
     }
 
-    async fn count(&self, act: &Act, _: Progress<'_>) -> Result<Counts, SourceError> {
-        in_session!(self.count(act))
+    async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
+        in_session!(self.count(act), filter)
     }
 
-    async fn apply(&self, act: &Act, progress: Progress<'_>) -> Result<Done, SourceError> {
-        in_session!(self.apply(act, progress))
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        in_session!(self.apply(act, progress), filter)
     }
 
     #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has an outbox of postbox's own"))]
@@ -214,9 +246,4 @@ impl Admin for TableAdmin {
     async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
         in_session!(self.retire(stream))
     }
-}
-
-/// A time in RFC 3339 format.
-fn rfc3339(micros: i64) -> String {
-    jiff::Timestamp::from_microsecond(micros).map(|time| format!("{time:.6}")).unwrap_or_default()
 }

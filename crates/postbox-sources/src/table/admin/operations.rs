@@ -155,16 +155,19 @@ impl Session {
             self.mapping.table.side_table("operation"),
             self.mapping.dialect.literals(self.stream_names(None)?.iter().map(String::as_str).chain([""])),
         );
-        let record = |row: &Row| Record {
-            id: row.int(0),
-            at: rfc3339(row.int(1)),
-            verb: row.text(2),
-            stream: row.text(3),
-            selection: row.text(4),
-            events: row.int(5),
-            who: row.text(6),
-            why: row.optional_string(7),
-        };
         Ok(self.connection.query("read the log of admin operations", sql).await?.iter().map(record).collect())
+    }
+}
+
+pub(super) fn record(row: &Row) -> Record {
+    Record {
+        id: row.int(0),
+        at: rfc3339(row.int(1)),
+        verb: row.text(2),
+        stream: row.text(3),
+        selection: row.text(4),
+        events: row.int(5),
+        who: row.text(6),
+        why: row.optional_string(7),
     }
 }

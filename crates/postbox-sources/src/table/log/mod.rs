@@ -188,6 +188,11 @@ impl Log for TableLog {
         Ok((self.settings.config.lease, operation))
     }
 
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        let term = self.term()?;
+        term.guard(lease::is_paused(&term.writing, &self.settings.table, &self.settings.config.stream).await)
+    }
+
     fn trouble(&self, error: Option<&str>) {
         *lock(&self.error) = error.map(Into::into);
     }

@@ -40,6 +40,8 @@ pub(super) struct Mapping {
     pub(super) namespace: String,
     /// Whether the database can store all of Unicode.
     pub(super) stores_unicode: bool,
+    /// Whether the side tables support pauses and the history of attempts.
+    pub(super) has_operations: bool,
 }
 
 /// How the published rows are known.
@@ -134,6 +136,7 @@ impl Mapping {
             order,
             progress,
             stores_unicode: true,
+            has_operations: false,
         })
     }
 

@@ -193,6 +193,22 @@ impl Connection {
         self.batch(action, [vec!["BEGIN".into()], statements, vec!["COMMIT".into()]].into_iter().flatten()).await
     }
 
+    /// Makes the server abandon each later query after `timeout`. Behind a pooler, the setting would reach other clients,
+    /// so the usual timeout stays.
+    pub(in crate::table) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
+        let (millis, seconds) = (timeout.as_millis(), timeout.as_secs_f64());
+        let sql = match self.dialect {
+            Dialect::Postgres if self.is_pooled => return Ok(()),
+            Dialect::Postgres => format!("SET statement_timeout = {millis}"),
+            Dialect::MySql => {
+                format!(
+                    "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
+                )
+            }
+        };
+        self.query("limit the query time", sql).await.map(drop)
+    }
+
     pub(in crate::table) async fn now(&self) -> Result<i64, SourceError> {
         Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
     }

@@ -2,6 +2,7 @@
 //! former owner from writing. The row also remembers what the stream reads, so that its state is never applied to
 //! another table.
 
+use crate::admin::pause::PAUSE;
 use crate::error::{refused, sink_not_configured};
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
@@ -144,6 +145,20 @@ pub(in crate::table) async fn release(
         table.side_table("lease")
     );
     connection.query("release the lease", sql).await.map(drop)
+}
+
+/// Whether an operator has paused the stream.
+pub(in crate::table) async fn is_paused(
+    connection: &Connection,
+    table: &Table,
+    stream: &str,
+) -> Result<bool, SourceError> {
+    let sql = format!(
+        "SELECT verb FROM {} WHERE stream = {} AND verb IN ('pause', 'resume') ORDER BY id DESC LIMIT 1",
+        table.side_table("operation"),
+        table.dialect().literal(stream)
+    );
+    Ok(connection.query("read whether the stream is paused", sql).await?.iter().any(|row| row.text(0) == PAUSE))
 }
 
 /// SQL for the microseconds until the lease expires, or NULL. An expiry more than two durations ahead means that the

@@ -34,21 +34,58 @@ pub(in crate::table) struct Target {
     pub(in crate::table) is_marked: bool,
 }
 
+/// Begins a transaction that locks the stream's lease row. Returns the id of the next log record.
+pub(in crate::table) async fn begin(
+    connection: &Connection,
+    mapping: &Mapping,
+    stream: &str,
+) -> Result<i64, SourceError> {
+    let (table, name) = (&mapping.table, mapping.dialect.literal(stream));
+    let sql = format!(
+        "BEGIN; SELECT 1 FROM {} WHERE stream = {name} FOR UPDATE; SELECT max(id) FROM {} WHERE stream = {name}",
+        table.side_table("lease"),
+        table.side_table("operation")
+    );
+    match &connection.query(ACTION, sql).await?[..] {
+        [_, newest] => Ok(newest.int(0) + 1),
+        _ => Err(refused(format!("stream {stream} does not exist; hint: `postbox status` lists the streams"))),
+    }
+}
+
+/// A row of the log of admin operations.
+pub(in crate::table) struct LogRecord<'a> {
+    pub(in crate::table) stream: &'a str,
+    pub(in crate::table) id: i64,
+    pub(in crate::table) request: i64,
+    pub(in crate::table) verb: &'static str,
+    pub(in crate::table) selection: &'a str,
+    pub(in crate::table) events: usize,
+    pub(in crate::table) who: &'a str,
+    pub(in crate::table) why: Option<&'a str>,
+}
+
+impl LogRecord<'_> {
+    /// The statements that store the record and announce it to the relay.
+    pub(in crate::table) fn statements(&self, mapping: &Mapping) -> [String; 2] {
+        let LogRecord { id, request, verb, events, .. } = self;
+        let (table, stream) = (&mapping.table, mapping.dialect.literal(self.stream));
+        let insert = format!(
+            "INSERT INTO {} (stream, id, request, verb, selection, events, who, why, recorded_at)
+             VALUES ({stream}, {id}, {request}, '{verb}', {}, {events}, {}, {}, {})",
+            table.side_table("operation"),
+            mapping.stored(self.selection),
+            mapping.stored(self.who),
+            mapping.stored_optional(self.why),
+            mapping.dialect.now(),
+        );
+        [insert, format!("UPDATE {} SET last_operation = {id} WHERE stream = {stream}", table.side_table("lease"))]
+    }
+}
+
 impl Operation<'_> {
     /// Begins a batch. Returns the id of its log record.
     pub(in crate::table) async fn begin(&self) -> Result<i64, SourceError> {
-        let (table, stream) = (&self.mapping.table, self.mapping.dialect.literal(self.stream));
-        let sql = format!(
-            "BEGIN; SELECT 1 FROM {} WHERE stream = {stream} FOR UPDATE; SELECT max(id) FROM {} WHERE stream = {stream}",
-            table.side_table("lease"),
-            table.side_table("operation")
-        );
-        match &self.connection.query(ACTION, sql).await?[..] {
-            [_, newest] => Ok(newest.int(0) + 1),
-            _ => {
-                Err(refused(format!("stream {} does not exist; hint: `postbox status` lists the streams", self.stream)))
-            }
-        }
+        begin(self.connection, self.mapping, self.stream).await
     }
 
     /// The id of the operation's first log record, given the id of the current batch.
@@ -63,24 +100,12 @@ impl Operation<'_> {
         events: usize,
         mut statements: Vec<String>,
     ) -> Result<(), SourceError> {
-        let (mapping, act) = (self.mapping, self.act);
-        let (table, stream) = (&mapping.table, mapping.dialect.literal(self.stream));
-        let request = self.request(id);
+        let (stream, request, Act { verb, words, who, why, .. }) = (self.stream, self.request(id), self.act);
         if events > 0 {
-            statements.push(format!(
-                "INSERT INTO {} (stream, id, request, verb, selection, events, who, why, recorded_at)
-                 VALUES ({stream}, {id}, {request}, '{}', {}, {events}, {}, {}, {})",
-                table.side_table("operation"),
-                act.verb.name(),
-                mapping.stored(&act.words),
-                mapping.stored(&act.who),
-                mapping.stored_optional(act.why.as_deref()),
-                mapping.dialect.now(),
-            ));
-            statements.push(format!(
-                "UPDATE {} SET last_operation = {id} WHERE stream = {stream}",
-                table.side_table("lease")
-            ));
+            let (verb, why) = (verb.name(), why.as_deref());
+            statements.extend(
+                LogRecord { stream, id, request, verb, selection: words, events, who, why }.statements(self.mapping),
+            );
         }
         statements.push("COMMIT".into());
         self.connection.batch(ACTION, statements).await?;

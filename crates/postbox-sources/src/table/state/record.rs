@@ -1,5 +1,6 @@
 //! The statements that persist delivery results, and a rehearsal that proves that marking a row works.
 
+use crate::admin::history::{self, HISTORY_CHARS_MAX};
 use crate::error::refused;
 use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Dialect, join};
@@ -11,6 +12,9 @@ const ROWS_MAX: usize = 200;
 
 const HELD_COLUMNS: &str = "id, replay, stream, row_key, order_key, state, attempts, failing, due_at, \
      error, relay, changed_at, operation, event_id, aggregate_type, aggregate_id, event_type, created_at";
+
+/// MySQL's condition for updating an existing row. See [`HeldWriter::upsert`].
+const MYSQL_APPLIES: &str = "operation = VALUES(operation) OR VALUES(state) IN ('done', 'replay')";
 
 /// Writes the held rows of one stream.
 pub(in crate::table) struct HeldWriter<'a> {
@@ -25,25 +29,43 @@ impl HeldWriter<'_> {
         let table = self.mapping.table.side_table("held");
         // A later admin operation wins, except over a publication or a new dead letter.
         let columns = ["state", "attempts", "failing", "due_at", "relay", "changed_at"];
+        let (history_column, history) = self.history_sql();
         let conflict = match self.mapping.dialect {
             Dialect::Postgres => format!(
-                "ON CONFLICT (id, replay, stream) DO UPDATE SET {}, error = coalesce(excluded.error, table_held.error)
+                "ON CONFLICT (id, replay, stream) DO UPDATE SET {history}{}, error = coalesce(excluded.error, table_held.error)
                  WHERE table_held.operation = excluded.operation OR excluded.state IN ('done', 'replay')",
                 join(columns.map(|column| format!("{column} = excluded.{column}")), ", ")
             ),
             Dialect::MySql => {
-                let applies = "operation = VALUES(operation) OR VALUES(state) IN ('done', 'replay')";
                 format!(
-                    "ON DUPLICATE KEY UPDATE {}, error = if({applies}, coalesce(VALUES(error), error), error)",
-                    join(columns.map(|column| format!("{column} = if({applies}, VALUES({column}), {column})")), ", ")
+                    "ON DUPLICATE KEY UPDATE {history}{}, error = if({MYSQL_APPLIES}, coalesce(VALUES(error), error), error)",
+                    join(columns.map(|column| format!("{column} = if({MYSQL_APPLIES}, VALUES({column}), {column})")), ", ")
                 )
             }
         };
         let insert = |changes: &[HeldChange]| {
             let rows = join(changes.iter().map(|change| self.values(change, due_times)), ", ");
-            format!("INSERT INTO {table} ({HELD_COLUMNS}) VALUES {rows} {conflict}")
+            format!("INSERT INTO {table} ({HELD_COLUMNS}{history_column}) VALUES {rows} {conflict}")
         };
         changes.chunks(ROWS_MAX).map(insert).collect()
+    }
+
+    /// The column `history`, and the assignment that appends to it unless the failure repeats the last one. The assignment
+    /// comes first, because MySQL's later assignments see the new values of earlier ones.
+    fn history_sql(&self) -> (&'static str, String) {
+        let assignment = match self.mapping.dialect {
+            _ if !self.mapping.has_operations => return ("", String::new()),
+            Dialect::Postgres => format!(
+                "history = CASE WHEN (excluded.state, excluded.attempts, excluded.error) IS DISTINCT FROM
+                   (table_held.state, table_held.attempts, table_held.error)
+                 THEN right(concat(table_held.history, excluded.history), {HISTORY_CHARS_MAX}) ELSE table_held.history END, "
+            ),
+            Dialect::MySql => format!(
+                "history = if(({MYSQL_APPLIES}) AND NOT (VALUES(state) = state AND VALUES(attempts) = attempts AND VALUES(error) <=> error),
+                   right(concat_ws('', history, VALUES(history)), {HISTORY_CHARS_MAX}), history), "
+            ),
+        };
+        (", history", assignment)
     }
 
     fn values(&self, change: &HeldChange, due_times: &HashMap<i64, i64>) -> String {
@@ -56,8 +78,15 @@ impl HeldWriter<'_> {
             }
             _ => "NULL".into(),
         };
+        let history = match history::entry(change, self.relay) {
+            _ if !mapping.has_operations => String::new(),
+            Some((before, after)) => {
+                format!(", concat({}, {now}, {})", dialect.literal(before), dialect.literal(&after))
+            }
+            None => ", NULL".into(),
+        };
         format!(
-            "({}, {}, {}, {}, {}, '{}', {}, {}, {due_at}, {}, {}, {now}, {}, '{}', {}, {}, {}, {})",
+            "({}, {}, {}, {}, {}, '{}', {}, {}, {due_at}, {}, {}, {now}, {}, '{}', {}, {}, {}, {}{history})",
             event.id(),
             event.replay(),
             dialect.literal(self.stream),

@@ -14,7 +14,10 @@ use std::time::Duration;
 
 const POSTGRES: Part = Part {
     name: "table_source",
-    steps: &[Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") }],
+    steps: &[
+        Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") },
+        Migration { version: 2, template: include_str!("../../../schema/postgres/0002_table_history.sql") },
+    ],
 };
 const WAL: Part = Part {
     name: "wal_source",
@@ -22,7 +25,10 @@ const WAL: Part = Part {
 };
 const MYSQL: Part = Part {
     name: "table_source",
-    steps: &[Migration { version: 1, template: include_str!("../../../schema/mysql/0001_table_source.sql") }],
+    steps: &[
+        Migration { version: 1, template: include_str!("../../../schema/mysql/0001_table_source.sql") },
+        Migration { version: 2, template: include_str!("../../../schema/mysql/0002_table_history.sql") },
+    ],
 };
 
 const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
@@ -62,22 +68,47 @@ pub(in crate::table) fn script(table: &Table, name: &str, installed: i32) -> Res
     let script = |part: &Part| match table.dialect() {
         Dialect::Postgres => crate::postgres::migrate::script(schema, part, Duration::ZERO),
         // The outbox's version does not say whether the side tables exist: its SQL file does not create them.
-        Dialect::MySql if installed > 0 && part.name == MYSQL.name => {
-            Ok(crate::mysql::script(schema, part, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `"))
-        }
+        Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema)),
         Dialect::MySql => Ok(crate::mysql::script(schema, part, installed)),
     };
     parts(table, name)?.into_iter().map(script).collect()
 }
 
-/// Checks the side tables, and maps the source table.
-pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
-    let namespace = require(connection, table).await?;
-    Ok(Arc::new(Box::pin(Mapping::load(connection, table, &namespace)).await?))
+/// The script for the side tables, in a form that skips what exists. MySQL has no `ADD COLUMN IF NOT EXISTS`.
+fn repeatable_mysql_script(schema: &str) -> String {
+    let alter = format!("ALTER TABLE {}.table_held ADD COLUMN history text", Dialect::MySql.identifier(schema));
+    // Base64 means the same in every `sql_mode` of the client.
+    let text = |text: &str| format!("CONVERT({} USING utf8mb4)", Dialect::MySql.bytes(text.as_bytes()));
+    let guarded = format!(
+        "-- Adds the column history to table_held, unless it exists.\n\
+         SET @postbox_sql = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE CAST(table_schema AS BINARY) = {} \
+         AND table_name = 'table_held' AND column_name = 'history'), 'DO 0', {});\n\
+         PREPARE postbox_statement FROM @postbox_sql;\nEXECUTE postbox_statement",
+        Dialect::MySql.bytes(schema.as_bytes()),
+        text(&alter),
+    );
+    let script = crate::mysql::script(schema, &MYSQL, 0);
+    script.replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `").replace(&alter, &guarded)
 }
 
-/// Checks that this build can work with the installed side tables. Returns the namespace of derived ids.
-pub(in crate::table) async fn require(connection: &Connection, table: &Table) -> Result<String, SourceError> {
+/// What [`require`] finds in the side tables.
+pub(in crate::table) struct Installed {
+    /// The namespace of derived ids.
+    pub(in crate::table) namespace: String,
+    /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
+    pub(in crate::table) has_operations: bool,
+}
+
+/// Checks the side tables, and maps the source table.
+pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
+    let Installed { namespace, has_operations } = require(connection, table).await?;
+    let mut mapping = Box::pin(Mapping::load(connection, table, &namespace)).await?;
+    mapping.has_operations = has_operations;
+    Ok(Arc::new(mapping))
+}
+
+/// Checks that this build can work with the installed side tables.
+pub(in crate::table) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
     let (dialect, schema) = (table.dialect(), &*table.location.schema);
     let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
     let existing = match dialect {
@@ -87,13 +118,16 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let existing =
         connection.query("find postbox's tables", format!("{existing} = {}", dialect.literal(schema))).await?;
     let exists = |name: &str| existing.iter().any(|row| row.text(0) == name);
+    let mut has_operations = false;
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { applied(connection, table, part).await? } else { Vec::new() };
         let checksum = match dialect {
             Dialect::Postgres => crate::postgres::migrate::checksum,
             Dialect::MySql => crate::mysql::checksum,
         };
-        if ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))? == 0 {
+        let version = ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))?;
+        has_operations |= part.name == POSTGRES.name && version >= 2;
+        if version == 0 {
             return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
         }
     }
@@ -103,7 +137,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let identity =
         connection.query("read postbox's tables", format!("SELECT namespace FROM {}", table.side_table("identity")));
     match &identity.await?[..] {
-        [row] => Ok(row.text(0)),
+        [row] => Ok(Installed { namespace: row.text(0), has_operations }),
         _ => Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table)))),
     }
 }

@@ -31,7 +31,7 @@ impl Session {
         let outbox = decoder.outbox.as_ref().ok_or_else(|| {
             refused("logical messages are not retained, so they cannot be replayed; hint: emit them again")
         })?;
-        let filter = RowFilter { mapping: &outbox.mapping, known_ids: &self.known_ids };
+        let filter = RowFilter { mapping: &outbox.mapping, known_ids: &self.known_ids, filter: &self.filter };
         Ok((outbox, filter.condition(&act.selection, now)?))
     }
 

@@ -1,0 +1,95 @@
+//! The failed attempts of a held event, as all sources store them: in one text, with a JSON object after each line
+//! break. A writer appends an entry and keeps only the end of the text, so the part before the first break is ignored.
+
+use postbox_engine::{HeldChange, HeldState};
+use serde::{Deserialize, Serialize};
+
+/// The length to which the stored text is cut. The SQL migrations repeat this number and the next.
+pub(crate) const HISTORY_CHARS_MAX: usize = 8_000;
+const ERROR_CHARS_MAX: usize = 300;
+/// The most attempts that are reported. The default `attempts_max` is below it.
+pub(crate) const ATTEMPTS_MAX: usize = 20;
+
+/// One failed delivery of an event.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct Attempt {
+    /// The stream's name.
+    pub stream: String,
+    /// When the failure was recorded, in RFC 3339 format.
+    pub at: String,
+    /// The attempts used so far. A failure that is not the event's fault, or a routing error, uses none.
+    pub attempts: u32,
+    /// The state that the event entered: `retry` or `dead`.
+    pub state: String,
+    /// The relay that recorded the failure.
+    pub relay: Option<String>,
+    /// The start of the error message.
+    pub error: String,
+}
+
+#[derive(Deserialize)]
+struct Entry {
+    /// Microseconds since the Unix epoch.
+    at: i64,
+    attempts: u32,
+    state: String,
+    relay: Option<String>,
+    error: String,
+}
+
+/// The newest attempts in a stored text, oldest first.
+pub(crate) fn parse(stream: &str, text: &str) -> Vec<Attempt> {
+    let mut entries: Vec<Entry> = text.split('\n').skip(1).filter_map(|line| serde_json::from_str(line).ok()).collect();
+    entries.sort_by_key(|entry| entry.at);
+    let attempt = |Entry { at, attempts, state, relay, error }| Attempt {
+        stream: stream.into(),
+        at: super::rfc3339(at),
+        attempts,
+        state,
+        relay,
+        error,
+    };
+    let skipped = entries.len().saturating_sub(ATTEMPTS_MAX);
+    entries.into_iter().skip(skipped).map(attempt).collect()
+}
+
+/// The entry for a change, as the texts before and after its time. Both are ASCII, which every database can store.
+/// `None` if the change is not a failure.
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite writes its entries in a trigger"))]
+pub(crate) fn entry(change: &HeldChange, relay: Option<&str>) -> Option<(&'static str, String)> {
+    let error = change.error.as_deref().filter(|_| matches!(change.state, HeldState::Retry | HeldState::Dead))?;
+    let error = String::from_iter(error.chars().take(ERROR_CHARS_MAX));
+    let fields = serde_json::json!({ "attempts": change.attempts, "state": change.state.name(), "relay": relay, "error": error });
+    let mut rest = String::from(",");
+    for unit in fields.to_string()[1..].encode_utf16() {
+        match u8::try_from(unit).ok().filter(u8::is_ascii) {
+            Some(byte) => rest.push(byte.into()),
+            None => rest += &format!("\\u{unit:04x}"),
+        }
+    }
+    Some(("\n{\"at\":", rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::{Event, EventParts};
+
+    #[test]
+    fn a_cut_history_keeps_its_newest_attempts() {
+        let mut text = String::new();
+        for attempts in 1..=30 {
+            let failure = HeldChange::new(Event::new(&EventParts::default()), HeldState::Retry);
+            let failure = HeldChange { attempts, error: Some("é \"😀\"\nbody".into()), ..failure };
+            let (before, after) = entry(&failure, Some("relay-1")).unwrap();
+            text += &format!("{before}{attempts}{after}");
+        }
+        assert!(text.is_ascii());
+        for cut in 0..200 {
+            let attempts = parse("main", &text[cut..]);
+            assert_eq!(Vec::from_iter(attempts.iter().map(|attempt| attempt.attempts)), Vec::from_iter(11..=30));
+            assert_eq!((&*attempts[0].error, &*attempts[0].at), ("é \"😀\"\nbody", "1970-01-01T00:00:00.000011Z"));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The parts of a search that a [`Selection`](crate::acts::Selection) cannot hold, and the indexes that speed it up.
+
+use std::time::Duration;
+
+/// Narrows a selection of events. An event must match every field that is set.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Filter {
+    /// Headers as `(name, value)`. Both are compared exactly.
+    pub headers: Vec<(String, String)>,
+    /// A condition on the first line of the last error. Only a held event can meet it.
+    pub error: Option<ErrorMatch>,
+    /// The database abandons a query after this time. `None` allows a query to scan the whole outbox.
+    pub timeout: Option<Duration>,
+}
+
+/// How the first line of an error is compared. Case matters.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum ErrorMatch {
+    /// The line contains this text.
+    Contains(String),
+    /// The line is this text.
+    Is(String),
+}
+
+impl ErrorMatch {
+    /// Whether a stored error meets the condition.
+    pub fn matches(&self, error: &str) -> bool {
+        let line = error.split('\n').next().unwrap_or_default();
+        match self {
+            ErrorMatch::Contains(text) => line.contains(text),
+            ErrorMatch::Is(text) => line == text,
+        }
+    }
+}
+
+/// An optional index on the outbox. It makes one kind of search fast, and every write a little slower.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SearchIndex {
+    /// Finds the events of one aggregate.
+    Aggregate,
+    /// Finds events by the value of the header with this name.
+    Header(String),
+}
+
+/// The start of each search index's name, after the table prefix on SQLite.
+pub(crate) const INDEX_PREFIX: &str = "search_";
+
+impl SearchIndex {
+    /// The index's name in the database. It contains the whole header name, so that the index can be listed.
+    pub(crate) fn name(&self) -> String {
+        match self {
+            SearchIndex::Aggregate => format!("{INDEX_PREFIX}aggregate"),
+            SearchIndex::Header(header) => format!("{INDEX_PREFIX}header_{header}"),
+        }
+    }
+
+    pub(crate) fn named(name: &str) -> Option<SearchIndex> {
+        match name.strip_prefix(INDEX_PREFIX)? {
+            "aggregate" => Some(SearchIndex::Aggregate),
+            rest => Some(SearchIndex::Header(rest.strip_prefix("header_")?.into())),
+        }
+    }
+}
+
+/// The ways to read `TYPE/ID` as a type and an id, both of which may contain slashes.
+pub(crate) fn aggregate_splits(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.match_indices('/').map(|(at, _)| (&text[..at], &text[at + 1..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_aggregate_may_split_at_any_slash() {
+        assert_eq!(Vec::from_iter(aggregate_splits("a/b/")), [("a", "b/"), ("a/b", "")]);
+        assert_eq!(aggregate_splits("order").count(), 0);
+    }
+
+    #[test]
+    fn only_the_first_line_of_an_error_is_compared() {
+        let error = "HTTP 422\nunknown customer";
+        assert!(ErrorMatch::Contains("422".into()).matches(error) && ErrorMatch::Is("HTTP 422".into()).matches(error));
+        assert!(
+            !ErrorMatch::Contains("customer".into()).matches(error) && !ErrorMatch::Is("422".into()).matches(error)
+        );
+    }
+}

@@ -1,0 +1,297 @@
+//! A temporary outbox and inbox in a user's database, for `postbox verify`. It plays the writing service and the
+//! consumer. Its name must have [`PREFIX`], so that it can never remove a real outbox.
+
+use crate::error::refused;
+use crate::location::{Database, Location};
+use crate::postgres::{connect_admin, failed};
+use crate::registry::open_admin;
+use postbox_engine::SourceError;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_postgres::SimpleQueryMessage;
+use uuid::Uuid;
+
+/// The start of a sandbox's schema name, and on SQLite also of its file name.
+pub const PREFIX: &str = "postbox_verify_";
+const ACTION: &str = "use the scratch schema";
+const CONSUMER: &str = "verify";
+
+/// A test event. Its aggregate type is `verify`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TestEvent {
+    /// The event's id.
+    pub id: Uuid,
+    /// The aggregate's id.
+    pub aggregate: u32,
+    /// The event's type.
+    pub event_type: &'static str,
+}
+
+impl TestEvent {
+    /// Creates an event with a new id.
+    pub fn new(aggregate: u32, event_type: &'static str) -> TestEvent {
+        TestEvent { id: Uuid::now_v7(), aggregate, event_type }
+    }
+
+    /// The payload, which identifies the event independently of the message's headers.
+    pub fn payload(&self) -> String {
+        format!("{{\"test\":\"{}\"}}", self.id)
+    }
+}
+
+enum Server {
+    Postgres(String),
+    #[cfg(feature = "mysql")]
+    MySql(Box<crate::mysql::Target>),
+    Sqlite(PathBuf),
+}
+
+/// The temporary schema. Nothing exists until [`Sandbox::create`] is called.
+pub struct Sandbox {
+    location: Location,
+    server: Server,
+    retention: Duration,
+}
+
+impl Sandbox {
+    /// `retention` must be that of the relays that will read the outbox.
+    ///
+    /// # Errors
+    /// The URL is invalid, or the schema or file is not named like a sandbox.
+    pub fn new(location: &Location, retention: Duration) -> Result<Sandbox, SourceError> {
+        let schema = &location.schema;
+        let is_scratch = schema.strip_prefix(PREFIX).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit()));
+        let server = match location.database()? {
+            _ if !is_scratch => return Err(refused(format!("{schema} is not the name of a scratch schema"))),
+            Database::Postgres(url) => Server::Postgres(url),
+            #[cfg(feature = "mysql")]
+            Database::MySql => Server::MySql(Box::new(crate::mysql::Target::new(location)?)),
+            #[cfg(not(feature = "mysql"))]
+            database @ Database::MySql => return Err(database.not_built_error()),
+            Database::Sqlite(path) if path.file_stem().is_some_and(|stem| stem == &**schema) => Server::Sqlite(path),
+            Database::Sqlite(_) | Database::Memory { .. } => {
+                return Err(refused("this database cannot hold a scratch schema"));
+            }
+        };
+        Ok(Sandbox { location: location.clone(), server, retention })
+    }
+
+    /// What the sandbox is, such as "PostgreSQL schema postbox_verify_1a".
+    pub fn description(&self) -> String {
+        match &self.server {
+            Server::Postgres(_) => format!("PostgreSQL schema {}", self.location.schema),
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => format!("MySQL database {}", self.location.schema),
+            Server::Sqlite(path) => format!("SQLite file {}", path.display()),
+        }
+    }
+
+    /// Whether a stream can have several shards.
+    pub fn has_shards(&self) -> bool {
+        matches!(self.server, Server::Postgres(_))
+    }
+
+    fn table(&self, name: &str) -> String {
+        let separator = if matches!(self.server, Server::Sqlite(_)) { '_' } else { '.' };
+        format!("{}{separator}{name}", self.location.schema)
+    }
+
+    /// Fails unless the database is reachable, and new tables would disturb nothing else. Creates nothing.
+    ///
+    /// # Errors
+    /// The database is unavailable, or replicates every table.
+    pub async fn probe(&self) -> Result<(), SourceError> {
+        let publications = match self.server {
+            Server::Postgres(_) => "SELECT count(*) FROM pg_publication WHERE puballtables",
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => "SELECT 0",
+            Server::Sqlite(_) => return Ok(()),
+        };
+        if self.run(vec![publications.into()]).await? > 0 {
+            return Err(refused(
+                "the database has a publication FOR ALL TABLES, whose subscribers would receive the test rows or stop at \
+                 them; hint: run the command with the URL of another database on the same server",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Installs the outbox, and two tables that stand for the writer's data and the consumer's effects.
+    ///
+    /// # Errors
+    /// The database is unavailable, or the role may not create a schema.
+    pub async fn create(&self) -> Result<(), SourceError> {
+        open_admin(&self.location, self.retention)?.migrate("outbox").await?;
+        let create =
+            |name| format!("CREATE TABLE {} (event_id char(36) NOT NULL, n char(36) PRIMARY KEY)", self.table(name));
+        self.run(["data", "effect"].map(create).into()).await.map(drop)
+    }
+
+    /// Installs the inbox, which on MySQL needs more privileges than the outbox.
+    ///
+    /// # Errors
+    /// See [`Sandbox::create`].
+    pub async fn create_inbox(&self) -> Result<(), SourceError> {
+        open_admin(&self.location, self.retention)?.migrate("inbox").await.map(drop)
+    }
+
+    /// Writes each event and a row of data for it, in one transaction that commits or rolls back.
+    ///
+    /// # Errors
+    /// A statement fails.
+    pub async fn write(&self, events: &[TestEvent], commits: bool) -> Result<(), SourceError> {
+        let values = |row: fn(&TestEvent) -> String| Vec::from_iter(events.iter().map(row)).join(", ");
+        let data = values(|event| format!("('{0}', '{0}')", event.id));
+        let rows = values(|event| {
+            let event_type = event.event_type.replace('\'', "''");
+            format!("('{}', 'verify', '{}', '{event_type}', '{}')", event.id, event.aggregate, event.payload())
+        });
+        let statements = vec![
+            "BEGIN".into(),
+            format!("INSERT INTO {} VALUES {data}", self.table("data")),
+            format!(
+                "INSERT INTO {} (event_id, aggregate_type, aggregate_id, event_type, payload) VALUES {rows}",
+                self.table("outbox")
+            ),
+            if commits { "COMMIT" } else { "ROLLBACK" }.into(),
+        ];
+        self.run(statements).await.map(drop)
+    }
+
+    /// The number of rows that [`Sandbox::write`] has left for an event.
+    ///
+    /// # Errors
+    /// The query fails.
+    pub async fn stored(&self, id: Uuid) -> Result<u64, SourceError> {
+        self.run(vec![format!("SELECT ({}) + ({})", self.count_sql("data", id), self.count_sql("outbox", id))]).await
+    }
+
+    fn count_sql(&self, table: &str, id: Uuid) -> String {
+        format!("SELECT count(*) FROM {} WHERE event_id = '{id}'", self.table(table))
+    }
+
+    /// Handles a delivery as a consumer does: its effect is stored only if the inbox accepts the id. Returns how often the
+    /// event has had its effect so far.
+    ///
+    /// # Errors
+    /// A statement fails.
+    pub async fn consume(&self, id: Uuid) -> Result<u64, SourceError> {
+        let effect = format!("INSERT INTO {} SELECT '{id}', '{}'", self.table("effect"), Uuid::now_v7());
+        let accepts = format!("{}('{CONSUMER}', '{id}')", self.table("accept"));
+        let statements = match &self.server {
+            Server::Sqlite(path) => {
+                let inbox = postbox::rusqlite::Inbox::new(CONSUMER).schema(&self.location.schema);
+                on_sqlite(path, move |connection| {
+                    let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
+                    if inbox.accept(&tx, id)? {
+                        tx.execute_batch(&effect)?;
+                    }
+                    Ok(tx.commit()?)
+                })
+                .await?;
+                Vec::new()
+            }
+            _ => vec![
+                "BEGIN".into(),
+                format!("{effect} FROM (SELECT {accepts} AS is_new) delivery WHERE is_new"),
+                "COMMIT".into(),
+            ],
+        };
+        self.run([statements, vec![self.count_sql("effect", id)]].concat()).await
+    }
+
+    /// Deletes everything that the sandbox has created. Safe to call if it has created nothing.
+    ///
+    /// # Errors
+    /// The database is unavailable, or a file cannot be deleted.
+    pub async fn remove(&self) -> Result<(), SourceError> {
+        let schema = &self.location.schema;
+        let sql = match &self.server {
+            Server::Postgres(_) => format!("DROP SCHEMA IF EXISTS {schema} CASCADE"),
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => format!("DROP DATABASE IF EXISTS {schema}"),
+            Server::Sqlite(path) => {
+                return ["", "-wal", "-shm"].iter().try_for_each(|suffix| {
+                    let mut file = path.as_os_str().to_owned();
+                    file.push(suffix);
+                    match std::fs::remove_file(file) {
+                        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(refused(error.to_string())),
+                        _ => Ok(()),
+                    }
+                });
+            }
+        };
+        self.run(vec![sql]).await.map(drop)
+    }
+
+    /// Runs the statements on a new connection. Returns the number that the last one selects, or else 0.
+    async fn run(&self, statements: Vec<String>) -> Result<u64, SourceError> {
+        match &self.server {
+            Server::Postgres(url) => {
+                let session = Box::pin(connect_admin(url)).await?;
+                let messages = session.simple_query(&statements.join("; ")).await.map_err(|e| failed(ACTION, e))?;
+                let number = messages.iter().rev().find_map(|message| match message {
+                    SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
+                    _ => None,
+                });
+                Ok(number.unwrap_or_default())
+            }
+            #[cfg(feature = "mysql")]
+            Server::MySql(target) => {
+                use mysql_async::prelude::Queryable;
+                let (mut connection, mut number) = (Box::pin(target.connect()).await?, None);
+                for statement in statements {
+                    number = connection.query_first(statement).await.map_err(|e| crate::mysql::failed(ACTION, e))?;
+                }
+                let _ = connection.disconnect().await; // the statements have finished
+                Ok(number.unwrap_or_default())
+            }
+            Server::Sqlite(path) => {
+                on_sqlite(path, move |connection| {
+                    let mut number: Option<i64> = None;
+                    for statement in statements {
+                        number =
+                            connection.prepare(&statement)?.query([])?.next()?.map(|row| row.get(0)).transpose()?;
+                    }
+                    Ok(number.unwrap_or_default().unsigned_abs())
+                })
+                .await
+            }
+        }
+    }
+}
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+async fn on_sqlite<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&mut rusqlite::Connection) -> Result<T, AnyError> + Send + 'static,
+) -> Result<T, SourceError> {
+    let path = path.to_owned();
+    let task = tokio::task::spawn_blocking(move || {
+        work(&mut rusqlite::Connection::open_with_flags(path, rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE)?)
+    });
+    task.await.expect("the SQLite task does not panic").map_err(|e| refused(format!("could not {ACTION}")).caused_by(e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_scratch_name_is_accepted() {
+        let is_accepted = |url: &str, schema: &str| {
+            let location = Location { url: url.into(), listen_url: None, password: None, schema: schema.into() };
+            Sandbox::new(&location, Duration::from_secs(60)).is_ok()
+        };
+        assert!(
+            is_accepted("postgres://h/d", "postbox_verify_1a")
+                && is_accepted("sqlite:postbox_verify_1a.db", "postbox_verify_1a")
+        );
+        assert!(
+            !is_accepted("postgres://h/d", "postbox") && !is_accepted("postgres://h/d", "postbox_verify_1, postbox")
+        );
+        assert!(!is_accepted("sqlite:shop.db", "postbox_verify_1a"));
+    }
+}
