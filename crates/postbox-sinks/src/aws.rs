@@ -10,6 +10,7 @@ pub(crate) mod service;
 
 use crate::connector::{Connector, Destinations, Diagnosis};
 use crate::outcome::{Outcome, invalid_topic, unavailable};
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use aws_config::retry::RetryConfig;
 use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider};
@@ -53,7 +54,7 @@ impl<S: Service> AwsSink<S> {
         AwsSink { credentials: Some(SharedCredentialsProvider::new(credentials)), client: OnceCell::new(), ..self }
     }
 
-    async fn client(&self) -> Result<&(S::Client, String), SendError> {
+    pub(crate) async fn client(&self) -> Result<&(S::Client, String), SendError> {
         let load = async || {
             let Account { region, endpoint, profile } = &self.account;
             // The relay retries. A retry inside the SDK would hide throttling and could outlast the lease.
@@ -180,6 +181,10 @@ impl<S: Service> Connector for AwsSink<S> {
         S::validate(destination)
     }
 
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        S::scratch(*self, name)
+    }
+
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
         let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
@@ -205,7 +210,7 @@ impl<S: Service> Connector for AwsSink<S> {
     }
 }
 
-async fn limited<T>(lookup: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+pub(crate) async fn limited<T>(lookup: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     let timed_out = |_| Err(Fault::new(Class::NoAnswer, "a lookup timed out"));
     tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_else(timed_out)
 }

@@ -2,6 +2,7 @@
 //! without knowing its type. Only [`SinkOptions::build`] is required.
 
 use crate::error::BuildError;
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::DynSink;
 use std::fmt::Debug;
@@ -32,7 +33,7 @@ pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
     }
 }
 
-/// A built sink with its checks. Only [`Connector::diagnose`] uses the network.
+/// A built sink with its checks. Only its async methods use the network.
 #[async_trait]
 pub trait Connector: DynSink {
     /// Passes the stream's `concurrency` before the first send, for a sink that divides its requests among destinations.
@@ -72,6 +73,33 @@ pub trait Connector: DynSink {
     async fn diagnose(&self, _destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         vec![Diagnosis::connection(self.dyn_check().await)]
     }
+
+    /// Turns the sink into a handle on a temporary destination with this name, without creating it. `None` if the sink
+    /// cannot read its messages back. `postbox verify` then sends nothing to it.
+    fn into_scratch(self: Box<Self>, _name: &str) -> Option<Box<dyn Scratch>> {
+        None
+    }
+
+    /// Prepares the sink for sending to a scratch destination: its messages must stay there, and reach no other.
+    fn aim_at_scratch(&mut self) {}
+
+    /// How far a consumer group is behind, in each topic for which it has committed an offset.
+    ///
+    /// # Errors
+    /// The broker has no consumer groups, is unavailable, or denies the request.
+    async fn consumer_lag(&self, _group: &str) -> Result<Vec<ConsumerLag>, String> {
+        Err("this sink has no consumer groups".into())
+    }
+}
+
+/// The backlog of a consumer group in one topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerLag {
+    /// The topic's name.
+    pub topic: String,
+    /// The messages after the committed offsets, summed over all partitions.
+    pub messages: u64,
 }
 
 /// The relay's settings that a sink's options must be consistent with.

@@ -12,10 +12,13 @@ mod batch;
 mod config;
 mod connector;
 mod errors;
+mod lag;
 mod placement;
 mod produce;
+mod scratch;
 mod session;
 mod settings;
+mod side_clients;
 mod topics;
 
 pub use config::{KafkaConfig, Mechanism, Security};

@@ -36,6 +36,7 @@ mod outcome;
 #[allow(dead_code, reason = "a build may contain no sink that needs it")]
 mod portable;
 pub mod registry;
+pub mod scratch;
 pub mod secret;
 #[allow(dead_code, reason = "a build may contain no sink that has a secret")]
 mod settings;

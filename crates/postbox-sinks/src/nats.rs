@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod connector;
 mod message;
+mod scratch;
 mod streams;
 
 pub use config::NatsConfig;

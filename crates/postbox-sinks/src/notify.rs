@@ -1,4 +1,4 @@
-//! Chat notifications for operators. They carry no events, and use the HTTP client of the `webhook` feature.
+//! Notifications for operators. They carry no events, and use the HTTP client of the `webhook` feature.
 
 use crate::connector::InvalidOption;
 
@@ -20,7 +20,7 @@ pub fn validate(key: &str, url: &str) -> Result<(), InvalidOption> {
 }
 
 #[cfg(feature = "webhook")]
-pub use crate::webhook::say as send;
+pub use crate::webhook::{post, say as send};
 
 /// Stands in for the sender in a build without an HTTP client.
 ///
@@ -29,4 +29,13 @@ pub use crate::webhook::say as send;
 #[cfg(not(feature = "webhook"))]
 pub async fn send(_url: &str, _text: &str) -> Result<(), String> {
     Err("this build has no webhooks".into())
+}
+
+/// Like [`send`], for any JSON body.
+///
+/// # Errors
+/// Always.
+#[cfg(not(feature = "webhook"))]
+pub async fn post(url: &str, _body: &serde_json::Value) -> Result<(), String> {
+    send(url, "").await
 }

@@ -1,5 +1,6 @@
 //! The Amazon SQS sink. A message's destination is the name, URL or ARN of a standard or FIFO queue.
 
+mod scratch;
 mod service;
 
 use crate::aws::AwsSink;

@@ -21,7 +21,7 @@ mod response;
 mod sign;
 mod verdict;
 
-pub use chat::say;
+pub use chat::{post, say};
 pub use options::{EndpointOptions, WebhookConfig, WebhookOptions};
 
 use crate::BuildError;

@@ -1,8 +1,10 @@
 //! What distinguishes the AWS sinks from each other.
 
+use super::AwsSink;
 use super::fault::Fault;
 use crate::connector::InvalidOption;
 use crate::outcome::rejected;
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use aws_config::SdkConfig;
 use postbox_engine::{Message, SendError};
@@ -37,6 +39,14 @@ pub trait Service: Send + Sync + 'static {
 
     /// Describes why the destination would lose its messages, as the rest of a sentence that starts with its name.
     async fn inspect(&self, client: &Self::Client, address: &str) -> Result<Option<&'static str>, Fault>;
+
+    /// See [`Connector::into_scratch`](crate::connector::Connector::into_scratch).
+    fn scratch(_sink: AwsSink<Self>, _name: &str) -> Option<Box<dyn Scratch>>
+    where
+        Self: Sized,
+    {
+        None
+    }
 }
 
 pub(crate) type Results = Vec<Result<(), Fault>>;

@@ -3,14 +3,9 @@
 //! This reads a broker's configuration. Probing with an unused name would leave a topic behind.
 
 use super::KafkaSink;
+use super::side_clients::TIMEOUT;
 use crate::connector::Diagnosis;
-use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
-use rdkafka::client::DefaultClientContext;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// Covers a new connection and one request. Running out of time only costs a note.
-const TIMEOUT: Duration = Duration::from_secs(10);
+use rdkafka::admin::{AdminOptions, ResourceSpecifier};
 
 impl KafkaSink {
     /// Returns a note unless automatic topic creation is known to be off.
@@ -34,13 +29,10 @@ impl KafkaSink {
     /// Reads `auto.create.topics.enable` from one broker. Returns `None` if the broker does not reveal it.
     async fn brokers_auto_create(&self) -> Option<bool> {
         let broker = self.metadata().await.ok()?.brokers().first()?.id();
-        let admin: Arc<AdminClient<DefaultClientContext>> = Arc::new(self.client.create().ok()?);
-        let subscription =
-            self.cluster.tokens.as_ref().map(|tokens| tokens.subscribe(admin.clone(), AdminClient::inner));
+        let admin = self.admin().ok()?;
         let (resources, options) =
             ([ResourceSpecifier::Broker(broker)], AdminOptions::new().request_timeout(Some(TIMEOUT)));
-        let described = admin.describe_configs(&resources, &options).await;
-        std::thread::spawn(move || drop((subscription, admin))); // Destroying a client blocks.
+        let described = admin.client.describe_configs(&resources, &options).await;
         let configuration = described.ok()?.pop()?.ok()?;
         configuration.get("auto.create.topics.enable")?.value.as_deref()?.parse().ok()
     }

@@ -1,8 +1,10 @@
 //! Builds, validates and diagnoses the Kafka sink for the relay.
 
+use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
-use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
+use crate::connector::{Connector, ConsumerLag, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::Sink;
 
@@ -54,5 +56,13 @@ impl Connector for KafkaSink {
         }
         results.extend(self.diagnose_auto_creation().await);
         results
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchTopic::new(*self, name)))
+    }
+
+    async fn consumer_lag(&self, group: &str) -> Result<Vec<ConsumerLag>, String> {
+        self.lag(group).await
     }
 }

@@ -2,10 +2,12 @@
 
 use super::connection::Connection;
 use super::message::{validate_subject, validate_subject_text};
+use super::scratch::ScratchStream;
 use super::{NatsConfig, NatsSink, no_stream, streams};
 use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
 use crate::outcome::invalid_topic;
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::{SendError, SendErrorKind, Sink};
 use serde_json::Value;
@@ -24,6 +26,10 @@ impl Connector for NatsSink {
 
     fn validate_template_text(&self, text: &str) -> Result<(), String> {
         validate_subject_text(text)
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchStream::new(*self, name)))
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {

@@ -21,7 +21,7 @@ pub(super) struct ApiError {
 }
 
 /// A forbidden query fails with `PlaceUnavailable`.
-async fn query(connection: &Connection, subject: &str, body: Value) -> Result<Value, SendError> {
+pub(super) async fn query(connection: &Connection, subject: &str, body: Value) -> Result<Value, SendError> {
     let request = Request { subject, headers: HeaderMap::new(), body: body.to_string().into() };
     let mut requests = connection.request(std::iter::once(Ok(request))).await;
     _ = tokio::time::timeout(QUERY_TIMEOUT, requests.wait()).await;

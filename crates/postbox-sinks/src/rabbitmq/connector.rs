@@ -2,9 +2,11 @@
 
 use super::connection::reply_code;
 use super::message::validate_routing_key;
+use super::scratch::ScratchQueue;
 use super::{RabbitMqConfig, RabbitMqSink, missing_exchange, missing_queue};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
@@ -38,6 +40,15 @@ impl Connector for RabbitMqSink {
 
     fn validate_template_text(&self, text: &str) -> Result<(), String> {
         validate_routing_key(text)
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchQueue { sink: *self, name: name.into() }))
+    }
+
+    /// The configured exchange could copy a message to any queue. The default exchange delivers only to the named one.
+    fn aim_at_scratch(&mut self) {
+        self.exchange = "".into();
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
@@ -91,7 +102,7 @@ impl RabbitMqSink {
         })
     }
 
-    async fn look_up<F: Future>(&self, request: impl FnOnce(Channel) -> F) -> Result<F::Output, SendError> {
+    pub(super) async fn look_up<F: Future>(&self, request: impl FnOnce(Channel) -> F) -> Result<F::Output, SendError> {
         let connection = self.endpoint.connection().await?;
         tokio::time::timeout(LOOKUP_TIMEOUT, connection.with_channel(request)).await.map_err(lookup_failed)?
     }

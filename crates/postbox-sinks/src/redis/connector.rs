@@ -1,9 +1,11 @@
 //! Builds, validates and diagnoses the Redis sink for the relay. A query that the user may not run is skipped.
 
+use super::scratch::ScratchStream;
 use super::{RedisConfig, RedisSink, missing_stream, validate_key};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
 use crate::outcome::{Outcome, failed, invalid_topic, unavailable};
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::{SendError, Sink};
 use std::collections::BTreeMap;
@@ -30,6 +32,15 @@ impl Connector for RedisSink {
 
     fn validate_destination(&self, destination: &str) -> Result<(), String> {
         validate_key(destination)
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchStream::new(*self, name)))
+    }
+
+    /// A trimmed entry would look like a lost event.
+    fn aim_at_scratch(&mut self) {
+        self.length_max = None;
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {

@@ -1,8 +1,11 @@
 //! The calls to SQS.
 
+use super::scratch::ScratchQueue;
+use crate::aws::AwsSink;
 use crate::aws::attributes::{self, STRING, is_destination_name};
 use crate::aws::fault::Fault;
 use crate::aws::service::{Entry, Results, Service, arn};
+use crate::scratch::Scratch;
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName, SendMessageBatchRequestEntry};
@@ -85,5 +88,9 @@ impl Service for Sqs {
     async fn inspect(&self, client: &Client, url: &str) -> Result<Option<&'static str>, Fault> {
         client.get_queue_attributes().queue_url(url).attribute_names(QueueAttributeName::QueueArn).send().await?;
         Ok(None)
+    }
+
+    fn scratch(sink: AwsSink<Sqs>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchQueue::new(sink, name)))
     }
 }

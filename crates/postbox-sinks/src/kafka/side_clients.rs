@@ -1,0 +1,59 @@
+//! Short-lived admin clients and consumers with the sink's connection settings, for checks and monitoring.
+
+use super::KafkaSink;
+use postbox_auth::kafka::Subscription;
+use rdkafka::admin::AdminClient;
+use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaResult;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Covers a new connection and one request.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client, and its supply of tokens. Destroying a client blocks, so that happens on a thread of its own.
+pub(super) struct SideClient<C: Send + Sync + 'static> {
+    pub(super) client: Arc<C>,
+    subscription: Option<Subscription>,
+}
+
+impl<C: Send + Sync + 'static> Drop for SideClient<C> {
+    fn drop(&mut self) {
+        let (subscription, client) = (self.subscription.take(), self.client.clone());
+        std::thread::spawn(move || {
+            drop(subscription);
+            // The thread must hold the last reference, which the dropped value gives up in a moment.
+            while Arc::strong_count(&client) > 1 {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        });
+    }
+}
+
+impl KafkaSink {
+    pub(super) fn admin(&self) -> KafkaResult<SideClient<AdminClient<DefaultClientContext>>> {
+        let client: Arc<AdminClient<DefaultClientContext>> = Arc::new(self.client.create()?);
+        let subscription =
+            self.cluster.tokens.as_ref().map(|tokens| tokens.subscribe(client.clone(), AdminClient::inner));
+        Ok(SideClient { client, subscription })
+    }
+
+    /// A consumer that never joins its group and never commits, so the group's members do not notice it.
+    pub(super) fn consumer(&self, group: &str) -> KafkaResult<SideClient<BaseConsumer>> {
+        let mut config = self.client.clone();
+        config.set("group.id", group).set("enable.auto.commit", "false").set("allow.auto.create.topics", "false");
+        let client: Arc<BaseConsumer> = Arc::new(config.create()?);
+        let subscription =
+            self.cluster.tokens.as_ref().map(|tokens| tokens.subscribe(client.clone(), BaseConsumer::client));
+        Ok(SideClient { client, subscription })
+    }
+}
+
+impl SideClient<BaseConsumer> {
+    /// Runs blocking calls on the blocking thread pool.
+    pub(super) async fn call<T: Send + 'static>(&self, work: impl FnOnce(&BaseConsumer) -> T + Send + 'static) -> T {
+        let consumer = self.client.clone();
+        tokio::task::spawn_blocking(move || work(&consumer)).await.expect("a Kafka request does not panic")
+    }
+}
