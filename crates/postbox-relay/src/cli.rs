@@ -1,9 +1,11 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, completions, config, events, import, init, man, migrate, publish, rebase, recover, relay, repair, reshard,
-    retire, schema, status, trace,
+    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, recover, relay,
+    repair, reshard, retire, schema, status, trace, verify,
 };
+use crate::config::log_format;
+use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -21,7 +23,8 @@ Exit codes:
   1    The command failed, or its result could not be printed. See stderr.
   2    The command line or the configuration is invalid. Nothing was changed.
   3    `check` found a problem outside the configuration, `trace` or `events` found no matching event,
-       or `schema check` found an incompatible change.
+       `schema check` found an incompatible change, or a check of `verify` failed.
+  4    `verify` could not verify a check.
   128+ Ended immediately by a second Ctrl-C (130), a second SIGTERM (143), or a closed terminal (129).
        The next relay resends the events that were in flight.
 
@@ -63,6 +66,16 @@ enum Command {
     /// List, inspect, retry, discard or replay events
     #[command(subcommand)]
     Events(events::Command),
+    /// Stop a stream's deliveries until it is resumed
+    #[command(after_help = pause::PAUSE_HELP)]
+    Pause(pause::Args),
+    /// Continue a paused stream
+    #[command(after_help = pause::RESUME_HELP)]
+    Resume(pause::Args),
+    /// Serve the web dashboard and its JSON API, without a relay
+    Dashboard(dashboard::Args),
+    /// Test the delivery guarantees on your own database and broker, in a scratch schema
+    Verify(verify::Args),
     /// Change a stream's number of shards (PostgreSQL)
     Reshard(reshard::Args),
     /// Resume an outbox after a restore, copy or cluster upgrade
@@ -88,16 +101,14 @@ enum Command {
 /// Runs the `postbox` command line with this process's arguments and environment.
 pub fn main() -> ExitCode {
     let cli = Cli::parse();
-    let code = match cli.run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
-    };
-    crate::console::flush();
+    console::set_format(log_format(cli.config.as_deref(), &environment().unwrap_or_default()));
+    let code = cli.run().unwrap_or_else(|failure| failure.report());
+    console::flush();
     code
 }
 
 impl Cli {
-    fn run(self) -> Result<(), Failure> {
+    fn run(self) -> Result<ExitCode, Failure> {
         let file = self.config.as_deref();
         let service = || Ok::<_, Failure>(Service::new(&config::load(file, &environment()?)?));
         let existing = || service().inspect(|service| config::note_missing_url(&service.settings));
@@ -121,7 +132,12 @@ impl Cli {
             Command::Recover(args) => block_on(recover::run(&existing()?, &args)),
             Command::Repair(args) => block_on(repair::run(&existing()?, &args)),
             Command::Retire(args) => block_on(retire::run(&existing()?, &args)),
-        }
+            Command::Pause(args) => block_on(pause::run(&existing()?, args, true)),
+            Command::Resume(args) => block_on(pause::run(&existing()?, args, false)),
+            Command::Dashboard(args) => block_on(dashboard::run(&existing()?.settings, &args)),
+            Command::Verify(args) => return block_on(verify::run(&service()?, &args)),
+        }?;
+        Ok(ExitCode::SUCCESS)
     }
 }
 

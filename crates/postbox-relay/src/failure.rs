@@ -51,10 +51,7 @@ impl Failure {
 
     /// Prints the message and the hint to stderr, and returns the exit code.
     pub fn report(&self) -> ExitCode {
-        console::notice(&format!("postbox: {}", self.what));
-        if let Some(remedy) = &self.remedy {
-            console::notice(&format!("  hint: {remedy}"));
-        }
+        console::error(&self.what, self.remedy.as_deref());
         ExitCode::from(self.code as u8)
     }
 }

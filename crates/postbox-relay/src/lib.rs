@@ -8,11 +8,13 @@ mod commands;
 mod compatibility;
 pub mod config;
 mod console;
+mod dashboard;
 mod demo;
 mod escape;
 pub mod failure;
 mod http;
 mod identity;
+mod intercept;
 mod live;
 mod monitor;
 #[cfg(test)]
@@ -21,7 +23,9 @@ mod run;
 mod service;
 mod signals;
 mod streams;
+mod telemetry;
 mod validation;
+mod verify;
 
 pub use postbox_engine::{Counters, Stopped};
 pub use run::{Runner, migrate, migrate_with, run, run_with};

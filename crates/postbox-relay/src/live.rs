@@ -74,6 +74,7 @@ impl Progress {
         match (self.counters.refused(), self.counters.closed()) {
             (true, _) => " REFUSED",
             (false, Some(Closed::Halted)) => " HALTED",
+            _ if self.counters.is_paused_by_operator() => " PAUSED BY OPERATOR",
             _ => "",
         }
     }
@@ -96,6 +97,7 @@ fn log(progress: &mut Progress, status: Option<&StreamStatus>) {
         return;
     }
     let Snapshot { published, retried, dead, in_hand: in_flight, leading, paused, .. } = now;
+    let paused = paused || progress.counters.is_paused_by_operator();
     let (rate, lag, held) = (rate.round(), status.map(lag), status.map(held));
     tracing::info!(stream = %progress.name, published, rate, lag, held, in_flight, retried, dead, leading, paused, "progress");
 }

@@ -1,6 +1,7 @@
 //! Runs the configured streams, in the `postbox` binary or embedded in an application.
 
 use crate::config::{Config, Listen, Settings};
+use crate::dashboard::Dashboard;
 use crate::failure::{Failure, with_causes};
 use crate::http;
 use crate::monitor::{self, Monitor};
@@ -16,8 +17,9 @@ use tokio::task::JoinSet;
 
 /// Runs every configured stream until `stop` resolves, then drains within `relay.drain_timeout` and releases the leases.
 ///
-/// The relay waits out database and broker outages, and logs them through `tracing`. It serves HTTP only if
-/// `http.listen` names an address. Before using TLS, install a rustls crypto provider.
+/// The relay waits out database and broker outages, and logs them through `tracing`. It serves metrics only if
+/// `http.listen` names an address, and the dashboard only if `[dashboard]` exists.
+/// Before using TLS, install a rustls crypto provider.
 ///
 /// # Errors
 /// No stream can start without an operator: the configuration is invalid, tables or privileges are missing, or the
@@ -25,7 +27,8 @@ use tokio::task::JoinSet;
 pub async fn run_with(settings: &Settings, stop: impl Future<Output = ()> + Send) -> Result<Stopped, Failure> {
     let runner = Runner::from_settings(settings)?;
     let listener = http::bind(settings.http.listen.or(Some(Listen::Off))).await?;
-    let monitors = Monitor::all(&Service::new(settings), &runner.counters());
+    let monitors = Monitor::all(&Service::new(settings), &runner.streams);
+    let _dashboard = Dashboard::start(settings, settings.dashboard.as_ref(), monitors.clone())?;
     tokio::select! {
         outcome = runner.run(stop) => outcome,
         () = monitor_and_serve(monitors, listener) => unreachable!("monitoring runs until it is dropped"),
@@ -78,7 +81,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The streams of a configuration, built but not started.
 pub struct Runner {
-    streams: Vec<NamedStream>,
+    pub(crate) streams: Vec<NamedStream>,
 }
 
 impl Runner {
@@ -100,7 +103,7 @@ impl Runner {
 
     /// The live counters of each stream, by name.
     pub fn counters(&self) -> Vec<(Arc<str>, Arc<StreamCounters>)> {
-        self.streams.iter().map(|(name, stream)| (name.clone(), stream.counters())).collect()
+        self.streams.iter().map(|NamedStream { name, stream, .. }| (name.clone(), stream.counters())).collect()
     }
 
     /// Like [`run_with`], but without monitoring, heartbeats, notifications and HTTP.
@@ -155,7 +158,7 @@ impl Startup {
 
 /// Runs a stream until the stop signal. A refused stream is retried, so that a fix needs no restart.
 async fn supervise(
-    (name, stream): NamedStream,
+    NamedStream { name, stream, .. }: NamedStream,
     all: Arc<Startup>,
     mut stopped: Receiver<bool>,
 ) -> Result<Stopped, SourceError> {

@@ -3,19 +3,38 @@
 use crate::config::{DeadName, RelaySection, Settings, StreamSettings};
 use crate::failure::{Failure, with_causes};
 use crate::identity;
+use crate::telemetry::{Tally, Telemetry};
 use crate::validation::Validator;
 use postbox_engine::{DynSink, RelayOptions, Route, Stream, Throttle};
 use postbox_sinks::connector::Connector;
 use postbox_sources::{BoxGroup, Databases, SourceConfig, Told};
 use std::sync::Arc;
 
-pub(crate) type NamedStream = (Arc<str>, Arc<Stream<BoxGroup, Box<dyn DynSink>>>);
+pub(crate) struct NamedStream {
+    pub(crate) name: Arc<str>,
+    pub(crate) stream: Stream<BoxGroup, Box<dyn DynSink>>,
+    pub(crate) tally: Arc<Tally>,
+}
+
+/// Turns a stream's configured sink into the one that it uses.
+pub(crate) type WrapSink<'a> = &'a dyn Fn(Box<dyn Connector>) -> Box<dyn DynSink>;
 
 pub(crate) fn build_all(settings: &Settings) -> Result<Vec<NamedStream>, Failure> {
+    build_wrapped(settings, &|sink| sink)
+}
+
+pub(crate) fn build_wrapped(settings: &Settings, wrap: WrapSink<'_>) -> Result<Vec<NamedStream>, Failure> {
     settings.validate()?; // a program may have created the settings without `load`
     settings.refuse_unread_sources()?;
     let (mut databases, validator) = (Databases::default(), Validator::load(settings)?);
-    settings.stream.iter().map(|(name, stream)| build(settings, name, stream, &mut databases, &validator)).collect()
+    let telemetry = Telemetry::new(settings)?;
+    let named = |(name, section): (&String, &StreamSettings)| {
+        let (stream, tally) =
+            (build(settings, name, section, &mut databases, &validator, wrap)?, Arc::<Tally>::default());
+        let stream = stream.with_observer(telemetry.observer(name, section.sink.name(), tally.clone()));
+        Ok(NamedStream { name: name.as_str().into(), stream, tally })
+    };
+    settings.stream.iter().map(named).collect()
 }
 
 fn build(
@@ -24,7 +43,8 @@ fn build(
     stream: &StreamSettings,
     databases: &mut Databases,
     validator: &Validator,
-) -> Result<NamedStream, Failure> {
+    wrap: WrapSink<'_>,
+) -> Result<Stream<BoxGroup, Box<dyn DynSink>>, Failure> {
     match stream.unused_sink_table(name) {
         Some(unused) if stream.sink_is_implicit => return Err(unused.into()),
         Some(unused) => tracing::warn!("{unused}; hint: {}", unused.remedy),
@@ -52,8 +72,7 @@ fn build(
     let (database, config) = (settings.database_of(stream), source_config(settings, name, stream));
     let group = database.open(databases, &config, stream.event_bytes_limit());
     let group = group.map_err(|error| database.misconfigured(error))?;
-    let stream = Stream::new(group, Arc::new(sink as Box<dyn DynSink>), route, options).with_throttle(throttle);
-    Ok((name.into(), Arc::new(stream)))
+    Ok(Stream::new(group, Arc::new(wrap(sink)), route, options).with_throttle(throttle))
 }
 
 /// Builds the sink and the routes, and checks every configured destination against the sink's rules.

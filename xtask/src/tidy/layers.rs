@@ -7,7 +7,19 @@ const STACKS: &[(&str, &str, &[&str])] = &[
     (
         "crates/postbox-relay/src/",
         "crate::",
-        &["config", "streams", "service", "monitor", "http", "run", "commands", "cli"],
+        &[
+            "config",
+            "telemetry",
+            "streams",
+            "service",
+            "monitor",
+            "http",
+            "dashboard",
+            "run",
+            "verify",
+            "commands",
+            "cli",
+        ],
     ),
     (
         "crates/postbox-sources/src/postgres/",

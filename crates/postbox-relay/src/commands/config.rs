@@ -21,7 +21,7 @@ pub(crate) enum Command {
 
 /// Loads the configuration for any command, and prints its warnings to stderr.
 pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Settings, Failure> {
-    Ok(Settings::load_with(file, environment, |warning| console::notice(&format!("postbox: warning: {warning}")))?)
+    Ok(Settings::load_with(file, environment, |warning| console::warning(&warning))?)
 }
 
 /// Prints a note if a command is about to use the default database before that file exists. The usual cause is a shell

@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// Print the grants for these roles instead. Only the outbox needs a relay role, and an existing table needs no other
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
-    /// MySQL and MariaDB: print only the migrations after this installed version
+    /// MySQL, MariaDB and SQLite: print only the migrations after this installed version
     #[arg(long, requires = "print", conflicts_with = "roles", value_name = "VERSION")]
     #[arg(value_parser = clap::value_parser!(i32).range(0..))]
     from: Option<i32>,

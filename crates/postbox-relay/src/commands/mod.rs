@@ -4,11 +4,13 @@
 pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod config;
+pub(crate) mod dashboard;
 pub(crate) mod events;
 pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod man;
 pub(crate) mod migrate;
+pub(crate) mod pause;
 pub(crate) mod publish;
 pub(crate) mod rebase;
 pub(crate) mod recover;
@@ -19,6 +21,7 @@ pub(crate) mod retire;
 pub(crate) mod schema;
 pub(crate) mod status;
 pub(crate) mod trace;
+pub(crate) mod verify;
 
 mod confirm;
 mod output;

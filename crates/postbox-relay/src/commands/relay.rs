@@ -1,7 +1,8 @@
 //! `postbox relay`: runs the streams until a signal arrives, and reports progress on stderr.
 
-use crate::config::{DEFAULT_URL, Database, Settings};
+use crate::config::{DEFAULT_URL, DashboardSection, Database, Settings};
 use crate::console::Console;
+use crate::dashboard::Dashboard;
 use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::run::{Runner, monitor_and_serve};
@@ -27,7 +28,7 @@ Examples:
   postbox relay --demo
   DATABASE_URL=postgres://me@db/shop postbox relay --config /etc/postbox.toml")]
 pub(crate) struct Args {
-    /// Also generate sample orders and their events (SQLite only)
+    /// Also generate sample orders and their events, and serve the dashboard (SQLite only)
     #[arg(long)]
     demo: bool,
 }
@@ -42,7 +43,7 @@ pub(crate) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 
 async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let settings = &*service.settings;
-    let console = Console::new()?;
+    let console = Console::new(settings)?;
     let mut stop = pin!(Signals::new()?.stop());
     let unnamed = settings.databases().into_iter().find(|database| database.name.is_none());
     let shop = match (args.demo, unnamed.and_then(|database| database.location().sqlite_path())) {
@@ -54,7 +55,8 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         }
         (demo, path) => path.filter(|_| demo),
     };
-    let runner = Runner::from_settings(settings)?; // validates everything before a file is created
+    // This validates everything before a file is created.
+    let runner = if args.demo { demo::runner(settings) } else { Runner::from_settings(settings) }?;
     let to_stdout = settings.stream.values().all(|stream| stream.prints());
     if args.demo && !to_stdout {
         return Err(Failure::usage(
@@ -73,10 +75,14 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
             created = create_tables(service, database, &console) => created?,
         }
     }
+    let (counters, monitors) = (runner.counters(), Monitor::all(service, &runner.streams));
+    let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
+    let dashboard = Dashboard::start(settings, settings.dashboard.as_ref().or(for_demo.as_ref()), monitors.clone())?;
     let shop = shop.map(|path| demo::open(&path, &settings.source.schema)).transpose()?;
     announce(settings, &console, shop.is_some());
-    let counters = runner.counters();
-    let monitors = Monitor::all(service, &counters);
+    if let Some(dashboard) = dashboard.as_ref().filter(|_| args.demo) {
+        console.notice(&format!("demo: a few invoices fail on purpose; find and retry them at {}", dashboard.url()));
+    }
     let reporting = tokio::spawn(live::report(console.clone(), counters.clone(), monitors.clone()));
     let monitoring = tokio::spawn(monitor_and_serve(monitors, listener));
     let mut is_pipe_closed = false;

@@ -6,7 +6,6 @@ use crate::failure::Failure;
 use crate::service::{Partial, Service, ShardStatus};
 use crate::{console, escape};
 use postbox_sources::admin::{SlotStatus, StreamStatus};
-use serde_json::{Value, json};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
@@ -38,7 +37,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let Partial { value, errors } = service.status().await;
     match value {
         None => {}
-        Some(status) if args.format.json => print_json(&status.shards.iter().map(to_json).collect())?,
+        Some(status) if args.format.json => print_json(&status.shards.iter().map(ShardStatus::to_json).collect())?,
         Some(status) if status.shards.is_empty() => {
             console::notice("no stream yet: no relay has run on this database; start one with `postbox relay`");
         }
@@ -56,7 +55,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 }
 
 /// The lines below the table.
-fn remarks(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Vec<String> {
+fn remarks(ShardStatus { database, status, slot, pause }: &ShardStatus<'_>) -> Vec<String> {
     let (name, stream, source) = (name(status), &status.stream, database.section);
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
     let retention = status.retention_waits(source.retention).map(roughly).map(|time| {
@@ -80,7 +79,12 @@ fn remarks(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Vec<Stri
             if status.owner.is_none() { "; the events in it are not counted while no relay runs" } else { "" };
         format!("{name}: {}{unknown}\n", describe_slot(slot))
     });
-    error.into_iter().chain(slot).chain(retention).chain(dead).collect()
+    let pause = pause.as_ref().filter(|_| status.shard == 0).map(|pause| {
+        let why = pause.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+        let by = escape::line(&format!("{}{why}", pause.who));
+        format!("{stream}: paused since {} by {by}; hint: run `postbox resume {stream}`\n", pause.since)
+    });
+    pause.into_iter().chain(error).chain(slot).chain(retention).chain(dead).collect()
 }
 
 fn describe_slot(slot: &SlotStatus) -> String {
@@ -144,32 +148,6 @@ fn roughly(age: Duration) -> String {
     let seconds = age.as_secs();
     let unit = [86_400, 3_600, 60].into_iter().find(|unit| seconds >= 2 * unit).unwrap_or(1);
     show_duration(Duration::from_secs(seconds - seconds % unit))
-}
-
-fn to_json(ShardStatus { database, status, slot }: &ShardStatus<'_>) -> Value {
-    let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
-    json!({
-        "source": database.name,
-        "stream": status.stream,
-        "shard": status.shard,
-        "owner": status.owner,
-        "oldest_unpublished_s": seconds(status.oldest_unpublished),
-        "oldest_pending_s": seconds(status.oldest_pending),
-        "pending": status.pending,
-        "pending_is_estimate": status.pending_is_estimate,
-        "retry": status.retry,
-        "waiting": status.waiting,
-        "delayed": status.delayed,
-        "dead": status.dead,
-        "replay": status.replay,
-        "oldest_held_s": seconds(status.oldest_held),
-        "oldest_dead_s": seconds(status.oldest_dead),
-        "last_settled_s": seconds(status.last_settled),
-        "oldest_bin_s": seconds(status.oldest_bin),
-        "retention_waits_s": seconds(status.retention_waits(database.section.retention)),
-        "last_error": status.last_error,
-        "slot": slot,
-    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! Reads the configuration: the file, then the environment, then secret files. Every error names the file and line or
 //! the variable, and never shows a secret.
 
+use super::dashboard::DashboardSection;
 use super::document::Document;
 use super::error::{ConfigError, invalid};
+use super::observability::{LogFormat, LogSection, NotifySection};
 use super::secret::{DatabaseUrl, Secret};
 use super::settings::Settings;
 use super::unknown_variables;
@@ -49,6 +51,18 @@ impl Settings {
         settings.validate()?;
         Ok(settings)
     }
+}
+
+/// The format of stderr. It is read before the other keys, so that an error in one of them already has that format.
+pub(crate) fn log_format(file: Option<&Path>, environment: &BTreeMap<String, String>) -> LogFormat {
+    #[derive(serde::Deserialize)]
+    struct OnlyLog {
+        log: LogSection,
+    }
+    let only_variables = || Document::new(String::new(), FILE.into(), environment).parse();
+    let found =
+        find(file, environment).and_then(|mut document| document.parse::<OnlyLog>()).or_else(|_| only_variables());
+    found.map_or(LogFormat::Text, |only| only.log.format)
 }
 
 /// Streams other than `main` must name their sink. Otherwise a typo in a stream's name would create a second stream
@@ -104,6 +118,18 @@ fn read_secrets(settings: &mut Settings) -> Result<(), ConfigError> {
         }
         if let Some(password) = secret(&password, source.password.is_some(), source.password_file.as_deref())? {
             source.password = Some(Secret::from(password));
+        }
+    }
+    let mut secrets = Vec::new();
+    if let Some(DashboardSection { token, token_file, read_token, read_token_file, .. }) = &mut settings.dashboard {
+        secrets.extend([("dashboard.token", token, token_file), ("dashboard.read_token", read_token, read_token_file)]);
+    }
+    if let Some(NotifySection { pagerduty_key, pagerduty_key_file, .. }) = &mut settings.notify {
+        secrets.push(("notify.pagerduty_key", pagerduty_key, pagerduty_key_file));
+    }
+    for (key, value, file) in secrets {
+        if let Some(text) = secret(key, value.is_some(), file.as_deref())? {
+            *value = Some(text.into());
         }
     }
     Ok(())

@@ -3,14 +3,17 @@
 //! [`Settings`] is the form that the relay runs on, and covers every key and sink. [`Config`] has public fields for
 //! programs that build a configuration in code, and converts into `Settings`. [`DEFAULT_TOML`] documents each key.
 
+mod dashboard;
 mod database;
 mod document;
 mod dynamodb;
 mod error;
 mod load;
+mod observability;
 mod overlay;
 pub(crate) mod reference;
 mod released;
+mod scratch;
 mod secret;
 mod sections;
 mod settings;
@@ -24,10 +27,16 @@ mod units;
 mod unknown_variables;
 mod validate;
 
+pub(crate) use dashboard::DashboardSection;
 pub(crate) use database::Database;
 pub use error::ConfigError;
+pub(crate) use load::log_format;
+#[cfg(feature = "otlp")]
+pub(crate) use observability::OtlpSection;
+pub(crate) use observability::{LogFormat, NotifySection};
 pub use reference::DEFAULT_TOML;
 pub use released::{Config, SinkName, SourceSection, StreamSection, load};
+pub(crate) use scratch::SCRATCH_STREAM;
 pub use secret::{DatabaseUrl, Secret};
 pub use sections::{DeadName, HeartbeatSection, HttpSection, Listen, RelaySection, RetrySection, SchemasSection};
 pub use settings::{DEFAULT_URL, Settings};

@@ -20,7 +20,7 @@ use std::time::Duration;
 /// Loads a [`Config`] as [`Settings::load`] does.
 ///
 /// # Errors
-/// The configuration is invalid, sets `source.type`, or uses a sink that [`SinkName`] does not have.
+/// The configuration is invalid, sets `source.type`, or uses a sink or a table that [`Config`] does not have.
 pub fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Config, ConfigError> {
     Settings::load(file, environment)?.try_into()
 }
@@ -105,6 +105,7 @@ pub struct StreamSection {
     pub concurrency: Option<usize>,
     /// The most events per second. `None`: no limit.
     pub rate_max: Option<f64>,
+    consumer_groups: Vec<String>,
     sink_is_implicit: bool,
     sink_tables: SinkTables,
 }
@@ -142,7 +143,7 @@ impl From<Config> for Settings {
     fn from(Config { source, sources, relay, http, heartbeat, schemas, stream }: Config) -> Settings {
         let sources = sources.into_iter().map(|(name, source)| (name, source.into())).collect();
         let stream = stream.into_iter().map(|(name, stream)| (name, stream.into())).collect();
-        Settings { source: source.into(), sources, relay, http, heartbeat, schemas, stream }
+        Settings { source: source.into(), sources, relay, http, heartbeat, schemas, stream, ..Settings::default() }
     }
 }
 
@@ -150,7 +151,25 @@ impl TryFrom<Settings> for Config {
     type Error = ConfigError;
 
     fn try_from(settings: Settings) -> Result<Config, ConfigError> {
-        let Settings { source, sources, relay, http, heartbeat, schemas, stream } = settings;
+        let Settings {
+            source,
+            sources,
+            relay,
+            http,
+            dashboard: None,
+            log: None,
+            otlp: None,
+            notify: None,
+            heartbeat,
+            schemas,
+            stream,
+        } = settings
+        else {
+            return Err(invalid(
+                "`Config` cannot hold [dashboard], [log], [otlp] or [notify]",
+                "use `Settings` instead",
+            ));
+        };
         let sources = sources.into_iter().map(|(name, source)| Ok((name, source.try_into()?)));
         let sources = sources.collect::<Result<_, ConfigError>>()?;
         let stream = stream.into_iter().map(|(name, stream)| Ok((name, stream.try_into()?)));
@@ -205,7 +224,7 @@ macro_rules! convert_stream {
 
 convert_stream! {
     source dead dead_topic dead_webhook routes begin shards retry event_bytes_max concurrency rate_max sink_is_implicit
-    sink_tables
+    sink_tables consumer_groups
 }
 
 impl Default for Config {

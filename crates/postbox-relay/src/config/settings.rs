@@ -1,6 +1,8 @@
 //! The top level of the configuration, and the `[source]` table. New tables and source keys are added here.
 
+use super::dashboard::DashboardSection;
 use super::dynamodb::DynamodbSection;
+use super::observability::{LogSection, NotifySection, OtlpSection};
 use super::secret::{DatabaseUrl, Secret};
 use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
 use super::stream::StreamSettings;
@@ -32,6 +34,10 @@ pub struct Settings {
     pub(crate) sources: BTreeMap<String, SourceSettings>,
     pub(crate) relay: RelaySection,
     pub(crate) http: HttpSection,
+    pub(crate) dashboard: Option<DashboardSection>,
+    pub(crate) log: Option<LogSection>,
+    pub(crate) otlp: Option<OtlpSection>,
+    pub(crate) notify: Option<NotifySection>,
     pub(crate) heartbeat: HeartbeatSection,
     pub(crate) schemas: SchemasSection,
     pub(crate) stream: BTreeMap<String, StreamSettings>,
@@ -44,6 +50,10 @@ impl Default for Settings {
             sources: BTreeMap::new(),
             relay: RelaySection::default(),
             http: HttpSection::default(),
+            dashboard: None,
+            log: None,
+            otlp: None,
+            notify: None,
             heartbeat: HeartbeatSection::default(),
             schemas: SchemasSection::default(),
             stream: BTreeMap::from([("main".into(), StreamSettings::default())]),

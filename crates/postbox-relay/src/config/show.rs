@@ -12,7 +12,8 @@ use std::path::Path;
 use toml::{Table, Value};
 
 /// Suffixes of secret keys. A test checks that they cover every value whose type hides it from `Debug`.
-const SECRET: [&str; 7] = ["password", "secret", "token", "api_key", "access_key", "private_key", "dead_webhook"];
+const SECRET: [&str; 8] =
+    ["password", "secret", "token", "api_key", "access_key", "private_key", "pagerduty_key", "_webhook"];
 /// A sink's tables with free-form keys, any of which may have a secret value.
 const FREE_FORM: [&str; 2] = ["options", "headers"];
 
@@ -95,6 +96,7 @@ fn masked(path: &[&str], text: &str) -> String {
         ["stream", _, _, .., "header_files", _] => text.into(),
         ["stream", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
         ["stream", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
+        ["otlp", "url"] | ["otlp", "headers", _] => "***".into(),
         [.., key] if SECRET.iter().any(|suffix| key.ends_with(suffix)) => "***".into(),
         // A database's user name is not a secret. A broker's may be a token.
         ["source" | "sources", .., key] if is_url(key) => mask_url(text),

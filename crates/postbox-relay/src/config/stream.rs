@@ -33,6 +33,7 @@ pub(crate) struct StreamSettings {
     pub(crate) retry: RetrySection,
     #[serde(deserialize_with = "units::some_size")]
     pub(crate) event_bytes_max: Option<usize>,
+    pub(crate) consumer_groups: Vec<String>,
     /// The loaded configuration has no `sink` key, so stdout is only the fallback.
     #[serde(skip)]
     pub(crate) sink_is_implicit: bool,
@@ -55,6 +56,7 @@ impl Default for StreamSettings {
             rate_max: None,
             retry: RetrySection::default(),
             event_bytes_max: None,
+            consumer_groups: Vec::new(),
             sink_is_implicit: false,
             sink_tables: SinkTables::new(),
         }

@@ -127,7 +127,7 @@ fn the_released_config_converts_without_loss() {
     for table in tables().filter(|table| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name())))
     {
         let text = table_with(table, |_, _| true);
-        if table.starts_with("source.") {
+        if table.starts_with("source.") || ["dashboard", "log", "otlp", "notify"].contains(&table) {
             assert!(Config::try_from(read(&text, &[]).unwrap()).unwrap_err().remedy.contains("Settings"));
             continue;
         }

@@ -27,6 +27,9 @@ impl Settings {
             let hint = "rebuild with `cargo build --release --features schemas`";
             return Err(invalid("schemas.dir: this build lacks schema validation", hint));
         }
+        self.dashboard.as_ref().map_or(Ok(()), |dashboard| dashboard.validate())?;
+        self.otlp.as_ref().map_or(Ok(()), |otlp| otlp.validate())?;
+        self.notify.as_ref().map_or(Ok(()), |notify| notify.validate())?;
         check_sources(self)?;
         self.databases().into_iter().try_for_each(|database| check_source_type(self, database))?;
         check_distinct_outboxes(self)?;
@@ -67,6 +70,14 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
     }
     if let Some(url) = &stream.dead_webhook {
         notify::validate(&format!("stream.{name}.dead_webhook"), url.expose_secret())?;
+    }
+    for group in &stream.consumer_groups {
+        check_name(&format!("an entry of stream.{name}.consumer_groups"), group)?;
+        if stream.sink.name() != "kafka" {
+            let problem =
+                format!("stream.{name}.consumer_groups is set, but the stream's sink is {}", stream.sink.name());
+            return Err(invalid(problem, "remove the key; only Kafka has consumer groups"));
+        }
     }
     let relay = RelayContext::new(settings.relay.send_timeout);
     for (sink, table) in &stream.sink_tables {

@@ -20,13 +20,13 @@ const LIFETIME_MAX: Duration = Duration::from_secs(120);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A listener that accepts a connection only while it is below its limit.
-pub(super) struct LimitedListener {
+pub(crate) struct LimitedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
 }
 
 impl LimitedListener {
-    pub(super) fn new(listener: TcpListener, connections_max: usize) -> LimitedListener {
+    pub(crate) fn new(listener: TcpListener, connections_max: usize) -> LimitedListener {
         LimitedListener { listener, permits: Arc::new(Semaphore::new(connections_max)) }
     }
 }
@@ -55,7 +55,7 @@ impl Listener for LimitedListener {
 }
 
 /// A connection that releases its permit when it is dropped.
-pub(super) struct LimitedConnection {
+pub(crate) struct LimitedConnection {
     stream: TcpStream,
     /// Reads and writes fail after this deadline, so that no client keeps a permit indefinitely.
     deadline: Pin<Box<Sleep>>,

@@ -1,5 +1,5 @@
 //! Serves `/metrics` in the Prometheus text format. A scrape never queries the database: database metrics come from the
-//! monitor's last poll. Labels are bounded (source, stream, shard and sink), and never contain a key or an id.
+//! monitor's last poll. Labels are bounded, and never contain an event's key or id.
 
 use crate::monitor::{Monitor, MonitoredStream, Observations, locked};
 use axum::extract::State;
@@ -198,6 +198,7 @@ impl Collector for Scrape {
             self.0.iter().map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
         encode_local_shards(&mut encoder, &LocalShard::all(&self.0))?;
         encode_streams(&mut encoder, &databases)?;
+        super::delivery_metrics::encode(&mut encoder, &self.0)?;
         encode_databases(&mut encoder, &databases)
     }
 }
@@ -266,6 +267,11 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
     let help =
         "How long this shard has blocked retention because its cursor has not passed an expired event; otherwise 0";
     gauges(encoder, "postbox_retention_wait_seconds", help, waits)?;
+    let paused = statuses().filter(|(_, status)| status.shard == 0).map(|(database, status)| {
+        let labels = [database.labels(), vec![("stream", status.stream.clone())]].concat();
+        (labels, flag(database.observations.is_paused(&status.stream)))
+    });
+    gauges(encoder, "postbox_paused_streams", "1 while an operator has paused the stream", paused)?;
     for (name, help, value) in SLOT_GAUGES {
         let values = databases.iter().filter(|database| database.is_fresh()).flat_map(|database| {
             let labels = |slot: &SlotStatus| [database.labels(), vec![("stream", slot.stream.clone())]].concat();
@@ -280,7 +286,7 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
     Ok(())
 }
 
-fn gauges<L: EncodeLabelSet>(
+pub(super) fn gauges<L: EncodeLabelSet>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,

@@ -1,7 +1,8 @@
 //! The relay's HTTP server: `/metrics` for Prometheus, and `/readyz` and `/livez` for health probes. The routes read
 //! the monitors' cached state. They need no authentication, change nothing, and expose no payload, key, id or secret.
 
-mod connection_limit;
+pub(crate) mod connection_limit;
+mod delivery_metrics;
 mod metrics;
 
 use crate::config::Listen;

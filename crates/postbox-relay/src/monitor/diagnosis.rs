@@ -34,6 +34,8 @@ pub(crate) struct Sample<'a> {
     pub(crate) source_refused: bool,
     /// The number of sends that delivered events, over all shards of the stream.
     pub(crate) arrived: u64,
+    /// An operator has paused the stream, so no delivery is expected.
+    pub(crate) is_paused: bool,
 }
 
 /// Why events are not being delivered. Causes sort before their symptoms, and the smallest value is reported.
@@ -120,6 +122,9 @@ impl History {
             Some(Problem::Unowned)
         } else if !self.started {
             Some(Problem::Starting)
+        } else if sample.is_paused {
+            (self.stuck, self.rejecting, self.stalled) = Default::default();
+            None
         } else {
             self.check_sink(now, counters, &sample).or(self.check_stall(now, counters, &sample))
         };

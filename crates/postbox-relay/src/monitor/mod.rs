@@ -1,14 +1,16 @@
 //! Monitors a running relay for `/metrics`, `/readyz`, the log and the live line.
 //!
-//! Background loops poll the database, evaluate readiness, write heartbeats and report dead events. Readers only see the
-//! results cached in a [`Monitor`], so frequent scrapes add no database load. Each database has its own monitor and task,
+//! Background loops poll the database, evaluate readiness, write heartbeats, measure consumer lag and notify operators.
+//! Readers only see the results cached in a [`Monitor`], so frequent scrapes add no database load. Each database has its own monitor and task,
 //! so an unresponsive database does not delay the others.
 
+mod consumer_lag;
 mod diagnosis;
 mod heartbeat;
 mod notifications;
 mod readiness;
 mod reason;
+mod recipient;
 mod state;
 mod status_poll;
 
@@ -38,5 +40,6 @@ async fn run(monitor: &Monitor) {
         }
     };
     let notifications = Box::pin(notifications::run(monitor, admin)); // a large future that few relays need
-    tokio::join!(readiness::run(monitor), status_poll::run(monitor, admin), heartbeats, notifications);
+    let consumers = Box::pin(consumer_lag::run(monitor));
+    tokio::join!(readiness::run(monitor), status_poll::run(monitor, admin), heartbeats, notifications, consumers);
 }

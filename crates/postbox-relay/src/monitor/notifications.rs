@@ -1,85 +1,134 @@
-//! Reports dead events to a stream's chat webhook (`dead_webhook`). Many dead events produce one notification, and
-//! failed notifications are retried. Reported events are tracked only in memory, so a relay that takes over reports the
-//! remaining dead events again.
+//! Decides when operators are notified of dead events and of lag. Many dead events produce one notification, and failed
+//! notifications are retried. What was reported is kept only in memory, so a relay that takes over reports it again.
 
+use super::recipient::{Notice, Recipient};
 use super::state::{Monitor, MonitoredStream, POLL_INTERVAL};
-use crate::escape;
+use crate::config::show_duration;
 use postbox_engine::Closed;
 use postbox_sources::acts::{Listed, Selection};
-use postbox_sources::admin::Admin;
+use postbox_sources::admin::{Admin, StreamStatus};
 use std::collections::HashSet;
+use std::time::Duration;
 use tokio::time::sleep;
 
 /// How many of the newest dead events are listed. Beyond this limit, only the count reveals new ones.
 const LISTED_MAX: usize = 1_000;
 
-/// What has already been reported for a stream.
-#[derive(Default)]
-struct Reported {
-    ids: HashSet<String>,
-    dead: u64,
-    /// This process's count of event deaths at the last check.
-    deaths: u64,
+/// One recipient of one stream's notifications, and what it has been told.
+struct Subscription<'a> {
+    served: &'a MonitoredStream,
+    recipient: &'a Recipient,
+    told: Told,
 }
 
-/// Checks for dead events until the future is dropped. Returns immediately if no stream has a webhook.
+#[derive(Default)]
+struct Told {
+    dead_ids: HashSet<String>,
+    /// The number of dead events. `None` until this relay has said anything.
+    dead: Option<u64>,
+    /// This process's count of event deaths at the last check.
+    deaths: u64,
+    is_late: Option<bool>,
+}
+
+/// Checks the streams until the future is dropped. Returns immediately if none has a recipient.
 pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
-    let enabled = |served: &&MonitoredStream| served.dead_webhook.is_some();
-    let mut streams: Vec<(&MonitoredStream, Reported)> =
-        monitor.served.iter().filter(enabled).map(|s| (s, Reported::default())).collect();
-    while !streams.is_empty() {
+    let mut subscriptions = Vec::new();
+    for served in &monitor.served {
+        subscriptions.extend(served.recipients.iter().map(|recipient| Subscription {
+            served,
+            recipient,
+            told: Told::default(),
+        }));
+    }
+    while !subscriptions.is_empty() {
         sleep(POLL_INTERVAL).await;
-        for (served, reported) in &mut streams {
-            if let Err(error) = notify_if_changed(monitor, served, reported, admin).await {
-                tracing::warn!(stream = %served.stream, %error, "could not send the dead event notification, retrying");
+        for subscription in &mut subscriptions {
+            let served = subscription.served;
+            if !is_responsible(served) {
+                subscription.told = Told::default();
+                continue;
+            }
+            let Some(status) = monitor.stream_status(&served.stream) else { continue };
+            // The status lags behind a resumption, so either source of the pause counts.
+            let is_paused = served.counters.is_paused_by_operator() || monitor.lock().is_paused(&served.stream);
+            let dead = subscription.report_dead(&status, admin).await;
+            let lag = if is_paused { Ok(()) } else { subscription.report_lag(&status).await };
+            if let Err(error) = dead.and(lag) {
+                tracing::warn!(stream = %served.stream, %error, "could not send a notification, retrying");
             }
         }
     }
 }
 
-async fn notify_if_changed(
-    monitor: &Monitor,
-    served: &MonitoredStream,
-    reported: &mut Reported,
-    admin: &dyn Admin,
-) -> Result<(), String> {
-    // The relay that holds shard 0 sends the notifications. A halted stream has no lease holder, so every relay does.
+/// The relay that holds shard 0 sends the notifications. A halted stream has no lease holder, so every relay does.
+fn is_responsible(served: &MonitoredStream) -> bool {
     let leads = served.counters.shards().into_iter().any(|(shard, own)| shard == 0 && own.snapshot().leading);
-    let responsible = leads || served.counters.closed() == Some(Closed::Halted);
-    let deaths = served.counters.snapshot().dead;
-    let dead: u64 =
-        monitor.observations().streams.iter().filter(|status| *status.stream == *served.stream).map(|s| s.dead).sum();
-    if !responsible || dead == 0 {
-        *reported = Reported::default();
-        return Ok(());
-    }
-    let selection =
-        Selection { states: vec!["dead".into()], stream: Some(served.stream.to_string()), ..Selection::default() };
-    let listed = admin.list(&selection, LISTED_MAX).await.map_err(|error| error.to_string())?;
-    let dead = if listed.len() < LISTED_MAX { listed.len() as u64 } else { dead }; // the status may be stale
-    let unreported: Vec<&Listed> = listed.iter().filter(|event| !reported.ids.contains(&event.event_id)).collect();
-    // An event that was retried and died again keeps its id, but must be reported again.
-    if !unreported.is_empty() || dead > reported.dead || dead > 0 && deaths > reported.deaths {
-        let text = message(&served.stream, dead, &unreported);
-        let url = served.dead_webhook.as_ref().map(|url| url.expose_secret()).unwrap_or_default();
-        postbox_sinks::notify::send(url, &text).await?;
-    }
-    *reported = Reported { ids: listed.into_iter().map(|event| event.event_id).collect(), dead, deaths };
-    Ok(())
+    leads || served.counters.closed() == Some(Closed::Halted)
 }
 
-/// Formats the notification, with details of the newest unreported event only.
-fn message(stream: &str, dead: u64, unreported: &[&Listed]) -> String {
+impl Subscription<'_> {
+    async fn report_dead(&mut self, status: &StreamStatus, admin: &dyn Admin) -> Result<(), String> {
+        let (stream, deaths) = (&*self.served.stream, self.served.counters.snapshot().dead);
+        let selection = Selection { states: vec!["dead".into()], stream: Some(stream.into()), ..Selection::default() };
+        let listed = match status.dead {
+            0 => Vec::new(),
+            _ => admin.list(&selection, LISTED_MAX).await.map_err(|error| error.to_string())?,
+        };
+        let dead = if listed.len() < LISTED_MAX { listed.len() as u64 } else { status.dead }; // the status may be stale
+        let unreported = listed.iter().find(|event| !self.told.dead_ids.contains(&event.event_id));
+        let is_news = match dead {
+            0 => self.recipient.tracks_incidents() && self.told.dead != Some(0),
+            // An event that was retried and died again keeps its id, but must be reported again.
+            _ => unreported.is_some() || Some(dead) > self.told.dead || deaths > self.told.deaths,
+        };
+        if is_news {
+            self.recipient.send(stream, &dead_notice(stream, dead, unreported)).await?;
+        }
+        self.told.dead_ids = listed.into_iter().map(|event| event.event_id).collect();
+        (self.told.dead, self.told.deaths) = (Some(dead), deaths);
+        Ok(())
+    }
+
+    async fn report_lag(&mut self, status: &StreamStatus) -> Result<(), String> {
+        let Some(lag_max) = self.recipient.lag_max else { return Ok(()) };
+        let (was_late, lag) = (self.told.is_late, status.oldest_unpublished.unwrap_or_default());
+        // The lower limit keeps a stream that hovers around `lag_max` from notifying again and again.
+        let is_late = lag > if was_late == Some(true) { lag_max / 2 } else { lag_max };
+        let is_news = was_late.map_or(is_late || self.recipient.tracks_incidents(), |was_late| was_late != is_late);
+        if is_news {
+            self.recipient.send(&self.served.stream, &lag_notice(status, lag, is_late)).await?;
+        }
+        self.told.is_late = Some(is_late);
+        Ok(())
+    }
+}
+
+/// Later lines of an error come from the receiver and may quote the payload, which must not reach another service.
+fn first_line(error: Option<&str>) -> Option<&str> {
+    error?.lines().next()
+}
+
+/// Describes only the newest unreported event.
+fn dead_notice(stream: &str, dead: u64, newest: Option<&Listed>) -> Notice {
     let events = if dead == 1 { "1 event is dead".to_owned() } else { format!("{dead} events are dead") };
-    let newest = unreported.first().map_or(String::new(), |event| {
-        let Listed { event_type, aggregate_type, aggregate_id, event_id, error, .. } = event;
-        // Later lines come from the receiver and may quote the payload, which must not reach a chat service.
-        let error = error.as_deref().and_then(|error| error.lines().next()).unwrap_or("unknown error");
-        let event = format!("{event_type} of {aggregate_type}/{aggregate_id}, {event_id}: {error}");
-        format!(" Newest: {}", escape::chat(&event))
+    let detail = newest.map(|Listed { event_type, aggregate_type, aggregate_id, event_id, error, .. }| {
+        let error = first_line(error.as_deref()).unwrap_or("unknown error");
+        ("Newest", format!("{event_type} of {aggregate_type}/{aggregate_id}, {event_id}: {error}"))
     });
-    format!(
-        "postbox: {events} in stream {stream}.{newest}\nTo list them: postbox events list --state dead --stream {stream}\n\
+    let advice = format!(
+        "To list them: postbox events list --state dead --stream {stream}\n\
          After fixing the cause: postbox events retry --state dead --stream {stream}"
-    )
+    );
+    Notice { kind: "dead", is_resolved: dead == 0, summary: format!("{events} in stream {stream}"), detail, advice }
+}
+
+fn lag_notice(status: &StreamStatus, lag: Duration, is_late: bool) -> Notice {
+    let (stream, lag) = (&status.stream, show_duration(Duration::from_secs(lag.as_secs())));
+    let (summary, advice) = match is_late {
+        true => (format!("stream {stream} is {lag} behind"), "To find the cause: postbox status, then postbox check"),
+        false => (format!("the lag of stream {stream} is back to normal"), ""),
+    };
+    let detail = first_line(status.last_error.as_deref()).filter(|_| is_late).map(|error| ("Last error", error.into()));
+    Notice { kind: "lag", is_resolved: !is_late, summary, detail, advice: advice.into() }
 }

@@ -34,7 +34,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     let stream = StreamStatus { owner, ..StreamStatus::default() };
     let arrived = served.counters.snapshot().arrived;
     let mut histories = locked(&served.histories);
-    let mut problems = Vec::new();
+    let (mut problems, is_paused) = (Vec::new(), served.is_paused(observations));
     for (shard, counters) in &shards {
         let status = match shard {
             Some(shard) => statuses.iter().find(|status| status.shard == *shard).copied(),
@@ -48,6 +48,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
             poll_failed: observations.poll_failed && shard.is_none(),
             source_refused: shard.is_none() && served.counters.refused(),
             arrived,
+            is_paused,
         };
         let problem = histories.entry(*shard).or_default().diagnose(Instant::now(), sample);
         problems.extend(problem.map(|problem| (problem, *shard)));
@@ -58,6 +59,9 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     // A heartbeat behind an older pending event is part of a backlog, which has its own alert.
     let oldest = statuses.iter().filter_map(|status| status.oldest_pending).max();
     let backlog_age = oldest.map(|age| age + observations.polled_at.map_or(Duration::ZERO, |at| at.elapsed()));
+    if is_paused {
+        locked(&served.heartbeat).outstanding = None;
+    }
     if locked(&served.heartbeat).is_late_behind(backlog_age.unwrap_or_default()) {
         problems.push((Problem::HeartbeatLate, None));
     }

@@ -2,10 +2,14 @@
 
 use super::diagnosis::History;
 use super::reason::Reason;
-use crate::config::{Database, Secret};
+use super::recipient::Recipient;
+use crate::config::{Database, StreamSettings};
 use crate::service::Service;
+use crate::streams::NamedStream;
+use crate::telemetry::Tally;
 use postbox_engine::StreamCounters;
-use postbox_sources::admin::{Admin, Finding, SlotStatus, StreamStatus};
+use postbox_sinks::connector::ConsumerLag;
+use postbox_sources::admin::{Admin, Finding, Pause, SlotStatus, StreamStatus};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -23,8 +27,11 @@ pub(crate) struct MonitoredStream {
     /// The history of each shard, and under `None` that of the stream as a whole.
     pub(super) histories: Mutex<BTreeMap<Option<i16>, History>>,
     pub(crate) heartbeat: Mutex<HeartbeatState>,
-    /// The chat webhook that is notified of dead events.
-    pub(super) dead_webhook: Option<Secret>,
+    pub(crate) tally: Arc<Tally>,
+    /// The last measured lag of each consumer group. A group whose measurement failed is absent.
+    pub(crate) consumer_lag: Mutex<BTreeMap<String, Vec<ConsumerLag>>>,
+    pub(super) settings: StreamSettings,
+    pub(super) recipients: Vec<Recipient>,
 }
 
 /// The monitoring state of one database and of the streams that read from it.
@@ -47,6 +54,8 @@ pub(crate) struct Observations {
     pub(crate) streams: Vec<StreamStatus>,
     /// The replication slots, from the same poll.
     pub(crate) slots: Vec<SlotStatus>,
+    /// The paused streams, from the same poll.
+    pub(crate) pauses: Vec<Pause>,
     /// The time of the last successful poll, or of startup until then. `None` for the in-memory source.
     pub(crate) polled_at: Option<Instant>,
     /// One reason for each served stream that is not ready.
@@ -59,21 +68,42 @@ pub(crate) struct Observations {
     pub(super) finding: Option<Finding>,
 }
 
+impl MonitoredStream {
+    /// Whether an operator has paused the stream. A relay that holds one of its leases knows that sooner than the poll.
+    pub(crate) fn is_paused(&self, observations: &Observations) -> bool {
+        match self.counters.membership().leading {
+            true => self.counters.is_paused_by_operator(),
+            false => observations.is_paused(&self.stream),
+        }
+    }
+}
+
+impl Observations {
+    pub(crate) fn is_paused(&self, stream: &str) -> bool {
+        self.pauses.iter().any(|pause| pause.stream == stream)
+    }
+}
+
 impl Monitor {
     /// Creates one monitor for each configured database.
-    pub(crate) fn all(service: &Service, counters: &[(Arc<str>, Arc<StreamCounters>)]) -> Arc<[Monitor]> {
-        service.settings.databases().into_iter().map(|database| Monitor::new(service, database, counters)).collect()
+    pub(crate) fn all(service: &Service, streams: &[NamedStream]) -> Arc<[Monitor]> {
+        service.settings.databases().into_iter().map(|database| Monitor::new(service, database, streams)).collect()
     }
 
-    fn new(service: &Service, database: Database<'_>, all: &[(Arc<str>, Arc<StreamCounters>)]) -> Monitor {
-        let local = all.iter().filter(|(stream, _)| database.stream(stream).is_some());
-        let served = local.map(|(stream, counters)| MonitoredStream {
-            stream: stream.clone(),
-            sink: service.settings.stream[&**stream].sink.name(),
-            counters: counters.clone(),
-            histories: Mutex::default(),
-            heartbeat: Mutex::default(),
-            dead_webhook: service.settings.stream[&**stream].dead_webhook.clone(),
+    fn new(service: &Service, database: Database<'_>, all: &[NamedStream]) -> Monitor {
+        let served = all.iter().filter_map(|NamedStream { name, stream, tally }| {
+            let settings = database.stream(name)?;
+            Some(MonitoredStream {
+                stream: name.clone(),
+                sink: settings.sink.name(),
+                counters: stream.counters(),
+                histories: Mutex::default(),
+                heartbeat: Mutex::default(),
+                tally: tally.clone(),
+                consumer_lag: Mutex::default(),
+                settings: settings.clone(),
+                recipients: Recipient::all(service.settings.notify.as_ref(), database, settings),
+            })
         });
         let admin = service.admin(database).ok();
         let polled_at = admin.as_ref().map(|_| Instant::now());

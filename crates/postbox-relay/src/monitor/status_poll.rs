@@ -23,15 +23,17 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     let (mut warned, mut unexplained) = (false, Vec::from_iter(&monitor.served));
     loop {
         let started = Instant::now();
-        let poll = async { Ok::<_, SourceError>((admin.poll_status().await?, admin.slots().await?)) };
+        // The status comes last, because it is the query that notices a demoted primary and drops the connection.
+        let poll =
+            async { Ok::<_, SourceError>((admin.pauses().await?, admin.slots().await?, admin.poll_status().await?)) };
         let result = tokio::time::timeout(POLL_TIMEOUT, poll).await;
         let elapsed = started.elapsed();
         {
             let mut observations = monitor.lock();
             let result = result.map_err(|_| format!("no response within {POLL_TIMEOUT:?}"));
             match result.and_then(|result| result.map_err(|error| error.to_string())) {
-                Ok((streams, slots)) => {
-                    observations.slots = slots;
+                Ok((pauses, slots, streams)) => {
+                    (observations.slots, observations.pauses) = (slots, pauses);
                     (observations.streams, observations.polled_at, observations.poll_failed) =
                         (streams, Some(Instant::now()), false);
                     observations.polls += 1;

@@ -1,13 +1,55 @@
 //! Finds, shows and publishes single events, and reads the log of admin operations.
 
 use super::error::{Error, ErrorKind};
+use super::search;
 use super::sources::{Partial, Service};
 use crate::config::{Database, Routing};
 use crate::validation;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use postbox::Event;
-use postbox_sources::acts::{Listed, Record, Selection, Shown};
-use postbox_sources::admin::{Admin, Trace};
+use postbox_sources::acts::{Listed, Payload, Record, Selection, Shown};
+use postbox_sources::admin::{Admin, Attempt, Filter, Trace};
+use serde_json::{Value, json};
 use uuid::Uuid;
+
+/// Everything that is known about one event.
+#[derive(Debug)]
+pub(crate) struct EventDetail {
+    pub(crate) event: Shown,
+    /// Its state in each stream.
+    pub(crate) traces: Vec<Trace>,
+    /// Its recent failed attempts, oldest first within each stream.
+    pub(crate) failures: Vec<Attempt>,
+}
+
+impl EventDetail {
+    /// The form that `postbox events show --json` and the API share.
+    pub(crate) fn to_json(&self) -> Value {
+        let event = &self.event;
+        let (text, bytes) = match &event.payload {
+            None => (None, None),
+            Some(Payload::Json(text)) => (Some(text.as_str()), None),
+            Some(Payload::Binary(bytes)) => (None, Some(STANDARD.encode(bytes))),
+        };
+        json!({
+            "event_id": event.event_id,
+            "event_type": event.event_type,
+            "aggregate_type": event.aggregate_type,
+            "aggregate_id": event.aggregate_id,
+            "aggregate_seq": event.aggregate_seq,
+            "schema_version": event.schema_version,
+            "content_type": event.content_type,
+            "headers": serde_json::from_str::<Value>(&event.headers).unwrap_or_else(|_| json!(event.headers)),
+            "destination": event.destination,
+            "written_at": event.written_at,
+            "payload": text,
+            "payload_base64": bytes,
+            "streams": self.traces,
+            "failures": self.failures,
+        })
+    }
+}
 
 impl Service {
     /// The UUID of an event that an operator names by its UUID or, in an existing table, by its original id.
@@ -26,17 +68,30 @@ impl Service {
         uuid.ok_or_else(|| Error::invalid(format!("the event id {id:?} is not a UUID"), hint))
     }
 
-    /// The newest events of a selection.
-    pub(crate) async fn list(&self, selection: &Selection, limit: usize) -> Result<Partial<Vec<Listed>>, Error> {
+    /// The newest events that match. With an error filter, the default states are `dead` and `retry`.
+    pub(crate) async fn list(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Partial<Vec<Listed>>, Error> {
+        search::validate(selection, filter)?;
+        let mut selection = selection.clone();
+        if filter.error.is_some() && selection.states.is_empty() {
+            selection.states = vec!["dead".into(), "retry".into()];
+        }
+        let selection = &selection;
         let databases = match &selection.stream {
             Some(stream) => vec![self.database_of_stream(stream).await?],
             None => self.settings.databases(),
         };
-        let results = self.query_each(databases, |admin| async move { Ok(admin.list(selection, limit).await?) }).await;
+        let results = self
+            .query_each(databases, |admin| async move { Ok(admin.list_where(selection, filter, limit).await?) })
+            .await;
         Ok(results.map(|results| merge_newest(results, limit, |event| &event.written_at)))
     }
 
-    /// The newest retries, discards and replays.
+    /// The newest admin operations.
     pub(crate) async fn operation_log(&self, limit: usize) -> Partial<Vec<Record>> {
         let databases = self.settings.databases();
         let results = self.query_each(databases, |admin| async move { Ok(admin.records(limit).await?) }).await;
@@ -51,11 +106,11 @@ impl Service {
         if traces.is_empty() { Err(not_found(id, results.errors)) } else { Ok(traces) }
     }
 
-    /// An event's content, and its state in each stream.
-    pub(crate) async fn show(&self, id: Uuid) -> Result<(Shown, Vec<Trace>), Error> {
+    pub(crate) async fn show(&self, id: Uuid) -> Result<EventDetail, Error> {
         let results = self.query_each(self.settings.databases(), |admin| async move {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
-            Ok(Some((event, self.traces(&*admin, id).await?)))
+            let (traces, failures) = (self.traces(&*admin, id).await?, admin.attempts(&id.to_string()).await?);
+            Ok(Some(EventDetail { event, traces, failures }))
         });
         let Partial { value, errors } = results.await;
         value.into_iter().find_map(|(_, event)| event).ok_or_else(|| not_found(id, errors))

@@ -78,6 +78,13 @@ impl Service {
         if let Some(owner) = status.owner {
             return Err(Error::refused(format!("relay {owner} serves stream {stream}"), REMOVE_FIRST));
         }
+        // The pause is a record that outlives the stream, so it would apply to a new stream of this name.
+        if self.admin(database)?.pauses().await?.iter().any(|pause| pause.stream == stream) {
+            return Err(Error::refused(
+                format!("stream {stream} is paused"),
+                format!("run `postbox resume {stream}` first"),
+            ));
+        }
         let slot = self.admin(database)?.slots().await?.into_iter().find(|slot| slot.stream == stream);
         Ok(RetirePlan {
             pending: status.pending,

@@ -9,13 +9,17 @@ mod error;
 mod events;
 mod maintenance;
 mod operations;
+mod pause;
 mod preview;
+mod search;
 mod sources;
 mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use error::ErrorKind;
-pub(crate) use operations::OperationRequest;
+pub(crate) use error::{Error, ErrorKind};
+pub(crate) use events::EventDetail;
+pub(crate) use operations::{OperationPlan, OperationRequest};
+pub(crate) use search::{STATES, parse_header, parse_header_name, parse_moment, parse_rate};
 pub(crate) use sources::{Partial, Service};
-pub(crate) use status::ShardStatus;
+pub(crate) use status::{ShardStatus, Status};

@@ -1,15 +1,18 @@
 //! Retry, discard and replay: validates the request, counts the affected events, and applies the operation.
 
 use super::error::Error;
+use super::search;
 use super::sources::Service;
 use crate::config::{Database, show_duration};
 use postbox_sources::acts::{Act, Counts, Done, Moment, Selection, Verb};
-use postbox_sources::admin::{Admin, Progress};
+use postbox_sources::admin::{Admin, Filter, Progress};
 use std::sync::Arc;
 
 pub(crate) struct OperationRequest {
     pub(crate) verb: Verb,
     pub(crate) selection: Selection,
+    /// Its timeout applies only to the preview.
+    pub(crate) filter: Filter,
     /// Replay only: the target stream, if it is not the one that published the events.
     pub(crate) to: Option<String>,
     /// Replay only: events per second.
@@ -31,6 +34,7 @@ pub(crate) struct OperationPlan {
     pub(crate) ignoring_stream: Option<String>,
     admin: Arc<dyn Admin>,
     act: Act,
+    filter: Filter,
 }
 
 impl Service {
@@ -39,8 +43,8 @@ impl Service {
         request: OperationRequest,
         progress: Progress<'_>,
     ) -> Result<OperationPlan, Error> {
-        let OperationRequest { verb, selection, to, rate, from_archive, operator, reason } = request;
-        validate(verb, &selection)?;
+        let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
+        validate(verb, &selection, &filter)?;
         let database = self.single_database(selection.stream.as_deref().or(to.as_deref())).await?;
         if let Some(to) =
             to.as_ref().filter(|to| self.settings.stream.contains_key(*to) && database.stream(to).is_none())
@@ -57,12 +61,20 @@ impl Service {
         let ignoring = self.settings.stream.iter().find(|(name, stream)| {
             verb == Verb::Replay && target.is_none_or(|target| target == *name) && stream.has_ignore_rule()
         });
-        let words = describe(&selection) + if from_archive { " --archive" } else { "" };
+        let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
         let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
         let (admin, states) = (self.admin(database)?, act.states());
-        let counts = admin.count(&act, progress).await?;
+        let counts = admin.count_where(&act, &filter, progress).await?;
+        filter.timeout = None;
         let (affected, unaffected) = counts.into_iter().partition(|(state, _)| states.contains(state));
-        Ok(OperationPlan { affected, unaffected, ignoring_stream: ignoring.map(|(name, _)| name.clone()), admin, act })
+        Ok(OperationPlan {
+            affected,
+            unaffected,
+            ignoring_stream: ignoring.map(|(name, _)| name.clone()),
+            admin,
+            act,
+            filter,
+        })
     }
 
     /// An operation changes exactly one outbox, and is recorded there.
@@ -80,28 +92,42 @@ impl Service {
 }
 
 impl OperationPlan {
+    /// The number of events that the operation would change.
+    pub(crate) fn total(&self) -> u64 {
+        self.affected.values().sum()
+    }
+
     /// Applies the operation to the events that match now, which may differ from the preview.
     pub(crate) async fn execute(&self, progress: Progress<'_>) -> Result<Done, Error> {
-        Ok(self.admin.apply(&self.act, progress).await?)
+        Ok(self.admin.apply_where(&self.act, &self.filter, progress).await?)
     }
 }
 
 /// Only a retry may select all events, because it neither loses nor duplicates any.
-fn validate(verb: Verb, selection: &Selection) -> Result<(), Error> {
+fn validate(verb: Verb, selection: &Selection, filter: &Filter) -> Result<(), Error> {
+    search::validate(selection, filter)?;
+    if verb == Verb::Replay && filter.error.is_some() {
+        return Err(Error::invalid("a published event has no error to search for", "omit the error filter"));
+    }
     if let Some(state) = selection.states.iter().find(|state| !verb.states().contains(&state.as_str())) {
         let problem = format!("cannot {} events in the state {state}", verb.name());
         return Err(Error::invalid(problem, format!("use one of these states: {}", verb.states().join(", "))));
     }
-    let selects_all = Selection { stream: None, ..selection.clone() } == Selection::default();
+    let selects_all = Selection { stream: None, ..selection.clone() } == Selection::default()
+        && filter.headers.is_empty()
+        && filter.error.is_none();
     if selects_all && verb != Verb::Retry {
         let problem = format!("specify which events to {}; nothing was changed", verb.name());
-        return Err(Error::invalid(problem, "list event ids, or add --type, --aggregate, --since, --until or --state"));
+        return Err(Error::invalid(
+            problem,
+            "list event ids, or add --type, --aggregate, --header, --since, --until or --state",
+        ));
     }
     Ok(())
 }
 
 /// The selection as command-line arguments, for the log of admin operations.
-fn describe(selection: &Selection) -> String {
+fn describe(selection: &Selection, filter: &Filter) -> String {
     const IDS_MAX: usize = 20;
     let Selection { events, event_type, aggregate, since, until, states, stream } = selection.clone();
     let mut words: Vec<String> = events.iter().take(IDS_MAX).map(ToString::to_string).collect();
@@ -119,7 +145,9 @@ fn describe(selection: &Selection) -> String {
         ("until", until.map(time)),
         ("state", (!states.is_empty()).then(|| states.join(","))),
         ("stream", stream),
+        ("error", filter.error.as_ref().map(|error| format!("{:?}", search::error_text(error)))),
     ];
+    words.extend(filter.headers.iter().map(|(name, value)| format!("--header {name}={value}")));
     words.extend(filters.into_iter().filter_map(|(name, value)| Some(format!("--{name} {}", value?))));
     words.join(" ")
 }

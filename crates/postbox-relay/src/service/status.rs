@@ -1,8 +1,11 @@
 //! The progress of all streams, read from their tables. No relay needs to be running.
 
+use super::error::Error;
 use super::sources::{Partial, Service};
 use crate::config::Database;
-use postbox_sources::admin::{SlotStatus, StreamStatus};
+use postbox_sources::admin::{Activity, Pause, SlotStatus, StreamStatus};
+use serde_json::{Value, json};
+use std::time::Duration;
 
 #[derive(Default)]
 pub(crate) struct Status<'a> {
@@ -15,17 +18,60 @@ pub(crate) struct ShardStatus<'a> {
     pub(crate) database: Database<'a>,
     pub(crate) status: StreamStatus,
     pub(crate) slot: Option<SlotStatus>,
+    pub(crate) pause: Option<Pause>,
+}
+
+impl ShardStatus<'_> {
+    /// The form that `postbox status --json` and the API share.
+    pub(crate) fn to_json(&self) -> Value {
+        let ShardStatus { database, status, slot, pause } = self;
+        let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
+        json!({
+            "source": database.name,
+            "stream": status.stream,
+            "shard": status.shard,
+            "owner": status.owner,
+            "oldest_unpublished_s": seconds(status.oldest_unpublished),
+            "oldest_pending_s": seconds(status.oldest_pending),
+            "pending": status.pending,
+            "pending_is_estimate": status.pending_is_estimate,
+            "retry": status.retry,
+            "waiting": status.waiting,
+            "delayed": status.delayed,
+            "dead": status.dead,
+            "replay": status.replay,
+            "oldest_held_s": seconds(status.oldest_held),
+            "oldest_dead_s": seconds(status.oldest_dead),
+            "last_settled_s": seconds(status.last_settled),
+            "oldest_bin_s": seconds(status.oldest_bin),
+            "retention_waits_s": seconds(status.retention_waits(database.section.retention)),
+            "last_error": status.last_error,
+            "slot": slot,
+            "paused": pause,
+        })
+    }
 }
 
 impl Service {
+    /// The progress of all relays since `position`. `None` if the source does not record it.
+    pub(crate) async fn activity(
+        &self,
+        database: Database<'_>,
+        position: Option<i64>,
+    ) -> Result<Option<Activity>, Error> {
+        Ok(self.admin(database)?.activity(position).await?)
+    }
+
     /// The value is `None` if no database answered.
     pub(crate) async fn status(&self) -> Partial<Option<Status<'_>>> {
         let results = self
-            .query_each(self.settings.databases(), async |admin| Ok((admin.status().await?, admin.slots().await?)))
+            .query_each(self.settings.databases(), |admin| async move {
+                Ok((admin.status().await?, admin.slots().await?, admin.pauses().await?))
+            })
             .await;
         results.map(|results| {
             let mut all = None;
-            for (database, (stored, slots)) in results {
+            for (database, (stored, slots, pauses)) in results {
                 let Status { shards, unstarted } = all.get_or_insert_default();
                 let streams = self.settings.stream.keys().map(String::as_str);
                 let configured = streams.filter(|name| database.stream(name).is_some());
@@ -34,7 +80,8 @@ impl Service {
                     let last_error =
                         shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &stored));
                     let slot = slots.iter().find(|slot| slot.stream == shard.stream).cloned();
-                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() }, slot }
+                    let pause = pauses.iter().find(|pause| pause.stream == shard.stream).cloned();
+                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() }, slot, pause }
                 }));
             }
             all

@@ -3,6 +3,7 @@
 use super::{ErrorKind, OperationRequest, Service};
 use crate::config::Settings;
 use postbox_sources::acts::{Selection, Verb};
+use postbox_sources::admin::Filter;
 use std::path::Path;
 
 async fn service(folder: &Path, extra: &str) -> Service {
@@ -17,6 +18,7 @@ fn request(verb: Verb, selection: Selection) -> OperationRequest {
     OperationRequest {
         verb,
         selection,
+        filter: Filter::default(),
         to: None,
         rate: None,
         from_archive: false,
@@ -58,10 +60,10 @@ async fn a_failed_database_does_not_hide_the_others() {
         let event = postbox::Event::new("order", "1", "order.placed").json_text("{}");
         service.publish(None, &event).await.unwrap();
 
-        let listed = service.list(&Selection::default(), 10).await.unwrap();
+        let listed = service.list(&Selection::default(), &Filter::default(), 10).await.unwrap();
         assert_eq!((listed.value.len(), listed.errors.len()), (1, 1));
         assert_eq!(service.status().await.value.unwrap().unstarted, ["main"]);
-        assert_eq!(service.show(event.id()).await.unwrap().0.event_type, "order.placed");
+        assert_eq!(service.show(event.id()).await.unwrap().event.event_type, "order.placed");
         // The event could be in the database that failed, so it is not reported as missing.
         assert_eq!(service.show(uuid::Uuid::nil()).await.unwrap_err().kind, ErrorKind::Refused);
     });

@@ -1,10 +1,10 @@
 //! `postbox events retry`, `discard` and `replay`: previews the operation, asks for confirmation, and reports the result.
 
-use super::selection::{SelectionArgs, rate};
+use super::selection::SelectionArgs;
 use crate::commands::confirm::Confirm;
 use crate::commands::output::{Format, print, print_json};
 use crate::failure::Failure;
-use crate::service::{OperationRequest, Service};
+use crate::service::{OperationRequest, Service, parse_rate};
 use crate::{console, identity};
 use postbox_sources::acts::{Counts, Done, PIECE, Verb};
 use serde_json::json;
@@ -34,7 +34,7 @@ pub(crate) struct ReplayOptions {
     #[arg(long)]
     archive: bool,
     /// Limit the rate. Events that become due during an outage are sent at once after it
-    #[arg(long, value_name = "N/s", value_parser = rate)]
+    #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<f64>,
 }
 
@@ -42,6 +42,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     let request = OperationRequest {
         verb,
         selection: args.selection.selection(service).await?,
+        filter: args.selection.filter(),
         to: replay.to,
         rate: replay.rate,
         from_archive: replay.archive,
@@ -49,7 +50,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         reason: args.why,
     };
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
-    let total: u64 = plan.affected.values().sum();
+    let total = plan.total();
     let mut preview = format!("{}: {}", verb.name(), by_state(&plan.affected));
     if let Some(skipped) = plan.unaffected.get("skipped") {
         preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));

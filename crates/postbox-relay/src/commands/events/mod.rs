@@ -1,6 +1,8 @@
-//! `postbox events`: the subcommands and their help. `query` reads events, and `change` retries, discards or replays them.
+//! `postbox events`: the subcommands and their help. `query` reads events, `change` retries, discards or replays them,
+//! and `index` manages the search indexes.
 
 mod change;
+mod index;
 mod query;
 pub(super) mod selection;
 
@@ -24,9 +26,10 @@ pub(crate) enum Command {
 Examples:
   postbox events list --state dead
   postbox events list --aggregate order/42
+  postbox events list --header correlation_id=abc-123
   postbox events list --type 'order.*' --since 2h --json")]
     List(query::ListArgs),
-    /// Show an event's headers, payload and delivery state
+    /// Show an event's headers, payload, delivery state and failed attempts
     #[command(after_help = "\
 Examples:
   postbox events show 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b
@@ -69,12 +72,22 @@ Examples:
         #[command(flatten)]
         options: ReplayOptions,
     },
-    /// List past retries, discards and replays, with their operator and reason
+    /// List past retries, discards, replays and pauses, with their operator and reason
     #[command(after_help = "\
 Examples:
   postbox events log
   postbox events log --json | jq '.[0]'")]
     Log(query::LogArgs),
+    /// List, create or drop the optional indexes that speed up searches (PostgreSQL and SQLite)
+    #[command(after_help = "\
+Without an index, a search by aggregate or header reads every retained event. An index makes it fast, and every write a
+little slower. Changing an index needs the privileges of the outbox's owner. On SQLite, writers wait while it is built.
+
+Examples:
+  postbox events index
+  postbox events index create --aggregate --header correlation_id
+  postbox events index drop --header correlation_id")]
+    Index(index::Args),
 }
 
 pub(crate) async fn run(service: &Service, command: Command) -> Result<(), Failure> {
@@ -82,6 +95,7 @@ pub(crate) async fn run(service: &Service, command: Command) -> Result<(), Failu
         Command::List(args) => query::list(service, &args).await,
         Command::Show(args) => query::show(service, &args).await,
         Command::Log(args) => query::log(service, &args).await,
+        Command::Index(args) => index::run(service, &args).await,
         Command::Retry(args) => change::run(service, Verb::Retry, args, ReplayOptions::default()).await,
         Command::Discard(args) => change::run(service, Verb::Discard, args, ReplayOptions::default()).await,
         Command::Replay { args, options } => change::run(service, Verb::Replay, args, options).await,

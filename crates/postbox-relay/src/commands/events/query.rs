@@ -4,12 +4,11 @@ use super::selection::SelectionArgs;
 use crate::commands::output::{Format, print, print_json, report_errors, table};
 use crate::commands::trace;
 use crate::failure::Failure;
-use crate::service::{Partial, Service};
+use crate::service::{EventDetail, Partial, Service};
 use crate::{console, escape};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use postbox_sources::acts::{Payload, Shown};
-use serde_json::{Value, json};
+use postbox_sources::admin::Attempt;
+use serde_json::json;
 use std::io::IsTerminal;
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +42,7 @@ pub(crate) struct LogArgs {
 
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
     let selection = args.selection.selection(service).await?;
-    let Partial { value: events, errors } = service.list(&selection, args.limit).await?;
+    let Partial { value: events, errors } = service.list(&selection, &args.selection.filter(), args.limit).await?;
     let failed = report_errors(errors);
     for database in service.settings.databases().into_iter().filter(|database| database.is_change_log()) {
         console::notice(
@@ -76,10 +75,11 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
 const SHOWN_MAX: usize = 4_000;
 
 pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failure> {
-    let (event, traces) = service.show(service.event_uuid(&args.event_id).await?).await?;
+    let detail = service.show(service.event_uuid(&args.event_id).await?).await?;
     if args.format.json {
-        return print_json(&to_json(&event, &json!(traces)));
+        return print_json(&detail.to_json());
     }
+    let EventDetail { event, traces, failures } = detail;
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let fields = [
         ("event", event.event_id.clone()),
@@ -92,7 +92,20 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         ("headers", event.headers.clone()),
     ];
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
-    print(&format!("{fields}\n{}\n{}\n", trace::render(&traces), payload(&event, std::io::stdout().is_terminal())))
+    let payload = payload(&event, std::io::stdout().is_terminal());
+    print(&format!("{fields}\n{}\n{}{payload}\n", trace::render(&traces), render_failures(failures)))
+}
+
+fn render_failures(failures: Vec<Attempt>) -> String {
+    if failures.is_empty() {
+        return String::new();
+    }
+    let row = |failure: Attempt| {
+        let relay = failure.relay.unwrap_or_else(|| "-".into());
+        vec![failure.at, failure.stream, failure.attempts.to_string(), failure.state, relay, failure.error]
+    };
+    let rows = Vec::from_iter(failures.into_iter().map(row));
+    table(&["FAILED AT", "STREAM", "ATTEMPTS", "BECAME", "RELAY", "ERROR"], &rows) + "\n"
 }
 
 fn payload(event: &Shown, cut: bool) -> String {
@@ -108,29 +121,6 @@ fn payload(event: &Shown, cut: bool) -> String {
     }
 }
 
-fn to_json(event: &Shown, traces: &Value) -> Value {
-    let (text, bytes) = match &event.payload {
-        None => (None, None),
-        Some(Payload::Json(text)) => (Some(text.as_str()), None),
-        Some(Payload::Binary(bytes)) => (None, Some(STANDARD.encode(bytes))),
-    };
-    json!({
-        "event_id": event.event_id,
-        "event_type": event.event_type,
-        "aggregate_type": event.aggregate_type,
-        "aggregate_id": event.aggregate_id,
-        "aggregate_seq": event.aggregate_seq,
-        "schema_version": event.schema_version,
-        "content_type": event.content_type,
-        "headers": serde_json::from_str::<Value>(&event.headers).unwrap_or_else(|_| json!(event.headers)),
-        "destination": event.destination,
-        "written_at": event.written_at,
-        "payload": text,
-        "payload_base64": bytes,
-        "streams": traces,
-    })
-}
-
 pub(super) async fn log(service: &Service, args: &LogArgs) -> Result<(), Failure> {
     let Partial { value: records, errors } = service.operation_log(args.limit).await;
     let failed = report_errors(errors);
@@ -140,7 +130,7 @@ pub(super) async fn log(service: &Service, args: &LogArgs) -> Result<(), Failure
     }
     if records.is_empty() {
         failed?;
-        console::notice("no event has been retried, discarded or replayed yet");
+        console::notice("no event has been retried, discarded or replayed yet, and no stream has been paused");
         return Ok(());
     }
     let rows = records.into_iter().map(|r| {

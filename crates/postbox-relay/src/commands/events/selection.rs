@@ -2,10 +2,10 @@
 
 use crate::console;
 use crate::failure::Failure;
-use crate::service::Service;
+use crate::service::{STATES, Service, parse_header, parse_moment};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use postbox_input::{time, units};
 use postbox_sources::acts::{Moment, Selection};
+use postbox_sources::admin::{ErrorMatch, Filter};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SelectionArgs {
@@ -18,6 +18,12 @@ pub(crate) struct SelectionArgs {
     /// Filter by aggregate, as in `order` or `order/42`
     #[arg(long, value_name = "TYPE[/ID]")]
     aggregate: Option<String>,
+    /// Filter by a header's exact value, as in correlation_id=abc-123; repeat it to require several
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
+    headers: Vec<(String, String)>,
+    /// Filter by text in the first line of the last error; the default states are dead and retry
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
     /// Written at or after: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<Moment>,
@@ -33,33 +39,22 @@ pub(crate) struct SelectionArgs {
     stream: Option<String>,
 }
 
-const STATES: [&str; 9] =
-    ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
-
 /// Parses an age or a time. Prints a note if the time has no zone.
 pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
-    let not_an_age = match units::duration(text.trim().trim_end_matches("ago")) {
-        Ok(age) => return Ok(Moment::Ago(age)),
-        Err(error) => error,
-    };
-    let time = time::parse(text, &jiff::tz::TimeZone::try_system().unwrap_or(jiff::tz::TimeZone::UTC));
-    let time = time.map_err(|not_a_time| {
-        let cause = if text.contains(['-', '/', ':']) { not_a_time } else { not_an_age };
-        format!("expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z ({cause})")
-    })?;
-    if let Some(zone) = time.assumed_zone {
-        console::notice(&format!("note: {text} has no time zone; using {zone}, which gives {}", time.at));
+    let (moment, note) = parse_moment(text, &jiff::tz::TimeZone::try_system().unwrap_or(jiff::tz::TimeZone::UTC))?;
+    if let Some(note) = note {
+        console::notice(&note);
     }
-    Ok(Moment::At(time.at.as_microsecond()))
-}
-
-pub(super) fn rate(text: &str) -> Result<f64, String> {
-    let rate = text.strip_suffix("/s").and_then(|number| number.parse::<f64>().ok());
-    rate.filter(|rate| rate.is_finite() && *rate >= 0.001)
-        .ok_or_else(|| "expected events per second, as in 200/s".into())
+    Ok(moment)
 }
 
 impl SelectionArgs {
+    pub(super) fn filter(&self) -> Filter {
+        let mut filter = Filter::default();
+        (filter.headers, filter.error) = (self.headers.clone(), self.error.clone().map(ErrorMatch::Contains));
+        filter
+    }
+
     pub(super) async fn selection(&self, service: &Service) -> Result<Selection, Failure> {
         let mut events = Vec::new();
         for id in &self.events {
@@ -80,6 +75,7 @@ impl SelectionArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::service::parse_rate;
     use std::time::Duration;
 
     #[test]
@@ -88,7 +84,7 @@ mod tests {
         assert_eq!(moment("1970-01-01T00:00:01Z"), Ok(Moment::At(1_000_000)));
         assert_eq!(moment("1970-01-01T01:00:01+01:00"), Ok(Moment::At(1_000_000)));
         assert!(moment("yesterday").unwrap_err().contains("2h"));
-        assert_eq!(rate("0.5/s"), Ok(0.5));
-        assert!(["5", "0/s", "-1/s", "x/s", "inf/s"].iter().all(|text| rate(text).is_err()));
+        assert_eq!(["0.5/s", "0.5"].map(parse_rate), [Ok(0.5), Ok(0.5)]);
+        assert!(["5/m", "0/s", "-1/s", "x/s", "inf/s"].iter().all(|text| parse_rate(text).is_err()));
     }
 }

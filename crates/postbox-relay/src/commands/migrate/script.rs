@@ -52,9 +52,14 @@ pub(super) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let dialect = Dialect::of(database);
     let script = match dialect {
         Dialect::Mysql => mysql_script(service, database, args)?,
-        _ if args.from.is_some() => return Err(Failure::usage("--from is for MySQL and MariaDB").remedy("omit --from")),
+        Dialect::Postgres if args.from.is_some() => {
+            return Err(Failure::usage("--from is for MySQL, MariaDB and SQLite").remedy("omit --from"));
+        }
         _ => {
-            let scripts = args.parts.iter().map(|part| service.script(database, part, args.roles.as_ref()));
+            let scripts = args.parts.iter().map(|part| match args.from {
+                Some(installed) => Ok(service.admin(database)?.upgrade_script(part, installed)?),
+                None => service.script(database, part, args.roles.as_ref()),
+            });
             let script = scripts.collect::<Result<String, _>>()?;
             if args.no_transaction { without_transaction(&script, dialect) } else { script }
         }

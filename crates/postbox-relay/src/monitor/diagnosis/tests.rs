@@ -44,7 +44,7 @@ impl Simulation {
             each(self, second);
             let (counters, status) = (Some(&self.counters), (!self.poll_failed).then_some(&self.status));
             let Simulation { poll, poll_failed, source_refused, arrived, .. } = *self;
-            let sample = Sample { counters, status, poll, poll_failed, source_refused, arrived };
+            let sample = Sample { is_paused: false, counters, status, poll, poll_failed, source_refused, arrived };
             let problem = self.history.diagnose(self.now, sample);
             seen = seen.or(problem.map(|problem| (problem, second)));
         }

@@ -1,6 +1,10 @@
 //! Generates sample orders for `postbox relay --demo`. Each step of an order is one transaction that also writes an
 //! event, as in a real service.
 
+mod billing;
+
+pub(crate) use billing::runner;
+
 use crate::failure::Failure;
 use postbox::Event;
 use postbox::rusqlite::Outbox;
@@ -73,16 +77,23 @@ const CUSTOMERS: [&str; 4] = ["Ada", "Grace", "Edsger", "Barbara"];
 fn place(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> StepResult {
     let (customer, total) = (CUSTOMERS[step as usize / 3 % CUSTOMERS.len()], 5 + step * 7 % 90);
     tx.execute("INSERT INTO shop_order (customer, total, status) VALUES (?1, ?2, 'placed')", (customer, total))?;
-    let event = Event::new("order", tx.last_insert_rowid().to_string(), "order.placed");
-    outbox.publish(tx, &event.json(&json!({ "customer": customer, "total": total }))?)?;
+    let (order, payload) = (tx.last_insert_rowid(), json!({ "customer": customer, "total": total }));
+    outbox.publish(tx, &event("order", order, "order.placed").json(&payload)?)?;
+    if order <= billing::FAILING_INVOICES {
+        outbox.publish(tx, &event("invoice", order, billing::EVENT_TYPE).json(&payload)?)?;
+    }
     Ok(())
+}
+
+/// All events of an order share a correlation id.
+fn event(aggregate_type: &str, order: i64, event_type: &str) -> Event {
+    Event::new(aggregate_type, order.to_string(), event_type).header("correlation_id", format!("checkout-{order}"))
 }
 
 fn advance(tx: &Transaction<'_>, outbox: &Outbox, from: &str, to: &str) -> StepResult {
     let sql =
         "UPDATE shop_order SET status = ?2 WHERE id = (SELECT min(id) FROM shop_order WHERE status = ?1) RETURNING id";
     let order: i64 = tx.query_row(sql, (from, to), |row| row.get(0))?;
-    let event = Event::new("order", order.to_string(), format!("order.{to}"));
-    outbox.publish(tx, &event.json(&json!({ "status": to }))?)?;
+    outbox.publish(tx, &event("order", order, &format!("order.{to}")).json(&json!({ "status": to }))?)?;
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Writes log lines and notices to stderr. On a terminal, it keeps the relay's live status line below them.
 
-use crate::config::ConfigError;
+mod json;
+
+use crate::config::{ConfigError, LogFormat, Settings};
 use crate::escape;
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -8,6 +10,8 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+use tracing::Level;
+use tracing_subscriber::Layer;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::debug_fn;
@@ -27,7 +31,7 @@ impl Console {
     ///
     /// # Errors
     /// See [`log_filter`].
-    pub(crate) fn new() -> Result<Console, ConfigError> {
+    pub(crate) fn new(settings: &Settings) -> Result<Console, ConfigError> {
         let console = Console::default();
         let writer = console.clone();
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
@@ -36,6 +40,10 @@ impl Console {
             if field.name() == "message" { write!(out, "{value}") } else { write!(out, "{field}={value}") }
         });
         let lines = lines.fmt_fields(fields.delimited(" ")).with_writer(move || writer.clone());
+        let lines = match is_json() {
+            true => lines.event_format(json::Format { streams: settings.stream.keys().cloned().collect() }).boxed(),
+            false => lines.boxed(),
+        };
         // If a subscriber is already installed, as in tests, it stays.
         let _ = tracing_subscriber::registry().with(lines).with(log_filter()?).try_init();
         Ok(console)
@@ -63,7 +71,8 @@ impl Console {
 
     /// Prints a message for the operator above the live line.
     pub(crate) fn notice(&self, text: &str) {
-        let _ = writeln!(self.clone(), "{text}");
+        let line = if is_json() { json::message(Level::INFO, text, None) } else { format!("{text}\n") };
+        let _ = self.clone().write_all(line.as_bytes());
     }
 }
 
@@ -97,13 +106,51 @@ pub(crate) fn log_filter() -> Result<Targets, ConfigError> {
     parts.join(",").parse::<Targets>().map_err(|error| invalid(error.to_string()))
 }
 
+static IS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Sets the format of everything that this process writes to stderr from now on, including panics.
+pub(crate) fn set_format(format: LogFormat) {
+    if format == LogFormat::Json {
+        IS_JSON.store(true, SeqCst);
+        std::panic::set_hook(Box::new(|panic| {
+            let _ = io::stderr().write_all(json::message(Level::ERROR, &panic.to_string(), None).as_bytes());
+        }));
+    }
+}
+
+fn is_json() -> bool {
+    IS_JSON.load(SeqCst)
+}
+
+/// Whether stderr shows text to a person, so that it may have colors and a live line.
 pub(crate) fn is_terminal() -> bool {
-    io::stderr().is_terminal()
+    io::stderr().is_terminal() && !is_json()
 }
 
 /// Prints one escaped line to stderr, for commands that have no live line.
 pub(crate) fn notice(text: &str) {
-    enqueue(&format!("{}\n", escape::line(text)));
+    enqueue(&line(Level::INFO, "", text));
+}
+
+/// Like [`notice`], for a problem that does not stop the command.
+pub(crate) fn warning(text: &str) {
+    enqueue(&line(Level::WARN, "postbox: warning: ", text));
+}
+
+/// Prints why a command failed, and how to fix it.
+pub(crate) fn error(problem: &str, hint: Option<&str>) {
+    if is_json() {
+        return enqueue(&json::message(Level::ERROR, problem, hint));
+    }
+    notice(&format!("postbox: {problem}"));
+    if let Some(hint) = hint {
+        notice(&format!("  hint: {hint}"));
+    }
+}
+
+/// `prefix` stands for the level in the text format.
+fn line(level: Level, prefix: &str, text: &str) -> String {
+    if is_json() { json::message(level, text, None) } else { format!("{prefix}{}\n", escape::line(text)) }
 }
 
 /// The capacity of the stderr queue, in lines.
@@ -140,17 +187,17 @@ fn enqueue(text: &str) {
     }
 }
 
-fn write(line: &str) {
+fn write(text: &str) {
     let mut stderr = io::stderr().lock();
     let dropped = DROPPED.swap(0, SeqCst);
     let note = if dropped > 0 {
-        format!("{dropped} log lines were dropped because stderr was not read in time\n")
+        line(Level::WARN, "", &format!("{dropped} log lines were dropped because stderr was not read in time"))
     } else {
         String::new()
     };
     let _ = stderr
         .write_all(note.as_bytes())
-        .and_then(|()| stderr.write_all(line.as_bytes()))
+        .and_then(|()| stderr.write_all(text.as_bytes()))
         .and_then(|()| stderr.flush());
     QUEUED.fetch_sub(1, SeqCst);
     STUCK.store(false, SeqCst);

@@ -1,0 +1,118 @@
+//! The API's routes, and the handlers that only read. `dashboard/openapi.json` describes them.
+
+use super::error::ApiError;
+use super::guard::Access;
+use super::parameters::Parameters;
+use super::{App, operations, sampler};
+use crate::service::Partial;
+use axum::extract::{Path, State};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
+use postbox_sources::acts::Payload;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// A larger payload is left out, which bounds the memory of a response.
+const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+
+type Answer = Result<Json<Value>, ApiError>;
+
+pub(super) fn routes() -> Router<Arc<App>> {
+    Router::new()
+        .route("/api/v1/session", get(session))
+        .route("/api/v1/overview", get(overview))
+        .route("/api/v1/series", get(series))
+        .route("/api/v1/events", get(events))
+        .route("/api/v1/events/{id}", get(event))
+        .route("/api/v1/dead-letters", get(dead_letters))
+        .route("/api/v1/operations", get(operation_log))
+        .route("/api/v1/operations/{verb}", get(operations::preview).post(operations::execute))
+        .route("/api/v1/streams/{stream}/{verb}", post(operations::pause_or_resume))
+}
+
+impl App {
+    /// The lines after an error's first quote the destination's response, which may repeat the payload.
+    pub(super) fn redact<'a>(&self, errors: impl IntoIterator<Item = &'a mut String>) {
+        for error in errors.into_iter().filter(|_| !self.section.payloads) {
+            error.truncate(error.find('\n').unwrap_or(error.len()));
+        }
+    }
+
+    /// Fails if no database answered. Otherwise returns the errors of the others, for the response.
+    fn accept<T>(Partial { value, errors }: Partial<T>, databases: usize) -> Result<(T, Vec<ApiError>), ApiError> {
+        let mut errors = Vec::from_iter(errors.into_iter().map(ApiError::from));
+        if errors.len() >= databases { Err(errors.remove(0)) } else { Ok((value, errors)) }
+    }
+
+    fn databases(&self) -> usize {
+        self.service.settings.databases().len()
+    }
+}
+
+async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Access>) -> Json<Value> {
+    let settings = &app.service.settings;
+    Json(json!({
+        "version": env!("CARGO_PKG_VERSION"),
+        "can_change": access == Access::Change,
+        "has_token": app.section.has_token(),
+        "shows_payloads": app.section.payloads,
+        "lists_only_stored_events": settings.databases().iter().any(|database| database.is_change_log()),
+        "streams": Vec::from_iter(settings.stream.keys()),
+    }))
+}
+
+async fn overview(State(app): State<Arc<App>>, parameters: Parameters) -> Answer {
+    parameters.finish()?;
+    Ok(Json(sampler::overview(&app).await))
+}
+
+async fn series(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+    let after = parameters.parsed("after", |text| text.parse().map_err(|_| "expected a point's `at_ms`".into()))?;
+    parameters.finish()?;
+    Ok(Json(json!({ "points": app.sampler.points_after(after.unwrap_or_default()) })))
+}
+
+async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+    let limit = parameters.limit()?;
+    let search = async {
+        let (selection, filter) = parameters.into_search(&app).await?;
+        let databases = if selection.stream.is_some() { 1 } else { app.databases() };
+        App::accept(app.service.list(&selection, &filter, limit + 1).await?, databases)
+    };
+    let (mut events, errors) = app.query(search).await?;
+    let has_more = events.len() > limit;
+    events.truncate(limit);
+    app.redact(events.iter_mut().flat_map(|event| &mut event.error));
+    Ok(Json(json!({ "events": events, "has_more": has_more, "errors": errors })))
+}
+
+async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, parameters: Parameters) -> Answer {
+    parameters.finish()?;
+    let mut detail = app.query(async { Ok(app.service.show(app.service.event_uuid(&id).await?).await?) }).await?;
+    let bytes = detail.event.payload.as_ref().map(|payload| match payload {
+        Payload::Json(text) => text.len(),
+        Payload::Binary(bytes) => bytes.len(),
+    });
+    let is_hidden = bytes.is_some_and(|bytes| !app.section.payloads || bytes > PAYLOAD_BYTES_MAX);
+    detail.event.payload.take_if(|_| is_hidden);
+    app.redact(detail.traces.iter_mut().flat_map(|trace| &mut trace.error));
+    app.redact(detail.failures.iter_mut().map(|failure| &mut failure.error));
+    let mut body = detail.to_json();
+    (body["payload_bytes"], body["payload_hidden"]) = (json!(bytes), json!(is_hidden));
+    Ok(Json(body))
+}
+
+async fn dead_letters(State(app): State<Arc<App>>, parameters: Parameters) -> Answer {
+    parameters.finish()?;
+    let (dead, errors) =
+        app.query(async { App::accept(app.service.dead_groups(&app.filter()).await?, app.databases()) }).await?;
+    Ok(Json(json!({ "groups": dead.groups, "is_truncated": dead.is_truncated, "errors": errors })))
+}
+
+async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+    let limit = parameters.limit()?;
+    parameters.finish()?;
+    let (records, errors) =
+        app.query(async { App::accept(app.service.operation_log(limit).await, app.databases()) }).await?;
+    Ok(Json(json!({ "operations": records, "errors": errors })))
+}

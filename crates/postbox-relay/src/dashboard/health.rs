@@ -1,0 +1,114 @@
+//! Judges the health of the streams from their status, and from the readiness of a relay in this process.
+
+use crate::config::show_duration;
+use crate::monitor::Reason;
+use postbox_sources::admin::{Pause, StreamStatus};
+use serde::Serialize;
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Severity {
+    Ok,
+    /// Events flow, but some need attention.
+    Warning,
+    /// Events do not flow.
+    Failing,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Problem {
+    pub(super) severity: Severity,
+    pub(super) stream: Option<String>,
+    /// Stable, for programs.
+    pub(super) code: &'static str,
+    pub(super) message: String,
+    pub(super) hint: Option<String>,
+}
+
+impl From<Reason> for Problem {
+    fn from(Reason { stream, reason, what, mend, .. }: Reason) -> Problem {
+        let severity = if reason == "starting" { Severity::Warning } else { Severity::Failing };
+        Problem { severity, stream: Some(stream), code: reason, message: what, hint: Some(mend) }
+    }
+}
+
+/// The problems of one stream. `status` is the sum of its shards, and `None` if no relay has started it.
+pub(super) fn diagnose(
+    name: &str,
+    status: Option<&StreamStatus>,
+    is_unowned: bool,
+    pause: Option<&Pause>,
+    lag_max: Duration,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |severity, code, message: String, hint: &str| {
+        problems.push(Problem { severity, stream: Some(name.into()), code, message, hint: Some(hint.into()) });
+    };
+    let Some(status) = status else {
+        add(Severity::Failing, "unstarted", "No relay has started this stream yet".into(), "run `postbox relay`");
+        return problems;
+    };
+    let events = |count| if count == 1 { "1 event is".into() } else { format!("{count} events are") };
+    if is_unowned {
+        add(
+            Severity::Failing,
+            "unowned",
+            "No relay holds the lease".into(),
+            "start a relay; events wait in the outbox",
+        );
+    }
+    if let Some(Pause { who, why, .. }) = pause {
+        let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        add(
+            Severity::Warning,
+            "paused",
+            format!("Paused by {who}{why}"),
+            "events wait in the outbox until you resume the stream",
+        );
+    } else if let Some(lag) = status.oldest_unpublished.filter(|lag| *lag > lag_max) {
+        let message =
+            format!("The oldest unpublished event is {} old", show_duration(Duration::from_secs(lag.as_secs())));
+        add(Severity::Failing, "lag", message, "run `postbox check`");
+    }
+    if status.dead > 0 {
+        add(Severity::Warning, "dead", format!("{} dead", events(status.dead)), "fix the cause, then retry or discard");
+    }
+    if status.retry > 0 {
+        add(
+            Severity::Warning,
+            "retry",
+            format!("{} failing", events(status.retry)),
+            "the relay retries with a backoff",
+        );
+    }
+    // Without held events, the error is the one that a relay stored with its lease.
+    if let Some(error) = status.last_error.as_ref().filter(|_| status.dead + status.retry == 0 && status.pending > 0) {
+        add(Severity::Warning, "error", error.clone(), "run `postbox check`");
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_condition_has_its_code() {
+        let minute = Duration::from_secs(60);
+        let codes = |status: Option<StreamStatus>, is_unowned| {
+            Vec::from_iter(
+                diagnose("main", status.as_ref(), is_unowned, None, minute).iter().map(|problem| problem.code),
+            )
+        };
+        let idle = StreamStatus::default;
+        assert_eq!(codes(Some(StreamStatus { oldest_unpublished: Some(minute), ..idle() }), false), [""; 0]);
+        assert_eq!(codes(None, false), ["unstarted"]);
+        let late = StreamStatus { oldest_unpublished: Some(2 * minute), dead: 1, retry: 2, ..idle() };
+        assert_eq!(codes(Some(late), true), ["unowned", "lag", "dead", "retry"]);
+        assert_eq!(
+            codes(Some(StreamStatus { pending: 1, last_error: Some("refused".into()), ..idle() }), false),
+            ["error"]
+        );
+    }
+}

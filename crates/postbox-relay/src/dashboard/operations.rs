@@ -1,0 +1,136 @@
+//! The API's handlers that change something: retry, discard, replay, pause and resume.
+
+use super::App;
+use super::error::ApiError;
+use super::parameters::Parameters;
+use crate::service::{OperationPlan, OperationRequest, parse_rate};
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use postbox_sources::acts::Verb;
+use postbox_sources::admin::PauseChange;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+const OPERATOR_CHARS_MAX: usize = 100;
+const REASON_CHARS_MAX: usize = 1_000;
+
+/// The body of every POST request. A form of another site cannot send its content type.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Body {
+    /// The count that the operator has confirmed.
+    expected: Option<u64>,
+    operator: Option<String>,
+    reason: Option<String>,
+}
+
+impl Body {
+    fn parse(body: Result<Json<Body>, JsonRejection>) -> Result<Body, ApiError> {
+        let Json(mut body) = body.map_err(|rejection| match rejection {
+            JsonRejection::JsonDataError(error) => ApiError::invalid(error.body_text()),
+            other => ApiError::new(other.status(), other.body_text()),
+        })?;
+        for (name, text, limit) in
+            [("operator", &mut body.operator, OPERATOR_CHARS_MAX), ("reason", &mut body.reason, REASON_CHARS_MAX)]
+        {
+            text.take_if(|text| text.trim().is_empty());
+            if text.as_ref().is_some_and(|text| text.chars().count() > limit || text.contains('\0')) {
+                return Err(ApiError::invalid(format!("{name} must have at most {limit} characters, and no NUL")));
+            }
+        }
+        Ok(body)
+    }
+
+    /// A token does not identify a person, so the log says where the name comes from.
+    fn who(&self) -> String {
+        self.operator.as_ref().map_or("dashboard".into(), |name| format!("{} (dashboard)", name.trim()))
+    }
+}
+
+fn unknown_verb(verb: &str) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, format!("unknown operation {verb:?}")).hint("see /api/v1/openapi.json")
+}
+
+async fn plan(app: &App, verb: &str, mut parameters: Parameters, body: &Body) -> Result<OperationPlan, ApiError> {
+    let known = [Verb::Retry, Verb::Discard, Verb::Replay].into_iter().find(|known| known.name() == verb);
+    let verb = known.ok_or_else(|| unknown_verb(verb))?;
+    let (to, rate) = match verb {
+        Verb::Replay => (parameters.one("to")?, parameters.parsed("rate", parse_rate)?),
+        _ => (None, None),
+    };
+    app.query(async {
+        let (selection, filter) = parameters.into_search(app).await?;
+        let (operator, reason) = (body.who(), body.reason.clone());
+        let request = OperationRequest { verb, selection, filter, to, rate, from_archive: false, operator, reason };
+        Ok(app.service.plan_operation(request, &mut |_| ()).await?)
+    })
+    .await
+}
+
+pub(super) async fn preview(
+    State(app): State<Arc<App>>,
+    Path(verb): Path<String>,
+    parameters: Parameters,
+) -> Result<Json<Value>, ApiError> {
+    let plan = plan(&app, &verb, parameters, &Body::default()).await?;
+    Ok(Json(json!({ "total": plan.total(), "affected": plan.affected, "unaffected": plan.unaffected })))
+}
+
+pub(super) async fn execute(
+    State(app): State<Arc<App>>,
+    Path(verb): Path<String>,
+    parameters: Parameters,
+    body: Result<Json<Body>, JsonRejection>,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let body = Body::parse(body)?;
+    let conflict = |error: String| ApiError::new(StatusCode::CONFLICT, error + "; nothing was changed");
+    let expected = body.expected.ok_or_else(|| {
+        ApiError::invalid("the body lacks `expected`").hint("send the `total` that a GET of this URL returns")
+    })?;
+    let permit =
+        app.operation.clone().try_acquire_owned().map_err(|_| conflict("another operation is still running".into()))?;
+    let plan = plan(&app, &verb, parameters, &body).await?;
+    if plan.total() > expected {
+        let error = conflict(format!("{} events match now, but only {expected} were confirmed", plan.total()));
+        return Err(error.hint("confirm the new count, or add an end time to the selection"));
+    }
+    // The task outlives the request, so that a closed tab does not leave the operation half done.
+    let running = tokio::spawn(async move {
+        let _permit = permit;
+        let result = plan.execute(&mut |_| ()).await;
+        match &result {
+            Ok(done) => {
+                tracing::info!(verb, events = done.events, record = done.record, "dashboard operation finished")
+            }
+            Err(error) => tracing::warn!(verb, %error, "dashboard operation failed; finished batches stay applied"),
+        }
+        result
+    });
+    let Ok(joined) = tokio::time::timeout(app.section.query_timeout, running).await else {
+        return Ok((StatusCode::ACCEPTED, Json(json!({ "is_finished": false, "changed": null, "record": null }))));
+    };
+    app.sampler.invalidate();
+    let done = joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
+    let record = (done.record > 0).then_some(done.record);
+    Ok((StatusCode::OK, Json(json!({ "is_finished": true, "changed": done.events, "record": record }))))
+}
+
+pub(super) async fn pause_or_resume(
+    State(app): State<Arc<App>>,
+    Path((stream, verb)): Path<(String, String)>,
+    parameters: Parameters,
+    body: Result<Json<Body>, JsonRejection>,
+) -> Result<Json<Value>, ApiError> {
+    if verb != "pause" && verb != "resume" {
+        return Err(unknown_verb(&verb));
+    }
+    parameters.finish()?;
+    let body = Body::parse(body)?;
+    let change = PauseChange::new(stream, verb == "pause", body.who(), body.reason);
+    let record = app.query(async { Ok(app.service.set_paused(&change).await?) }).await?;
+    app.sampler.invalidate();
+    Ok(Json(json!({ "stream": change.stream, "paused": change.pauses, "record": record })))
+}

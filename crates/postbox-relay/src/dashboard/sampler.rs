@@ -1,0 +1,174 @@
+//! Samples the status of all streams, for the overview and the charts. All viewers share one sample, so their number
+//! does not change the load on the database.
+
+use super::App;
+use super::error::ApiError;
+use super::health::{self, Problem, Severity};
+use crate::monitor::locked;
+use crate::service::{ShardStatus, Status};
+use postbox_sources::admin::StreamStatus;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// A sample is reused for this long, or for `COST_FACTOR` times as long as it took, up to `IDLE_INTERVAL`.
+const INTERVAL_MIN: Duration = Duration::from_secs(2);
+const COST_FACTOR: u32 = 20;
+/// The interval without viewers, so that the charts have a past when someone opens them.
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+const HISTORY_MS: i64 = 3_600_000;
+
+#[derive(Default)]
+pub(super) struct Sampler {
+    /// Locked while a sample is taken.
+    last: tokio::sync::Mutex<Last>,
+    valid_until: Mutex<Option<Instant>>,
+    points: Mutex<VecDeque<Point>>,
+}
+
+#[derive(Default)]
+struct Last {
+    overview: Value,
+    /// By database: when its activity was read, and up to where.
+    positions: BTreeMap<String, (Instant, i64)>,
+    /// By stream: when this relay's count of published events was read, and the count.
+    published: BTreeMap<String, (Instant, u64)>,
+}
+
+#[derive(Clone, Serialize)]
+pub(super) struct Point {
+    at_ms: i64,
+    streams: BTreeMap<String, Measures>,
+}
+
+/// `None` means unknown.
+#[derive(Clone, Copy, Default, Serialize)]
+struct Measures {
+    rate: Option<f64>,
+    lag_s: f64,
+    latency_s: Option<f64>,
+    retry: u64,
+    dead: u64,
+}
+
+impl Sampler {
+    pub(super) fn points_after(&self, at_ms: i64) -> Vec<Point> {
+        locked(&self.points).iter().filter(|point| point.at_ms > at_ms).cloned().collect()
+    }
+
+    /// Makes the next overview show the effect of an operation.
+    pub(super) fn invalidate(&self) {
+        *locked(&self.valid_until) = None;
+    }
+
+    fn add(&self, point: Point) {
+        let mut points = locked(&self.points);
+        points.retain(|old| old.at_ms > point.at_ms - HISTORY_MS);
+        points.push_back(point);
+    }
+}
+
+pub(super) async fn run(app: &App) {
+    loop {
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        overview(app).await;
+    }
+}
+
+/// The latest sample, which is renewed if it is too old.
+pub(super) async fn overview(app: &App) -> Value {
+    let mut last = app.sampler.last.lock().await;
+    let started = Instant::now();
+    if locked(&app.sampler.valid_until).is_none_or(|until| until <= started) {
+        // Searches do not delay the sample, because it takes none of their permits.
+        last.overview =
+            tokio::time::timeout(app.section.query_timeout, sample(app, &mut last)).await.unwrap_or_else(|_| {
+                let error = ApiError::invalid("the database did not answer in time").hint("run `postbox check`");
+                render(vec![database_problem(error)], &[])
+            });
+        let interval = (started.elapsed() * COST_FACTOR).clamp(INTERVAL_MIN, IDLE_INTERVAL);
+        *locked(&app.sampler.valid_until) = Some(Instant::now() + interval);
+    }
+    last.overview.clone()
+}
+
+fn database_problem(ApiError { error, hint, .. }: ApiError) -> Problem {
+    Problem { severity: Severity::Failing, stream: None, code: "database", message: error, hint }
+}
+
+fn render(mut problems: Vec<Problem>, streams: &[Value]) -> Value {
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    let health = problems.first().map_or(Severity::Ok, |problem| problem.severity);
+    json!({ "at": jiff::Timestamp::now().to_string(), "health": health, "problems": problems, "streams": streams })
+}
+
+async fn sample(app: &App, last: &mut Last) -> Value {
+    let (settings, status) = (&app.service.settings, app.service.status().await);
+    let Status { mut shards, unstarted } = status.value.unwrap_or_default();
+    app.redact(shards.iter_mut().flat_map(|shard| &mut shard.status.last_error));
+    let mut problems = Vec::from_iter(status.errors.into_iter().map(|error| database_problem(error.into())));
+    let mut measures = measure_rates(app, last, &shards).await;
+    let lag_max = settings.notify.clone().unwrap_or_default().lag_max;
+    let mut streams = Vec::new();
+    for shards in shards.chunk_by(|a, b| (a.database.name, &a.status.stream) == (b.database.name, &b.status.stream)) {
+        let ShardStatus { database, status: StreamStatus { stream: name, .. }, pause, .. } = &shards[0];
+        let total = shards.iter().map(|shard| shard.status.clone()).reduce(StreamStatus::and).unwrap_or_default();
+        let is_unowned = shards.iter().any(|shard| shard.status.owner.is_none());
+        problems.extend(health::diagnose(name, Some(&total), is_unowned, pause.as_ref(), lag_max));
+        let measured = measures.entry(name.clone()).or_default();
+        measured.lag_s = total.oldest_unpublished.unwrap_or_default().as_secs_f64();
+        (measured.retry, measured.dead) = (total.retry, total.dead);
+        let sink = database.stream(name).map(|stream| stream.sink.name());
+        let shards = Vec::from_iter(shards.iter().map(ShardStatus::to_json));
+        streams.push(json!({ "name": name, "source": database.name, "sink": sink, "paused": pause, "shards": shards }));
+    }
+    problems.extend(unstarted.iter().flat_map(|name| health::diagnose(name, None, false, None, lag_max)));
+    for reason in app.monitors.iter().flat_map(|monitor| monitor.observations().reasons) {
+        let mut problem = Problem::from(reason);
+        app.redact([&mut problem.message]);
+        // The relay knows more about the same problem.
+        problems.retain(|known| {
+            known.stream != problem.stream || ![problem.code, "error", "unstarted"].contains(&known.code)
+        });
+        problems.push(problem);
+    }
+    app.sampler.add(Point { at_ms: jiff::Timestamp::now().as_millisecond(), streams: measures });
+    render(problems, &streams)
+}
+
+/// The rate and latency of each stream since the last sample. They cover all relays if the database records their
+/// progress, and otherwise only the relay in this process.
+async fn measure_rates(app: &App, last: &mut Last, shards: &[ShardStatus<'_>]) -> BTreeMap<String, Measures> {
+    let names = |database: &str| {
+        BTreeSet::from_iter(
+            shards.iter().filter(|shard| shard.database.key() == database).map(|shard| shard.status.stream.clone()),
+        )
+    };
+    let mut measures = BTreeMap::new();
+    for served in app.monitors.iter().flat_map(|monitor| &monitor.served) {
+        let (name, count) = (served.stream.to_string(), served.counters.snapshot().published);
+        let before = last.published.insert(name.clone(), (Instant::now(), count));
+        let rate = before.map(|(at, before)| count.saturating_sub(before) as f64 / at.elapsed().as_secs_f64());
+        if shards.iter().any(|shard| shard.status.stream == name) {
+            measures.insert(name, Measures { rate, ..Measures::default() });
+        }
+    }
+    for database in app.service.settings.databases() {
+        let (key, before) = (database.key(), last.positions.remove(&database.key()));
+        // The status query has reported a database that fails.
+        let Ok(Some(activity)) = app.service.activity(database, before.map(|(_, position)| position)).await else {
+            continue;
+        };
+        last.positions.insert(key.clone(), (Instant::now(), activity.position));
+        let Some((since, _)) = before else { continue };
+        for name in names(&key) {
+            let progress = activity.streams.iter().find(|progress| progress.stream == name);
+            let rate = Some(progress.map_or(0, |progress| progress.events) as f64 / since.elapsed().as_secs_f64());
+            let latency_s = progress.and_then(|progress| progress.latency).map(|latency| latency.as_secs_f64());
+            measures.insert(name, Measures { rate, latency_s, ..Measures::default() });
+        }
+    }
+    measures
+}

@@ -1,0 +1,38 @@
+//! Measures the lag of each stream's `consumer_groups`, and caches it for `/metrics`.
+
+use super::state::{Monitor, locked};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Each measurement connects anew and makes a request per partition.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Measures until the future is dropped. Returns immediately if no stream names a group.
+pub(super) async fn run(monitor: &Monitor) {
+    let watched = monitor.served.iter().filter(|served| !served.settings.consumer_groups.is_empty());
+    // The relay has already built the same sinks, so no error is lost here.
+    let watched =
+        watched.filter_map(|served| Some((served, served.settings.sink_options(&served.stream).ok()?.build().ok()?)));
+    let (watched, mut failing) = (Vec::from_iter(watched), BTreeSet::new());
+    while !watched.is_empty() {
+        for (served, sink) in &watched {
+            for group in &served.settings.consumer_groups {
+                let measured = sink.consumer_lag(group).await.and_then(|lag| match lag.is_empty() {
+                    true => Err("the group has committed no offset; hint: check its name".into()),
+                    false => Ok(lag),
+                });
+                let (key, mut cached) = ((&served.stream, group), locked(&served.consumer_lag));
+                match measured {
+                    Ok(lag) => _ = (failing.remove(&key), cached.insert(group.clone(), lag)),
+                    Err(error) => {
+                        cached.remove(group);
+                        if failing.insert(key) {
+                            tracing::warn!(stream = %served.stream, group, %error, "could not measure the consumer lag");
+                        }
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,152 @@
+//! Parses and validates searches, groups dead events by their error, and manages the optional search indexes.
+
+use super::error::Error;
+use super::sources::{Partial, Service};
+use crate::config::Database;
+use postbox_input::{time, units};
+use postbox_sources::acts::{Listed, Moment, Selection};
+use postbox_sources::admin::{ErrorMatch, Filter, SearchIndex};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The states that a search can name.
+pub(crate) const STATES: [&str; 9] =
+    ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
+/// The states in which an event has no stored error.
+const STATES_WITHOUT_ERROR: [&str; 3] = ["pending", "published", "skipped"];
+const HEADER_FILTERS_MAX: usize = 10;
+/// Only this many of the newest dead events are grouped, which bounds time and memory.
+const GROUPED_EVENTS_MAX: usize = 5_000;
+
+/// The dead events of one stream whose errors have the same first line.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct DeadGroup {
+    pub(crate) stream: String,
+    pub(crate) error: String,
+    pub(crate) count: u64,
+    pub(crate) event_types: BTreeSet<String>,
+    pub(crate) oldest_written_at: String,
+    pub(crate) newest_written_at: String,
+}
+
+pub(crate) struct DeadGroups {
+    /// The largest group first.
+    pub(crate) groups: Vec<DeadGroup>,
+    /// Older dead events were left out, so the counts are lower bounds.
+    pub(crate) is_truncated: bool,
+}
+
+/// Parses `NAME=VALUE`. The value may contain further equals signs.
+pub(crate) fn parse_header(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, as in correlation_id=abc-123")?;
+    Ok((parse_header_name(name)?, value.into()))
+}
+
+pub(crate) fn parse_header_name(name: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+    match name.trim() {
+        name if !name.is_empty() && name.bytes().all(is_allowed) => Ok(name.into()),
+        _ => Err(format!("the header name {name:?} must consist of letters, digits and the characters - _ . :")),
+    }
+}
+
+/// Parses an age or a time. If the time has no zone, it is read in `zone`, and a note for the operator says so.
+pub(crate) fn parse_moment(text: &str, zone: &jiff::tz::TimeZone) -> Result<(Moment, Option<String>), String> {
+    let not_an_age = match units::duration(text.trim().trim_end_matches("ago")) {
+        Ok(age) => return Ok((Moment::Ago(age), None)),
+        Err(error) => error,
+    };
+    let time = time::parse(text, zone).map_err(|not_a_time| {
+        let cause = if text.contains(['-', '/', ':']) { not_a_time } else { not_an_age };
+        format!("expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z ({cause})")
+    })?;
+    let note =
+        time.assumed_zone.map(|zone| format!("note: {text} has no time zone; using {zone}, which gives {}", time.at));
+    Ok((Moment::At(time.at.as_microsecond()), note))
+}
+
+/// Parses the rate of a replay.
+pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
+    let rate = text.strip_suffix("/s").unwrap_or(text).parse::<f64>().ok();
+    rate.filter(|rate| rate.is_finite() && *rate >= 0.001)
+        .ok_or_else(|| "expected events per second, as in 200/s".into())
+}
+
+/// Refuses a search that no database could answer correctly.
+pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Error> {
+    let error = filter.error.as_ref().map(error_text);
+    let names = [&selection.event_type, &selection.aggregate, &selection.stream].into_iter().flatten();
+    let mut texts = names.chain(filter.headers.iter().map(|(_, value)| value)).map(String::as_str).chain(error);
+    if texts.any(|text| text.contains('\0')) {
+        return Err(Error::invalid("a filter contains a NUL character", "remove the character"));
+    }
+    if filter.headers.len() > HEADER_FILTERS_MAX {
+        return Err(Error::invalid(format!("a search can name at most {HEADER_FILTERS_MAX} headers"), "remove some"));
+    }
+    if error == Some("") {
+        return Err(Error::invalid(
+            "the error filter is empty",
+            "give a part of the error message, or omit the filter",
+        ));
+    }
+    match selection.states.iter().find(|state| error.is_some() && STATES_WITHOUT_ERROR.contains(&state.as_str())) {
+        Some(state) => Err(Error::invalid(
+            format!("a {state} event has no error to search for"),
+            "omit the error filter, or select the states dead and retry",
+        )),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn error_text(error: &ErrorMatch) -> &str {
+    match error {
+        ErrorMatch::Contains(text) | ErrorMatch::Is(text) => text,
+        _ => "",
+    }
+}
+
+impl Service {
+    pub(crate) async fn dead_groups(&self, filter: &Filter) -> Result<Partial<DeadGroups>, Error> {
+        let dead = Selection { states: vec!["dead".into()], ..Selection::default() };
+        Ok(self.list(&dead, filter, GROUPED_EVENTS_MAX + 1).await?.map(group_by_error))
+    }
+
+    pub(crate) async fn indexes(&self, database: Database<'_>) -> Result<Vec<SearchIndex>, Error> {
+        Ok(self.admin(database)?.indexes().await?)
+    }
+
+    pub(crate) async fn set_index(
+        &self,
+        database: Database<'_>,
+        index: &SearchIndex,
+        exists: bool,
+    ) -> Result<(), Error> {
+        Ok(self.admin(database)?.set_index(index, exists).await?)
+    }
+}
+
+fn group_by_error(events: Vec<Listed>) -> DeadGroups {
+    let is_truncated = events.len() > GROUPED_EVENTS_MAX;
+    let mut groups = BTreeMap::new();
+    for Listed { stream, error, event_type, written_at, .. } in events.into_iter().take(GROUPED_EVENTS_MAX) {
+        let error = error.as_deref().and_then(|error| error.split('\n').next()).unwrap_or_default().to_owned();
+        let group = groups.entry((stream.clone(), error.clone())).or_insert_with(|| DeadGroup {
+            stream,
+            error,
+            count: 0,
+            event_types: BTreeSet::new(),
+            oldest_written_at: written_at.clone(),
+            newest_written_at: written_at.clone(),
+        });
+        group.count += 1;
+        group.event_types.insert(event_type);
+        if written_at < group.oldest_written_at {
+            group.oldest_written_at = written_at;
+        } else if written_at > group.newest_written_at {
+            group.newest_written_at = written_at;
+        }
+    }
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_key(|group| std::cmp::Reverse(group.count));
+    DeadGroups { groups, is_truncated }
+}
