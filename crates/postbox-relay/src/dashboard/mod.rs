@@ -23,7 +23,7 @@ use postbox_sources::admin::Filter;
 use sampler::Sampler;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, oneshot};
 
 /// One below the port for metrics.
@@ -130,13 +130,17 @@ impl App {
         let _permit = tokio::time::timeout(timeout, self.queries.acquire()).await.map_err(|_| {
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the dashboard is busy with other queries").hint("try again")
         })?;
-        tokio::time::timeout(timeout + TIMEOUT_MARGIN, work).await.map_err(|_| {
-            ApiError::new(
-                StatusCode::GATEWAY_TIMEOUT,
-                format!("the database did not answer within {}", show_duration(timeout)),
-            )
-            .hint("narrow the search, create an index with `postbox events index`, or raise dashboard.query_timeout")
-        })?
+        let started = Instant::now();
+        match tokio::time::timeout(timeout + TIMEOUT_MARGIN, work).await {
+            // An error this late is the database's own timeout, which each database words differently.
+            Ok(result) if result.is_ok() || started.elapsed() < timeout => result,
+            _ => {
+                let problem = format!("the database did not answer within {}", show_duration(timeout));
+                let hint =
+                    "narrow the search, create an index with `postbox events index`, or raise dashboard.query_timeout";
+                Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, problem).hint(hint))
+            }
+        }
     }
 
     /// A filter that matches all events, with the query timeout.

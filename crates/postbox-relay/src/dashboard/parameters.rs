@@ -77,9 +77,9 @@ impl Parameters {
         let header =
             |text: &String| parse_header(text).map_err(|problem| ApiError::invalid(format!("header: {problem}")));
         filter.headers = self.all("header").iter().map(header).collect::<Result<_, _>>()?;
-        filter.error = match (self.one("error")?, self.one("error_is")?) {
-            (Some(_), Some(_)) => return Err(ApiError::invalid("give either error or error_is")),
-            (part, line) => part.map(ErrorMatch::Contains).or(line.map(ErrorMatch::Is)),
+        filter.error = match (self.one("error")?, self.one("error_pattern")?) {
+            (Some(_), Some(_)) => return Err(ApiError::invalid("give either error or error_pattern")),
+            (part, pattern) => part.map(ErrorMatch::Contains).or(pattern.map(ErrorMatch::Pattern)),
         };
         let ids = self.all("id");
         self.finish()?;

@@ -18,10 +18,11 @@ const HEADER_FILTERS_MAX: usize = 10;
 /// Only this many of the newest dead events are grouped, which bounds time and memory.
 const GROUPED_EVENTS_MAX: usize = 5_000;
 
-/// The dead events of one stream whose errors have the same first line.
+/// The dead events of one stream whose errors have the same first line, apart from sizes.
 #[derive(Debug, PartialEq, Serialize)]
 pub(crate) struct DeadGroup {
     pub(crate) stream: String,
+    /// A pattern that selects the group.
     pub(crate) error: String,
     pub(crate) count: u64,
     pub(crate) event_types: BTreeSet<String>,
@@ -100,7 +101,7 @@ pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Err
 
 pub(super) fn error_text(error: &ErrorMatch) -> &str {
     match error {
-        ErrorMatch::Contains(text) | ErrorMatch::Is(text) => text,
+        ErrorMatch::Contains(text) | ErrorMatch::Pattern(text) => text,
         _ => "",
     }
 }
@@ -125,11 +126,22 @@ impl Service {
     }
 }
 
+/// The first line, with `*` for each number of bytes. Otherwise every oversized event would be a group of its own.
+fn error_pattern(error: &str) -> String {
+    let mut words = Vec::from_iter(error.split('\n').next().unwrap_or_default().split(' '));
+    for n in 1..words.len() {
+        if words[n].starts_with("bytes") && words[n - 1].parse::<u64>().is_ok() {
+            words[n - 1] = "*";
+        }
+    }
+    words.join(" ")
+}
+
 fn group_by_error(events: Vec<Listed>) -> DeadGroups {
     let is_truncated = events.len() > GROUPED_EVENTS_MAX;
     let mut groups = BTreeMap::new();
     for Listed { stream, error, event_type, written_at, .. } in events.into_iter().take(GROUPED_EVENTS_MAX) {
-        let error = error.as_deref().and_then(|error| error.split('\n').next()).unwrap_or_default().to_owned();
+        let error = error_pattern(&error.unwrap_or_default());
         let group = groups.entry((stream.clone(), error.clone())).or_insert_with(|| DeadGroup {
             stream,
             error,

@@ -57,7 +57,9 @@ impl Plan {
             destination.filter(|name| !name.contains(DESTINATION_MARK) || name.contains(['{', '}']))
         {
             return Err(Failure::usage(format!("{destination:?} is not the name of a scratch destination")).remedy(
-                format!("verify consumes the messages in it, so create one whose name contains {DESTINATION_MARK}"),
+                format!(
+                    "verify writes to it and empties a queue, so create one whose name contains {DESTINATION_MARK}"
+                ),
             ));
         }
         let suffix = format!("{:08x}", uuid::Uuid::now_v7().as_u128() as u32);
@@ -98,12 +100,15 @@ impl Plan {
                 format!("The {} sink cannot be read back, so nothing is sent to it, and no check can pass.", self.sink)
             }
             (false, true) => {
-                format!("It sends test events to the {}, and consumes the messages in it.", self.destination())
+                format!(
+                    "It sends test events to the {}, and reads all messages in it, which removes them from a queue.",
+                    self.destination()
+                )
             }
             (false, false) => format!("It creates and removes the {}.", self.destination()),
         };
         format!(
-            "verify creates and removes the {}.\n{destination}\nIt neither reads nor changes live events.",
+            "verify creates and removes the {}. {destination} It neither reads nor changes live events.",
             self.sandbox.description()
         )
     }

@@ -20,8 +20,8 @@ pub struct Filter {
 pub enum ErrorMatch {
     /// The line contains this text.
     Contains(String),
-    /// The line is this text.
-    Is(String),
+    /// The whole line matches this pattern, in which `*` matches any text.
+    Pattern(String),
 }
 
 impl ErrorMatch {
@@ -30,9 +30,23 @@ impl ErrorMatch {
         let line = error.split('\n').next().unwrap_or_default();
         match self {
             ErrorMatch::Contains(text) => line.contains(text),
-            ErrorMatch::Is(text) => line == text,
+            ErrorMatch::Pattern(pattern) => matches_pattern(pattern, line),
         }
     }
+}
+
+/// Whether all of `text` matches `pattern`, in which `*` matches any text.
+pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
+    let Some((first, pattern)) = pattern.split_once('*') else { return pattern == text };
+    let (middle, last) = pattern.rsplit_once('*').unwrap_or(("", pattern));
+    let between = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    between.and_then(|rest| middle.split('*').try_fold(rest, |rest, piece| Some(rest.split_once(piece)?.1))).is_some()
+}
+
+/// A pattern for `LIKE .. ESCAPE '!'`.
+#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite uses GLOB"))]
+pub(crate) fn like(pattern: &str) -> String {
+    pattern.replace('!', "!!").replace('%', "!%").replace('_', "!_").replace('*', "%")
 }
 
 /// An optional index on the outbox. It makes one kind of search fast, and every write a little slower.
@@ -83,9 +97,12 @@ mod tests {
     #[test]
     fn only_the_first_line_of_an_error_is_compared() {
         let error = "HTTP 422\nunknown customer";
-        assert!(ErrorMatch::Contains("422".into()).matches(error) && ErrorMatch::Is("HTTP 422".into()).matches(error));
         assert!(
-            !ErrorMatch::Contains("customer".into()).matches(error) && !ErrorMatch::Is("422".into()).matches(error)
+            ErrorMatch::Contains("422".into()).matches(error) && ErrorMatch::Pattern("H* 422".into()).matches(error)
+        );
+        assert!(
+            !ErrorMatch::Contains("customer".into()).matches(error)
+                && !ErrorMatch::Pattern("422".into()).matches(error)
         );
     }
 }

@@ -65,8 +65,7 @@ pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mu
         all.push(format!("o.event_id IN {}", values.add_all(&ids)));
     }
     if let Some(pattern) = &selection.event_type {
-        let escaped = pattern.replace('[', "[[]").replace('?', "[?]");
-        all.push(format!("o.event_type GLOB {}", values.add(escaped)));
+        all.push(format!("o.event_type GLOB {}", values.add(glob(pattern))));
     }
     if let Some(aggregate) = &selection.aggregate {
         let mut value = |text: &str| values.add(text.to_owned());
@@ -85,7 +84,7 @@ pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mu
     all.extend(filter.error.as_ref().map(|error| match (error, &line) {
         (_, None) => "false".into(),
         (ErrorMatch::Contains(text), Some(line)) => format!("instr({line}, {}) > 0", values.add(text.clone())),
-        (ErrorMatch::Is(text), Some(line)) => format!("{line} = {}", values.add(text.clone())),
+        (ErrorMatch::Pattern(pattern), Some(line)) => format!("{line} GLOB {}", values.add(glob(pattern))),
     }));
     for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {
         if let Some(moment) = moment {
@@ -293,4 +292,9 @@ pub(super) async fn routing_samples(
         Ok(samples.collect::<rusqlite::Result<_>>()?)
     })
     .await
+}
+
+/// A pattern for GLOB in which only `*` is special.
+fn glob(pattern: &str) -> String {
+    pattern.replace('[', "[[]").replace('?', "[?]")
 }

@@ -5,6 +5,7 @@ use super::store::Store;
 use super::write::{Fields, Update, Write, damaged, number, short_text, text};
 use crate::acts::{Moment, Selection, Verb};
 use crate::admin::history;
+use crate::admin::search::matches_pattern;
 use crate::dynamodb::item::{Item, Written};
 use crate::dynamodb::micros;
 use aws_sdk_dynamodb::primitives::Blob;
@@ -198,14 +199,6 @@ impl Described {
             && selection.since.is_none_or(is_after)
             && !selection.until.is_some_and(is_after)
     }
-}
-
-/// `*` matches any text.
-fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let Some((first, pattern)) = pattern.split_once('*') else { return pattern == text };
-    let (middle, last) = pattern.rsplit_once('*').unwrap_or(("", pattern));
-    let between = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-    between.and_then(|rest| middle.split('*').try_fold(rest, |rest, piece| Some(rest.split_once(piece)?.1))).is_some()
 }
 
 impl Store {

@@ -2,7 +2,7 @@
 
 use super::pool::Pool;
 use crate::acts::{PIECE, Selection};
-use crate::admin::search::aggregate_splits;
+use crate::admin::search::{aggregate_splits, like};
 use crate::admin::{ErrorMatch, Filter};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::connection::session::Session;
@@ -124,8 +124,7 @@ impl AdminSession {
     pub(super) fn conditions(&self, selection: &Selection, t: &str, rows: Rows, values: &mut Parameters) -> String {
         let mut all = self.range_conditions(selection, t, rows, values);
         if let Some(pattern) = &selection.event_type {
-            let escaped = pattern.replace('\\', r"\\").replace('%', r"\%").replace('_', r"\_").replace('*', "%");
-            all.push(format!("{t}.event_type LIKE {}", values.add(escaped)));
+            all.push(format!("{t}.event_type LIKE {} ESCAPE '!'", values.add(like(pattern))));
         }
         all.extend(selection.aggregate.as_deref().map(|aggregate| aggregate_condition(t, aggregate, values)));
         for (name, value) in &self.filter.headers {
@@ -142,7 +141,7 @@ impl AdminSession {
         all.extend(self.filter.error.as_ref().map(|error| match error {
             _ if rows == Rows::Outbox => "false".into(),
             ErrorMatch::Contains(text) => format!("strpos({line}, {}) > 0", values.add(text.clone())),
-            ErrorMatch::Is(text) => format!("{line} = {}", values.add(text.clone())),
+            ErrorMatch::Pattern(pattern) => format!("{line} LIKE {} ESCAPE '!'", values.add(like(pattern))),
         }));
         all.join(" AND ")
     }

@@ -2,6 +2,7 @@
 
 use super::Session;
 use crate::acts::{Selection, select_streams};
+use crate::admin::search::like;
 use crate::admin::{ErrorMatch, Filter};
 use crate::error::refused;
 use crate::table::mapping::{Field, Guarantee, Mapping};
@@ -72,7 +73,7 @@ impl Session {
         });
         all.extend(self.filter.error.as_ref().map(|error| match error {
             ErrorMatch::Contains(text) => format!("position({} IN {line}) > 0", dialect.exact(&dialect.literal(text))),
-            ErrorMatch::Is(text) => format!("{line} = {}", dialect.literal(text)),
+            ErrorMatch::Pattern(pattern) => format!("{line} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))),
         }));
         all.join(" AND ")
     }
@@ -175,8 +176,7 @@ fn name_filter(
 ) -> Vec<String> {
     let mut all = vec!["true".into()];
     if let Some(pattern) = &selection.event_type {
-        let like = pattern.replace('!', "!!").replace('%', "!%").replace('_', "!_").replace('*', "%");
-        all.push(format!("{event_type} LIKE {} ESCAPE '!'", dialect.literal(&like)));
+        all.push(format!("{event_type} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))));
     }
     if let Some(aggregate) = &selection.aggregate {
         let name = dialect.literal(aggregate);
