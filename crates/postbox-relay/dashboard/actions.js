@@ -1,0 +1,142 @@
+// The buttons and dialogs that change something. Retry, discard and replay show a count before they ask to confirm.
+
+import { asFailure, get, post } from "./api.js";
+import { errorBox, field, h, hint, openDialog, toast, update } from "./dom.js";
+import { events, number } from "./format.js";
+
+const VERBS = {
+  retry: {
+    label: "Retry",
+    done: "Queued for another attempt:",
+    effect: "They are sent again in order, with the other dead events of their aggregates. Fix the cause first.",
+    states: ["dead", "retry", "discarded"],
+  },
+  discard: {
+    label: "Discard",
+    done: "Discarded",
+    effect: "They are not sent, and the events that wait behind them are released.",
+    states: ["dead", "retry", "waiting", "delayed", "replay"],
+  },
+  replay: {
+    label: "Replay",
+    done: "Queued for replay:",
+    effect: "They are sent once more with the same ids. A consumer without an inbox applies them twice.",
+    states: ["published", "skipped"],
+  },
+};
+
+/**
+ * The operations that accept an event in this state.
+ * @param {string} state
+ */
+export function verbsFor(state) {
+  return /** @type {Verb[]} */ (Object.keys(VERBS)).filter((verb) => VERBS[verb].states.includes(state));
+}
+
+/**
+ * @param {string} title
+ * @param {Child[]} content
+ * @param {HTMLButtonElement} confirm
+ * @param {(author: { operator: string, reason: string }) => Promise<string>} submit Returns the message of success.
+ */
+function ask(title, content, confirm, submit) {
+  const reason = h("input", { maxLength: 1000, autofocus: true });
+  const operator = h("input", { maxLength: 100, value: localStorage.getItem("operator") ?? "" });
+  const problem = h("div", "");
+  const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
+  const fields = [field("Reason (optional)", reason), field("Your name (optional)", operator)];
+  const form = h("form", "", ...content, ...fields, problem, h("div", "tools", cancel, confirm));
+  const dialog = openDialog(title, form);
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    confirm.disabled = true;
+    localStorage.setItem("operator", operator.value);
+    try {
+      toast(await submit({ operator: operator.value, reason: reason.value }));
+      dialog.close();
+    } catch (error) {
+      update(problem, errorBox(asFailure(error)));
+    }
+    dispatchEvent(new Event("changed"));
+  };
+}
+
+/** @param {Record<string, number>} counts */
+function byState(counts) {
+  return Object.entries(counts)
+    .map(([state, count]) => `${number(count)} ${state}`)
+    .join(", ");
+}
+
+/**
+ * @param {Verb} verb
+ * @param {URLSearchParams} selection
+ */
+function confirmOperation(verb, selection) {
+  const { label, done, effect } = VERBS[verb];
+  const filters = h("p", "chips", ...[...selection].map(([name, value]) => h("code", "", `${name}: ${value}`)));
+  const count = h("div", { role: "status" }, h("p", "muted", "Counting the matching events…"));
+  const confirm = h("button", { className: verb === "discard" ? "danger" : "primary", disabled: true }, label);
+  let expected = 0;
+  async function preview() {
+    try {
+      const { total, affected, unaffected } = await get(`operations/${verb}`, selection);
+      const others = byState(unaffected) && hint(`not affected: ${byState(unaffected)}.`);
+      const summary = total ? `${events(total)} (${byState(affected)})` : `No matching event to ${verb}`;
+      update(count, h("p", "total", summary), total > 0 && hint(effect), others);
+      update(confirm, `${label} ${events(total)}`);
+      [expected, confirm.disabled] = [total, total === 0];
+    } catch (error) {
+      update(count, errorBox(asFailure(error)));
+    }
+  }
+  ask(`${label} events`, [filters, count], confirm, async (author) => {
+    try {
+      const { is_finished, changed } = await post(`operations/${verb}`, selection, { expected, ...author });
+      if (!is_finished) return "The operation is still running. The Operations page shows its progress.";
+      return changed ? `${done} ${events(changed)}` : "Nothing was changed: the events are in other states by now.";
+    } catch (error) {
+      // After any other error the outcome may be unknown, so the dialog does not offer to repeat the request.
+      if (asFailure(error).status === 409) void preview();
+      throw error;
+    }
+  });
+  void preview();
+}
+
+/**
+ * @param {Session} session
+ * @param {Partial<HTMLButtonElement>} properties
+ * @param {string} label
+ */
+function changeButton(session, properties, label) {
+  const readOnly = !session.can_change && { disabled: true, title: "This token may only read" };
+  return h("button", { type: "button", ...properties, ...readOnly }, label);
+}
+
+/**
+ * @param {Session} session
+ * @param {Verb} verb
+ * @param {URLSearchParams} selection
+ */
+export function operationButton(session, verb, selection, suffix = "") {
+  const onclick = () => confirmOperation(verb, selection);
+  const className = verb === "retry" ? "primary" : "";
+  return changeButton(session, { id: `${verb}?${selection}`, className, onclick }, VERBS[verb].label + suffix);
+}
+
+/**
+ * @param {Session} session
+ * @param {Stream} stream
+ */
+export function pauseButton(session, { name, paused }) {
+  const [verb, label, effect] = paused
+    ? ["resume", "Resume", "The stream continues where it stopped, in order."]
+    : ["pause", "Pause", "All relays stop sending within a few seconds. New events wait in the outbox."];
+  const onclick = () =>
+    ask(`${label} stream ${name}`, [hint(effect)], h("button", "primary", `${label} stream`), async (author) => {
+      await post(`streams/${encodeURIComponent(name)}/${verb}`, undefined, author);
+      return `Stream ${name} is ${verb}d`;
+    });
+  return changeButton(session, { id: `pause-${name}`, onclick }, label);
+}

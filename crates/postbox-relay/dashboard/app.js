@@ -1,0 +1,180 @@
+// Starts the dashboard: signs in, routes by the URL's fragment, and handles the theme and the keyboard.
+
+import { asFailure, get, poll } from "./api.js";
+import { showDeadLetters } from "./dead-letters.js";
+import { badge, empty, errorBox, field, find, h, heading, hint, openDialog, update } from "./dom.js";
+import { showEvent } from "./event.js";
+import { showEvents } from "./events.js";
+import { number } from "./format.js";
+import { showOperations } from "./operations.js";
+import { HEALTH, showOverview } from "./overview.js";
+
+const PAGES = new Map([
+  ["", showOverview],
+  ["events", showEvents],
+  ["dead-letters", showDeadLetters],
+  ["operations", showOperations],
+]);
+const THEMES = ["auto", "light", "dark"];
+const SHORTCUTS = [
+  ["1 to 4", "Go to a page"],
+  ["/", "Search events"],
+  ["j and k", "Next and previous event; Enter opens it"],
+  ["f", "Freeze the event list, or go live"],
+  ["Esc", "Close a dialog, or leave a field"],
+  ["?", "Show this list"],
+];
+
+const main = find("main");
+/** @type {Session | null} */
+let session = null;
+let leaving = new AbortController();
+/** The search field that gets the focus on the next page. */
+let wantedField = "";
+
+function newPage() {
+  leaving.abort();
+  leaving = new AbortController();
+  const root = h("div", "stack");
+  main.replaceChildren(root);
+  document.querySelector("dialog")?.close();
+  return root;
+}
+
+function route() {
+  if (!session) return;
+  const focused = wantedField || document.activeElement?.getAttribute("name");
+  const [, name = "", id, query] = /^#\/([^/?]*)\/?([^?]*)\??(.*)/.exec(location.hash) ?? [];
+  const page = { root: newPage(), parameters: new URLSearchParams(query), session, signal: leaving.signal };
+  for (const link of document.querySelectorAll("nav a")) {
+    link.ariaCurrent = link.getAttribute("href") === `#/${name}` ? "page" : null;
+  }
+  const show = PAGES.get(name);
+  if (name === "events" && id) showEvent(page, id);
+  else if (show) show(page);
+  else update(page.root, heading("Not found"), empty("This page does not exist", "choose a page above."));
+  (find(`main [name="${focused}"]`) ?? main).focus({ preventScroll: true });
+  scrollTo(0, 0);
+  wantedField = "";
+  void poll(leaving.signal, showHealth, (error) => error && update(find("#health"), badge("failing", "Disconnected")));
+}
+
+async function showHealth() {
+  const { health, streams } = await get("overview");
+  const dead = streams.flatMap((stream) => stream.shards).reduce((sum, shard) => sum + shard.dead, 0);
+  update(find("#health"), badge(health, HEALTH[health]));
+  update(find("#dead-count"), number(dead));
+  find("#dead-count").hidden = dead === 0;
+}
+
+/** @param {boolean} wasRefused */
+function showSignIn(wasRefused) {
+  const token = h("input", {
+    type: "password",
+    required: true,
+    pattern: "\\s*[!-~]+\\s*",
+    autocomplete: "current-password",
+  });
+  const refusal = wasRefused && errorBox({ error: "The token is wrong", hint: null });
+  const advice = hint(
+    "enter `dashboard.token`, or `dashboard.read_token` for read-only access. It is kept until you close this tab.",
+  );
+  const form = h(
+    "form",
+    "card sign-in",
+    heading("Sign in"),
+    advice,
+    field("Token", token),
+    refusal,
+    h("button", "primary", "Sign in"),
+  );
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    sessionStorage.setItem("token", token.value.trim());
+    void start();
+  };
+  update(newPage(), form);
+  token.focus();
+}
+
+async function start() {
+  session = null;
+  try {
+    session = await get("session");
+    route();
+  } catch (error) {
+    const failure = asFailure(error);
+    if (failure.status === 401) showSignIn(sessionStorage.getItem("token") !== null);
+    else update(newPage(), errorBox(failure), h("p", "", h("button", { onclick: start }, "Try again")));
+  }
+  find("#health").hidden = !session;
+  find("#read-only").hidden = session?.can_change ?? true;
+  find("#sign-out").hidden = !session?.has_token;
+}
+
+/** @param {string} theme */
+function setTheme(theme) {
+  document.documentElement.dataset.theme = theme;
+  update(find("#theme"), `Theme: ${theme}`);
+  dispatchEvent(new Event("theme"));
+}
+
+function showShortcuts() {
+  const list = h(
+    "dl",
+    "",
+    ...SHORTCUTS.flatMap(([keys, effect]) => [h("dt", "", h("kbd", "", keys)), h("dd", "", effect)]),
+  );
+  const dialog = openDialog(
+    "Keyboard shortcuts",
+    list,
+    h("div", "tools", h("button", { onclick: () => dialog.close() }, "Close")),
+  );
+}
+
+/** @param {number} distance */
+function moveInList(distance) {
+  const links = /** @type {HTMLElement[]} */ ([...document.querySelectorAll(".row-link")]);
+  links[Math.max(0, links.findIndex((link) => link === document.activeElement) + distance)]?.focus();
+}
+
+function focusSearch() {
+  const input = document.querySelector("input[name=header]");
+  if (input instanceof HTMLElement) return input.focus();
+  wantedField = "header";
+  location.hash = "#/events";
+}
+
+const KEYS = new Map([
+  ...[...PAGES.keys()].map((name, n) => /** @type {const} */ ([String(n + 1), () => location.assign(`#/${name}`)])),
+  ["/", focusSearch],
+  ["j", () => moveInList(1)],
+  ["k", () => moveInList(-1)],
+  ["f", () => find("#live")?.click()],
+  ["?", showShortcuts],
+]);
+
+addEventListener("keydown", (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog")) return;
+  const isTyping = event.target instanceof HTMLInputElement || event.target instanceof HTMLSelectElement;
+  if (isTyping && event.key === "Escape") main.focus();
+  const action = !isTyping && KEYS.get(event.key);
+  if (!action) return;
+  event.preventDefault();
+  action();
+});
+addEventListener("hashchange", route);
+addEventListener("unauthorized", () => session && start());
+matchMedia("(prefers-color-scheme: dark)").onchange = () => dispatchEvent(new Event("theme"));
+find("#help").onclick = showShortcuts;
+find("#theme").onclick = () => {
+  const next = THEMES[(THEMES.indexOf(document.documentElement.dataset.theme ?? "") + 1) % THEMES.length];
+  localStorage.setItem("theme", next);
+  setTheme(next);
+};
+find("#sign-out").onclick = () => {
+  sessionStorage.removeItem("token");
+  location.reload();
+};
+setTheme(localStorage.getItem("theme") ?? "auto");
+void start();

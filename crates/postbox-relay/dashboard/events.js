@@ -1,0 +1,160 @@
+// The event search. Its filters are the page's URL parameters, which are also those of the API.
+
+import { operationButton, verbsFor } from "./actions.js";
+import { get, poll } from "./api.js";
+import { badge, empty, errorBox, field, h, heading, hint, searchLink, table, update } from "./dom.js";
+import { time } from "./format.js";
+
+const STATES = ["pending", "published", "retry", "waiting", "delayed", "dead", "replay", "discarded", "skipped"];
+const CORRELATION = "correlation_id=";
+const LIMIT_MAX = "500";
+
+/** The text fields, as parameter, label and example. */
+const FIELDS = [
+  ["header", "Correlation id or header", "abc-123, or tenant=acme"],
+  ["type", "Event type", "order.*"],
+  ["aggregate", "Aggregate", "order/42"],
+  ["id", "Event id", ""],
+  ["error", "Error contains", "HTTP 500"],
+  ["since", "Since", "2h"],
+  ["until", "Until", "2026-12-17T09:00Z"],
+];
+
+/**
+ * @param {URLSearchParams} parameters
+ * @param {Session} session
+ */
+function filterForm(parameters, session) {
+  // The form shows the first value of each of its parameters. Whatever else a link has set stays as a chip.
+  const rest = [...parameters].filter(([name]) => name !== "limit");
+  /** @param {string} name */
+  const take = (name) => {
+    const index = rest.findIndex(([key]) => key === name);
+    return index < 0 ? "" : rest.splice(index, 1)[0][1];
+  };
+  const inputs = FIELDS.map(([name, label, placeholder]) => {
+    const value = take(name).replace(new RegExp(`^${CORRELATION}(?=[^=]+$)`), "");
+    return field(label, h("input", { name, value, placeholder, autocomplete: "off", spellcheck: false }), name);
+  });
+  const selects = Object.entries({ State: STATES, Stream: session.streams }).map(([label, known]) => {
+    const [name, value] = [label.toLowerCase(), take(label.toLowerCase())];
+    const options = [...new Set(["", ...known, value])].map(
+      (each) => new Option(each || "Any", each, false, each === value),
+    );
+    return field(label, h("select", { name, onchange: () => form.requestSubmit() }, ...options));
+  });
+  const chips = rest.map(([name, value]) => {
+    const without = [...parameters].filter(([key, text]) => key !== name || text !== value);
+    return h("code", "", `${name}: ${value} `, searchLink(new URLSearchParams(without), "remove"));
+  });
+  const buttons = h(
+    "div",
+    "tools",
+    h("button", "primary", "Search"),
+    parameters.size > 0 && h("a", { href: "#/events" }, "Clear"),
+  );
+  const [header, type, aggregate, ...others] = inputs;
+  const form = h(
+    "form",
+    { className: "card filters", role: "search" },
+    header,
+    type,
+    aggregate,
+    ...selects,
+    ...others,
+    buttons,
+  );
+  if (chips.length) form.append(h("p", "chips", ...chips));
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    const filled = [...new FormData(form)]
+      .map(([name, value]) => [name, String(value).trim()])
+      .filter(([, value]) => value);
+    const named = filled.map(([name, value]) => [
+      name,
+      name === "header" && !value.includes("=") ? CORRELATION + value : value,
+    ]);
+    const target = `#/events?${new URLSearchParams([...named, ...rest])}`;
+    if (location.hash === target) dispatchEvent(new Event("changed"));
+    location.hash = target;
+  };
+  return form;
+}
+
+/** @param {Listed} event */
+function row({ event_id, event_type, aggregate_type, aggregate_id, stream, state, attempts, written_at, error }) {
+  const aggregate = `${aggregate_type}/${aggregate_id}`;
+  const id = h("span", "id", event_id);
+  return [
+    time(written_at),
+    h(
+      "a",
+      { href: `#/events/${encodeURIComponent(event_id)}`, className: "row-link" },
+      h("span", "cut", event_type),
+      id,
+    ),
+    searchLink({ aggregate }, h("span", "cut", aggregate)),
+    stream || "–",
+    badge(state),
+    attempts ? String(attempts) : "",
+    error && h("span", { className: "cut wide", title: error }, error),
+  ];
+}
+
+/** @param {Page} page */
+export function showEvents({ root, parameters, session, signal }) {
+  const selection = new URLSearchParams(parameters);
+  selection.delete("limit");
+  // A search can read the whole outbox, so only the unfiltered list starts live.
+  let isLive = selection.size === 0;
+  const [indicator, toggle] = [h("span", ""), h("button", { type: "button", id: "live" })];
+  const showMode = () => {
+    update(indicator, isLive ? badge("ok", "live") : badge("", "frozen"));
+    update(toggle, isLive ? "Freeze" : "Go live");
+  };
+  toggle.onclick = () => {
+    isLive = !isLive;
+    showMode();
+    if (isLive) dispatchEvent(new Event("changed"));
+  };
+  showMode();
+  const [problem, results] = [h("div", ""), h("section", "card", h("p", "muted", "Searching…"))];
+  const note =
+    session.lists_only_stored_events &&
+    hint("a change log source lists only the events that it has stored, such as failed ones.");
+  update(root, heading("Events", indicator, toggle), filterForm(parameters, session), note, problem, results);
+
+  let hasLoaded = false;
+  async function load() {
+    const wasLive = isLive;
+    const { events, has_more, errors } = await get("events", parameters);
+    if (wasLive && !isLive && hasLoaded) return; // frozen while the request was under way
+    hasLoaded = true;
+    const verbs = selection.size ? [...new Set(events.flatMap((event) => verbsFor(event.state)))] : [];
+    const buttons = verbs.map((verb) => operationButton(session, verb, selection, " all matching"));
+    const title = h(
+      "h2",
+      "",
+      has_more ? `Newest ${events.length} matches` : `${events.length} ${events.length === 1 ? "match" : "matches"}`,
+    );
+    const more =
+      parameters.get("limit") === LIMIT_MAX
+        ? hint("set Until to see older events.")
+        : searchLink(new URLSearchParams([...selection, ["limit", LIMIT_MAX]]), "Show more");
+    const none = selection.size
+      ? empty("No event matches", "header values must match exactly. Retention may have deleted older events.")
+      : empty("No events yet", "write one with `postbox publish order 42 order.placed '{}'`.");
+    const columns = ["Written", "Event", "Aggregate", "Stream", "State", "#Failures", "Last error"];
+    const list = [
+      h("header", "", title, h("div", "tools", ...buttons)),
+      table(columns, events.map(row)),
+      has_more && h("footer", "", more),
+    ];
+    update(results, ...errors.map(errorBox), ...(events.length ? list : [none]));
+  }
+  const report = (/** @type {Failure | null} */ error) => {
+    update(problem, error && errorBox(error));
+    results.hidden = !hasLoaded;
+  };
+  void poll(signal, load, report, () => isLive);
+}

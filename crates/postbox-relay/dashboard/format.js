@@ -1,0 +1,55 @@
+// Formats numbers, durations, times and JSON for display.
+
+import { h } from "./dom.js";
+
+const TIME = new Intl.DateTimeFormat("en", {
+  month: "short",
+  day: "numeric",
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
+
+/** @param {number} value */
+export function number(value) {
+  return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 2 : 0 });
+}
+
+/** @param {number} count */
+export function events(count) {
+  return `${number(count)} ${count === 1 ? "event" : "events"}`;
+}
+
+/** @param {number | null} seconds */
+export function duration(seconds) {
+  if (seconds === null) return "–";
+  if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
+  const [unit, length] = Object.entries({ d: 86_400, h: 3600, min: 60 }).find(([, s]) => seconds >= 2 * s) ?? ["s", 1];
+  return `${Number((seconds / length).toFixed(1))} ${unit}`;
+}
+
+/**
+ * Local time. The tooltip has the exact time in UTC.
+ * @param {string} text
+ */
+export function time(text) {
+  const date = new Date(text);
+  return h("time", { dateTime: text, title: text }, isNaN(date.getTime()) ? text : TIME.format(date));
+}
+
+/**
+ * Indents JSON without parsing it, because parsing would round large numbers.
+ * @param {string} text
+ */
+export function indentJson(text) {
+  let depth = 0;
+  const newLine = () => `\n${"  ".repeat(Math.max(0, Math.min(depth, 20)))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") depth += 1;
+    if (token === "}" || token === "]") depth -= 1;
+    if ("{[,".includes(token)) return token + newLine();
+    if ("}]".includes(token)) return newLine() + token;
+    return token === ":" ? ": " : token.trim();
+  });
+}

@@ -103,6 +103,7 @@ fn stage(binary: &Path, prefix: &Path) -> Result<()> {
     let documents = prefix.join("share/doc/postbox");
     write(&documents.join("changelog"), &read("CHANGELOG.md")?)?;
     write(&documents.join("alerts.yml"), &read("deploy/alerts/postbox.yml")?)?;
+    write(&documents.join("grafana.json"), &read("deploy/grafana/postbox.json")?)?;
     write(&documents.join("third-party-notices"), &notices::text()?)?;
     for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
         write(&documents.join(file), &read(file)?)?;

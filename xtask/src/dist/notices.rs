@@ -30,6 +30,9 @@ pub(super) fn text() -> Result<String> {
             users_by_text.entry(text).or_default().insert(name.clone());
         }
     }
+    notices += "uPlot v1.6.32 (the dashboard's charts): MIT\n";
+    let licence = super::read("crates/postbox-relay/dashboard/vendor/LICENSE")?;
+    users_by_text.entry(licence.trim().into()).or_default().insert("uPlot v1.6.32".into());
     for (text, users) in users_by_text {
         let rule = "=".repeat(80);
         notices += &format!("\n{rule}\n{}\n{rule}\n\n{text}\n", Vec::from_iter(users).join("\n"));

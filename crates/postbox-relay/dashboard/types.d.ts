@@ -1,0 +1,162 @@
+// The API's responses, as openapi.json describes them, and the chart library's global.
+
+/// <reference types="uplot" />
+
+interface Session {
+  version: string;
+  can_change: boolean;
+  has_token: boolean;
+  shows_payloads: boolean;
+  lists_only_stored_events: boolean;
+  streams: string[];
+}
+
+/** What a page gets. The signal is aborted when the user leaves the page. */
+interface Page {
+  root: HTMLElement;
+  parameters: URLSearchParams;
+  session: Session;
+  signal: AbortSignal;
+}
+
+interface Failure {
+  error: string;
+  hint: string | null;
+}
+
+type Severity = "ok" | "warning" | "failing";
+
+interface Problem {
+  severity: Severity;
+  stream: string | null;
+  code: string;
+  message: string;
+  hint: string | null;
+}
+
+interface Shard {
+  shard: number;
+  owner: string | null;
+  oldest_unpublished_s: number | null;
+  last_settled_s: number | null;
+  pending: number;
+  pending_is_estimate: boolean;
+  retry: number;
+  waiting: number;
+  delayed: number;
+  dead: number;
+  replay: number;
+}
+
+interface Stream {
+  name: string;
+  source: string | null;
+  sink: string | null;
+  paused: { since: string; who: string; why: string | null } | null;
+  shards: Shard[];
+}
+
+interface Overview {
+  health: Severity;
+  problems: Problem[];
+  streams: Stream[];
+}
+
+interface Measures {
+  rate: number | null;
+  lag_s: number;
+  latency_s: number | null;
+  retry: number;
+  dead: number;
+}
+
+interface Point {
+  at_ms: number;
+  streams: Record<string, Measures>;
+}
+
+interface EventSummary {
+  event_id: string;
+  event_type: string;
+  aggregate_type: string;
+  aggregate_id: string;
+  written_at: string;
+}
+
+interface Listed extends EventSummary {
+  stream: string;
+  state: string;
+  attempts: number;
+  error: string | null;
+}
+
+interface Trace {
+  stream: string;
+  state: string;
+  published_at: string | null;
+  relay: string | null;
+  error: string | null;
+  operator: string | null;
+}
+
+interface Attempt {
+  stream: string;
+  at: string;
+  attempts: number;
+  state: string;
+  relay: string | null;
+  error: string;
+}
+
+interface EventDetail extends EventSummary {
+  aggregate_seq: number | null;
+  schema_version: number;
+  content_type: string;
+  destination: string | null;
+  headers: unknown;
+  payload: string | null;
+  payload_base64: string | null;
+  payload_bytes: number | null;
+  payload_hidden: boolean;
+  streams: Trace[];
+  failures: Attempt[];
+}
+
+interface DeadGroup {
+  stream: string;
+  error: string;
+  count: number;
+  event_types: string[];
+  oldest_written_at: string;
+  newest_written_at: string;
+}
+
+interface Operation {
+  id: number;
+  at: string;
+  verb: string;
+  stream: string;
+  selection: string;
+  events: number;
+  who: string;
+  why: string | null;
+}
+
+type Verb = "retry" | "discard" | "replay";
+type Child = Node | string | null | false | undefined;
+
+/** The response of each GET route that the pages use. */
+interface Responses {
+  session: Session;
+  overview: Overview;
+  series: { points: Point[] };
+  events: { events: Listed[]; has_more: boolean; errors: Failure[] };
+  [event: `events/${string}`]: EventDetail;
+  "dead-letters": { groups: DeadGroup[]; is_truncated: boolean; errors: Failure[] };
+  operations: { operations: Operation[]; errors: Failure[] };
+  [preview: `operations/${string}`]: {
+    total: number;
+    affected: Record<string, number>;
+    unaffected: Record<string, number>;
+  };
+}
