@@ -37,6 +37,7 @@ groups:
         expr: |
           max by (job, source, stream, shard) (postbox_pending_age_seconds) > 300
           unless on (job, stream) postbox:explained
+          unless on (job, stream) postbox_paused_streams == 1
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -47,6 +48,7 @@ groups:
         expr: |
           max by (job, source, stream, shard) (postbox_held_age_seconds) > 600
           unless on (job, stream) postbox:explained
+          unless on (job, stream) postbox_paused_streams == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -59,6 +61,15 @@ groups:
         annotations:
           summary: "Stream {{ $labels.stream }} has dead events; retry or discard them"
           runbook: docs/guide/runbook.md#dead-events
+
+      # A pause suppresses the alerts for late and held events, so a forgotten pause needs its own.
+      - alert: PostboxStreamPaused
+        expr: max by (job, source, stream) (postbox_paused_streams) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Stream {{ $labels.stream }} has been paused for more than an hour"
+          runbook: docs/guide/runbook.md#stream-paused
 
       # PostgreSQL only: SQLite has no partitions (bins) and deletes individual rows. The factor is 3 because adding or
       # resharding a stream can keep events for almost three retention periods, once.
@@ -108,7 +119,7 @@ groups:
           summary: "Relay {{ $labels.instance }} cannot query the outbox status, so its backlog metrics are stale"
           runbook: docs/guide/runbook.md#connection-limit-reached
 
-      # Requires kafka_exporter, because relays cannot see consumer progress. Does not fire for a partition in which the
+      # Requires kafka_exporter, because relays report lag only per topic. Does not fire for a partition in which the
       # group has never committed an offset.
       - alert: PostboxConsumerStandsStill
         expr: max by (consumergroup, topic, partition) (kafka_consumergroup_lag > 0 and changes(kafka_consumergroup_current_offset[5m]) == 0)

@@ -253,3 +253,21 @@ tests:
             exp_annotations:
               summary: Stream gone has lost its replication slot, and is stopped until you run `postbox recover`
               runbook: docs/guide/runbook.md#lost-position
+
+  - name: a paused stream fires only PostboxStreamPaused, after an hour
+    interval: 30s
+    input_series:
+      - { series: 'postbox_paused_streams{job="shop",instance="a",stream="main"}', values: "1x500" }
+      - { series: 'postbox_pending_age_seconds{job="shop",instance="a",stream="main",shard="0"}', values: "9000x500" }
+      - { series: 'postbox_held_age_seconds{job="shop",instance="a",stream="main",shard="0"}', values: "9000x500" }
+    alert_rule_test:
+      - { eval_time: 50m, alertname: PostboxStreamPaused, exp_alerts: [] }
+      - { eval_time: 50m, alertname: PostboxEventsLate, exp_alerts: [] }
+      - { eval_time: 50m, alertname: PostboxEventHeld, exp_alerts: [] }
+      - eval_time: 70m
+        alertname: PostboxStreamPaused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, stream: main }
+            exp_annotations:
+              summary: Stream main has been paused for more than an hour
+              runbook: docs/guide/runbook.md#stream-paused
