@@ -35,7 +35,8 @@ impl Shop {
 
     fn configure(&self, name: &str, stream: &str) {
         let source = DynamoDbLocal::shared().unwrap().source_config(&self.table);
-        let config = format!("{source}[relay]\nlease = \"3s\"\n[stream.{name}]\nsink = \"stdout\"\n{stream}");
+        let sink = if stream.contains("sink =") { "" } else { "sink = 'stdout'" };
+        let config = format!("{source}[relay]\nlease = \"3s\"\n[stream.{name}]\n{sink}\n{stream}");
         std::fs::write(self.folder.file("postbox.toml"), config).unwrap();
     }
 
@@ -174,4 +175,16 @@ fn unsupported_settings_are_refused() {
     for (key, value, problem) in cases {
         Shop::new("").folder.env(&format!("POSTBOX__{key}"), value).ended_relay(&[]).failed_with(2, &[problem]);
     }
+}
+
+#[cfg(feature = "webhook")]
+#[test]
+fn an_operator_finds_and_repairs_an_event() {
+    let receiver = crate::on_call::Receiver::start();
+    let shop = Shop::migrated(&receiver.stream_keys());
+    crate::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
+        let event =
+            Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id);
+        shop.put(&Outbox::item_per_aggregate(&shop.table), &event);
+    });
 }

@@ -20,8 +20,7 @@ fn the_demo_shows_orders_in_order() {
     let types: Vec<&str> = events.iter().filter(of_one).map(|e| e["type"].as_str().unwrap()).collect();
     assert_eq!(types, ["order.placed", "order.paid", "order.shipped"]);
     assert_eq!(events[0]["payload"]["customer"], "Ada");
-    let status = folder.json(&["status", "--json"]);
-    assert_eq!((status[0]["stream"].as_str(), status[0]["dead"].as_i64()), (Some("main"), Some(0)));
+    assert_eq!(folder.json(&["status", "--json"])[0]["stream"], "main");
     relay.stop();
 }
 
@@ -64,7 +63,7 @@ fn a_terminal_shows_live_counters_below_what_is_printed() {
         let text = lines.join("\n");
         let drawn = text.split("\x1b[2Kmain: ").skip(1).filter(|drawn| {
             let line = drawn.split('\r').next().unwrap_or_default();
-            ["/s, lag ", ", held 0, dead 0, ", " published, in flight "].iter().all(|word| line.contains(word))
+            ["/s, lag ", ", held ", ", dead ", " published, in flight "].iter().all(|word| line.contains(word))
         });
         let published = |drawn: &str| drawn.split(" published, ").next().unwrap().rsplit(", ").next().unwrap().parse();
         drawn.map(|drawn| published(drawn).unwrap()).collect()

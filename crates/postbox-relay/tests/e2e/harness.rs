@@ -83,8 +83,12 @@ impl Folder {
 
     /// Starts `postbox relay`, and does not wait for it.
     pub(crate) fn relay(&self, args: &[&str]) -> Running {
-        let args: Vec<&str> = ["relay"].iter().chain(args).copied().collect();
-        Running::new(self.command(&args).spawn().unwrap())
+        self.start(&[&["relay"], args].concat())
+    }
+
+    /// Starts any command without waiting for it.
+    pub(crate) fn start(&self, args: &[&str]) -> Running {
+        Running::new(self.command(args).spawn().unwrap())
     }
 
     /// Starts `postbox relay` with a limit on its heap, stacks and other writable memory.
@@ -238,7 +242,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    fn new(mut child: Child) -> Running {
+    pub(crate) fn new(mut child: Child) -> Running {
         let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
         Running { child, stdout: Lines::read(stdout), stderr: Lines::read(stderr) }
     }

@@ -10,6 +10,8 @@ mod bad_input;
 mod brokers;
 mod command_line;
 mod costs;
+#[cfg(feature = "webhook")]
+mod dashboard;
 #[cfg(feature = "kafka")]
 mod debezium;
 mod dropped;
@@ -25,6 +27,8 @@ mod fairness;
 mod faults;
 #[cfg(feature = "full")]
 mod frameworks;
+#[cfg(feature = "kafka")]
+mod grafana;
 mod guide;
 mod halting;
 mod harness;
@@ -40,6 +44,10 @@ mod like_psql;
 mod mending;
 mod migrate_script;
 mod moves;
+#[cfg(feature = "webhook")]
+mod observability;
+#[cfg(feature = "webhook")]
+mod on_call;
 mod ordinary_input;
 mod outages;
 mod outbox;
@@ -54,6 +62,7 @@ mod recovery;
 mod replace_guide;
 #[cfg(feature = "schemas")]
 mod schemas;
+mod search;
 #[cfg(feature = "kafka")]
 mod shards;
 mod streams;
@@ -61,6 +70,7 @@ mod tables;
 #[cfg(feature = "webhook")]
 mod troubles;
 mod upgrade;
+mod verify;
 mod wal;
 mod watching;
 #[cfg(feature = "webhook")]

@@ -146,10 +146,7 @@ fn a_checksum_mismatch_is_reported(outbox: &Outbox) {
 fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Outbox) {
     let known = outbox.number("SELECT max(version) FROM postbox.migration");
     let row = format!("INSERT INTO postbox.migration VALUES ('outbox', {known} + 1, 'future'");
-    outbox.sql(&match outbox.database {
-        Some(_) => format!("{row})"),
-        None => format!("{row}, 0); ALTER TABLE postbox.migration ADD COLUMN compatible_from INTEGER"),
-    });
+    outbox.sql(&format!("{row}{})", if outbox.database.is_some() { "" } else { ", 0, NULL" }));
     let declare =
         |from| outbox.sql(&format!("UPDATE postbox.migration SET compatible_from = {from} WHERE checksum = 'future'"));
     refused(&outbox.folder, &["use a newer postbox"]);

@@ -8,6 +8,11 @@ use std::time::Instant;
 
 /// Reads one request: its head in lower case, and its body.
 pub(crate) fn request(stream: &TcpStream) -> (String, String) {
+    let (head, body) = binary_request(stream);
+    (head, String::from_utf8(body).unwrap())
+}
+
+pub(crate) fn binary_request(stream: &TcpStream) -> (String, Vec<u8>) {
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
@@ -16,7 +21,7 @@ pub(crate) fn request(stream: &TcpStream) -> (String, String) {
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).unwrap();
-    (head, String::from_utf8(body).unwrap())
+    (head, body)
 }
 
 #[test]
@@ -66,7 +71,7 @@ fn a_webhook_without_an_address_or_with_a_useless_authority_is_told_by_check() {
 }
 
 /// Starts a receiver with one thread per request. `answer` maps a request's head and body to a status and a body.
-fn serve(answer: impl Fn(String, String) -> (u16, &'static str) + Send + Sync + 'static) -> String {
+pub(crate) fn serve(answer: impl Fn(String, String) -> (u16, &'static str) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let (url, answer) = (format!("http://{}", listener.local_addr().unwrap()), Arc::new(answer));
     std::thread::spawn(move || {

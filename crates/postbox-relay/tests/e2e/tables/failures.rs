@@ -2,6 +2,7 @@
 
 use super::Shop;
 use crate::harness::DEADLINE;
+use crate::on_call;
 use crate::webhook::request;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 on_both_servers! {
     failures_are_written_back_and_end_in_a_dead_letter
     an_event_that_crashes_the_relay_becomes_dead
+    an_operator_finds_and_repairs_an_event
 }
 
 /// Rejects the body 13 except at `/dead`: first for now, and then for good. Never answers the body 666. Returns the keys of
@@ -81,4 +83,15 @@ fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
     assert!(shop.sql("SELECT last_error FROM outbox WHERE id = 2").contains("3 times"));
     relay.stop();
+}
+
+fn an_operator_finds_and_repairs_an_event(shop: &Shop) {
+    let receiver = on_call::Receiver::start();
+    shop.install("", &receiver.stream_keys());
+    on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
+        let row = on_call::row(aggregate, payload, correlation_id);
+        shop.sql(&format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers) VALUES {row}"
+        ));
+    });
 }

@@ -2,6 +2,7 @@
 
 use super::Shop;
 use crate::harness::{DEADLINE, until};
+use crate::on_call;
 use crate::tables::failures::{receiver, webhook_keys};
 use crate::watching::{address, metrics};
 use crate::webhook::request;
@@ -100,4 +101,16 @@ fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
     relay.stderr.wait_for("the spool is full");
     assert!(shop.status()["slot"]["spool_bytes"].as_u64() < Some(2 << 20));
     receive_through(port, 400);
+}
+
+#[test]
+fn an_operator_finds_and_repairs_an_event() {
+    let (shop, receiver) = (Shop::new(), on_call::Receiver::start());
+    shop.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));
+    shop.configure("", &receiver.stream_keys());
+    shop.folder.ok(&["migrate"]);
+    on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
+        let row = on_call::row(aggregate, payload, correlation_id);
+        shop.sql(&format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers) VALUES {row}"));
+    });
 }

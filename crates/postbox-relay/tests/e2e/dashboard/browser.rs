@@ -1,0 +1,64 @@
+//! Runs `tests/browser` in Chromium, against a relay on PostgreSQL whose webhook fails.
+
+use super::{Client, READ_TOKEN, TOKEN, tokens};
+use crate::on_call::Receiver;
+use crate::outbox::Outbox;
+use std::path::Path;
+use std::process::Command;
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+fn run(command: &mut Command) {
+    let output = command.output().expect("cannot run Node; hint: run .ci/packages");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+}
+
+#[test]
+fn the_on_call_story_in_chromium() {
+    // The screenshots stay in this folder, for a look after a change.
+    let work = Path::new(env!("CARGO_TARGET_TMPDIR")).join("browser");
+    std::fs::create_dir_all(&work).unwrap();
+    for file in ["package.json", "dashboard.test.mjs"] {
+        std::fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/browser").join(file), work.join(file)).unwrap();
+    }
+    run(Command::new("npm").args(["install", "--no-audit", "--no-fund"]).current_dir(&work));
+
+    let (outbox, receiver) = (Outbox::postgres(), Receiver::start());
+    outbox.configure(&format!(
+        "[dashboard]\nlisten = '127.0.0.1:0'\npayloads = true\n{}\n[stream.main]\n{}",
+        tokens(),
+        receiver.stream_keys()
+    ));
+    let publish = |aggregate: &str, event_type: &str, payload: &str, correlation_id: &str| {
+        outbox.folder.ok(&[
+            "publish",
+            "order",
+            aggregate,
+            event_type,
+            payload,
+            "--header",
+            &format!("correlation_id={correlation_id}"),
+        ]);
+    };
+    publish("41", "order.placed", r#"{"total": 5}"#, "checkout-41");
+    publish("42", "invoice.requested", r#"{"total": 13, "customer": 9007199254740993}"#, "checkout-42");
+    publish("43", "invoice.requested", r#"{"total": 13}"#, "checkout-43");
+    publish(MARKUP, MARKUP, &format!("\"13 {MARKUP}\""), MARKUP);
+    let relay = outbox.folder.leading_relay();
+    outbox.wait_for("dead", 3);
+
+    let mut node = Command::new("node");
+    node.args(["--test", "dashboard.test.mjs"]).current_dir(&work);
+    node.env("DASHBOARD", format!("http://{}/", Client::of(&relay).address)).env("RECEIVER", &receiver.url);
+    node.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")).env("DATABASE_URL", database_url(&outbox));
+    run(node.envs([("TOKEN", TOKEN), ("READ_TOKEN", READ_TOKEN), ("MARKUP", MARKUP)]));
+
+    let accepted = receiver.accepted();
+    assert_eq!(accepted.iter().filter(|body| body.contains("9007199254740993")).count(), 1, "{accepted:?}");
+    assert!(!accepted.iter().any(|body| body.contains(MARKUP)), "a discarded event was sent: {accepted:?}");
+    relay.stop();
+}
+
+fn database_url(outbox: &Outbox) -> String {
+    outbox.folder.shell("printf %s \"$DATABASE_URL\"").stdout
+}

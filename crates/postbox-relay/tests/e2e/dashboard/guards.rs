@@ -1,0 +1,97 @@
+//! The guards that SECURITY.md promises.
+
+use super::{Client, READ_TOKEN, TOKEN, tokens};
+use crate::harness::Folder;
+use crate::outbox::Outbox;
+use crate::postgres::execute;
+
+const PAUSE: &str = "POST /api/v1/streams/main/pause";
+
+#[test]
+fn only_loopback_goes_without_a_token() {
+    Folder::new().run(&["dashboard", "--listen", "0.0.0.0:0"]).failed_with(2, &["needs a token"]);
+    for (keys, words) in [
+        ("listen = '0.0.0.0:0'", "needs a token"),
+        ("hosts = ['a.example']", "needs a token"),
+        ("token = 'short'", "at least 16"),
+    ] {
+        Folder::with_config(&format!("[dashboard]\n{keys}")).ended_relay(&[]).failed_with(2, &[words]);
+    }
+    let printed = Folder::with_config(&format!("[dashboard]\n{}", tokens())).ok(&["config", "print"]).stdout;
+    assert!(printed.contains("read_token") && !printed.contains(TOKEN) && !printed.contains(READ_TOKEN), "{printed}");
+    let folder = Folder::new();
+    assert!(!folder.leading_relay().stderr.text().contains("dashboard"), "a relay serves it only when configured");
+}
+
+#[test]
+fn tokens_hosts_origins_and_sizes_are_checked() {
+    let outbox = Outbox::sqlite();
+    outbox.configure(&format!("[dashboard]\nlisten = '127.0.0.1:0'\nhosts = ['postbox.example']\n{}", tokens()));
+    let relay = outbox.folder.leading_relay();
+    let client = Client::of(&relay);
+    let (full, read) = (format!("Bearer {TOKEN}"), format!("Bearer {READ_TOKEN}"));
+    let (full, read, events) = (("authorization", &*full), ("authorization", &*read), "GET /api/v1/events");
+    let (own, long) = (format!("http://{}", client.address), format!("{events}?type={}", "x".repeat(9_000)));
+    for (request, headers, status) in [
+        ("GET /", &[][..], 200),
+        ("GET /api/v1/openapi.json", &[], 200),
+        ("GET /package.json", &[full], 404),
+        (events, &[], 401),
+        (events, &[("authorization", &full.1[..full.1.len() - 1])], 401),
+        (PAUSE, &[], 401),
+        (events, &[read], 200),
+        (PAUSE, &[read], 403),
+        ("POST /api/v1/operations/retry", &[read], 403),
+        ("GET /", &[("host", "other.example")], 421),
+        (events, &[full, ("host", "localhost.other.example:80")], 421),
+        (events, &[full, ("host", "Postbox.example:443")], 200),
+        (events, &[full, ("host", "[::1]:7677")], 200),
+        (events, &[full, ("origin", &own)], 200),
+        (PAUSE, &[full, ("origin", "http://other.example")], 403),
+        (PAUSE, &[full, ("origin", "null")], 403),
+        (PAUSE, &[full, ("sec-fetch-site", "same-site")], 403),
+        (PAUSE, &[full, ("content-type", "text/plain")], 415),
+        (&long, &[full], 414),
+    ] {
+        let response = client.send(request, headers, if request.starts_with("POST") { "{}" } else { "" });
+        assert_eq!(response.status, status, "{request} {headers:?}: {}", response.body);
+        assert!(
+            response.head.contains("content-security-policy: default-src 'none'")
+                && !response.head.contains("access-control")
+        );
+    }
+    assert_eq!(client.send(PAUSE, &[full], &" ".repeat(17_000)).status, 413);
+    assert!(outbox.folder.json(&["status", "--json"])[0]["paused"].is_null());
+    assert_eq!(client.send(PAUSE, &[full], "{}").status, 200);
+}
+
+#[test]
+fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
+    let outbox = Outbox::postgres();
+    let database = outbox.database.as_deref().unwrap();
+    outbox.configure("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
+    let mut command = outbox.folder.command(&["relay"]);
+    let relay = crate::harness::Running::new(command.env_remove("POSTBOX__RELAY__LEASE").spawn().unwrap());
+    let client = Client::of(&relay);
+    relay.stdout.wait_for(&outbox.publish("before"));
+    // Searches wait for this lock, and lease renewals do not.
+    execute(database, &format!("BEGIN; LOCK postbox.outbox; PREPARE TRANSACTION '{database}'"));
+    let lease_end = || outbox.number("SELECT extract(epoch FROM max(until))::bigint FROM postbox.lease");
+    let (first_end, is_renewed) = (lease_end(), std::sync::atomic::AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for _ in 0..80 {
+            scope.spawn(|| {
+                while !is_renewed.load(std::sync::atomic::Ordering::SeqCst) {
+                    let response = client.send("GET /api/v1/events?aggregate=order/1", &[], "");
+                    assert!([503, 504].contains(&response.status), "{}", response.body);
+                }
+            });
+        }
+        let was_renewed = crate::harness::comes(|| lease_end() > first_end + 3);
+        is_renewed.store(true, std::sync::atomic::Ordering::SeqCst);
+        assert!(was_renewed);
+    });
+    execute(database, &format!("COMMIT PREPARED '{database}'"));
+    relay.stdout.wait_for(&outbox.publish("after"));
+    assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1);
+}
