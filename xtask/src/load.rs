@@ -172,7 +172,7 @@ BEGIN
     head := '{\"seq\":' || {seq} + 1 || ',\"fill\":\"';
     INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
       VALUES ('order', ({key})::text, {seq} + 1, 'order.placed', (head || repeat('x', size - length(head) - 2) || '\"}')::json,
-        '{\"correlation_id\": \"7c9e6679-7425-40de-944b-e07fc1f90ae7\"}');
+        jsonb_build_object('correlation_id', md5(n::text)::uuid));
     COMMIT;
   END LOOP;
 END $$";

@@ -55,6 +55,7 @@ const LONG_RUNS: &[&str] = &[
     "bench sinks --small",
     "bench table --small",
     "bench peers --small",
+    "bench operations --small",
 ];
 
 /// Tests that run a second time, with the installed Debian package's binary in `TEST_RELAY`.
@@ -84,10 +85,11 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
         }
         step("lean builds", &mut lean::check);
         step("full build", &mut lean::check_full);
+        // Before the installation checks, the last of which replaces the release build.
+        step("tests with the packaged relay", &mut with_packaged_relay);
         for check in Check::value_variants() {
             step(&format!("installation: {check:?}"), &mut || check.run(&dist::Options::default()));
         }
-        step("tests with the packaged relay", &mut with_packaged_relay);
         step("API documentation", &mut documentation);
     }
     let error = (!errors.is_empty()).then(|| errors.join("; "));

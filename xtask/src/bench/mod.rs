@@ -8,6 +8,7 @@ mod due;
 mod idle;
 mod interference;
 mod latency;
+mod operations;
 mod peers;
 mod sinks;
 mod steady;
@@ -56,6 +57,8 @@ pub(crate) enum Scenario {
     Table,
     /// The WAL and log sources: drain rate, latency and memory, compared with Debezium
     Peers,
+    /// Search times as the outbox grows, the write cost of search indexes, and the drain rate with the dashboard open
+    Operations,
     /// Latency: from the return of COMMIT to the consumer, at a steady rate
     S2,
 }
@@ -69,7 +72,7 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2, sinks, table, peers: number of events [default: 2000000 for s5 and for s4 with one shard and
+    /// s3, s4, s5, s7, s12, c2, sinks, table, peers, operations: number of events [default: 2000000 for s5, operations and for s4 with one shard and
     /// relay, 100000 for sinks (a hundredth on emulators), 200000 for table, 500000 for peers, otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
@@ -94,7 +97,7 @@ pub(crate) struct Scale {
     /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table and peers 15]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks 3, table and peers 3]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks, table, peers and operations 3]
     #[arg(long)]
     rounds: Option<usize>,
     /// table: the database that holds the table
@@ -146,9 +149,11 @@ impl Scale {
 
 /// Runs each scenario once, in the enum's order. A failure does not stop later scenarios.
 pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
-    // These two measure only other processes, so they skip the long release build of xtask and every broker client.
-    let needs_release =
-        !scale.small && scenarios.iter().any(|scenario| !matches!(scenario, Scenario::Table | Scenario::Peers));
+    // These three measure only other processes, so they skip the long release build of xtask and every broker client.
+    let needs_release = !scale.small
+        && scenarios
+            .iter()
+            .any(|scenario| !matches!(scenario, Scenario::Table | Scenario::Peers | Scenario::Operations));
     if needs_release && shell::rerun_in_release()? {
         return Ok(());
     }
@@ -187,6 +192,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Sinks => sinks::run(scale).await,
         Scenario::Table => table::run(scale).await,
         Scenario::Peers => peers::run(scale).await,
+        Scenario::Operations => operations::run(scale).await,
         Scenario::C1 => consumer::c1(scale).await,
         Scenario::C2 => consumer::c2(scale).await,
     }

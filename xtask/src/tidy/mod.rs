@@ -20,10 +20,15 @@ pub(crate) use documents::{join, targets};
 pub(crate) struct Tree(BTreeMap<String, String>);
 
 impl Tree {
-    /// Reads all text files that git tracks or does not ignore.
+    /// Reads all files that git tracks or does not ignore. A binary file counts as empty, so that links to it resolve.
     pub(crate) fn of_repository() -> Result<Tree> {
         let list = shell::output(shell::command("git", &["ls-files", "-co", "--exclude-standard", "-z"]))?;
-        let read = |path: &str| Some((path.to_string(), std::fs::read_to_string(shell::root().join(path)).ok()?));
+        let read = |path: &str| {
+            Some((
+                path.to_string(),
+                String::from_utf8(std::fs::read(shell::root().join(path)).ok()?).unwrap_or_default(),
+            ))
+        };
         Ok(Tree(list.split('\0').filter(|p| !p.is_empty()).filter_map(read).collect()))
     }
 
