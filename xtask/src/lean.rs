@@ -48,6 +48,11 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
                 feature: "--features mysql",
             },
             Unsupported {
+                config: "otlp.url = \"http://collector:4318\"\n",
+                lacks: "this build lacks OTLP support",
+                feature: "--features otlp",
+            },
+            Unsupported {
                 config: "[source]\ntype = \"dynamodb\"\ndynamodb.table = \"outbox\"\n",
                 lacks: "this build lacks DynamoDB support",
                 feature: "--features dynamodb",

@@ -28,7 +28,9 @@ fn help_sections(command: &mut clap::Command) -> String {
     // Removes a heading that has no options left.
     let help = (help + "\n").replace("\nOptions:\n\n", "\n").trim_end().to_owned() + "\n";
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
-    section + &command.get_subcommands_mut().map(help_sections).collect::<String>()
+    // `postbox events` has its own page.
+    let on_this_page = command.get_subcommands_mut().filter(|subcommand| subcommand.get_name() != "events");
+    section + &on_this_page.map(help_sections).collect::<String>()
 }
 
 #[test]
@@ -36,6 +38,7 @@ fn commands() {
     let mut cli = Cli::command();
     cli.build();
     assert_current("commands.md", &help_sections(&mut cli));
+    assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use crate::harness::until;
 use crate::outbox::{Outbox, on_both_databases, payloads};
+use crate::writer::Writer;
+use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::{Value, json};
 
 on_both_databases! {
@@ -113,4 +115,19 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     folder.run(&["retire", "audit", "--yes"]).failed_with(1, &["postbox resume audit"]);
     folder.ok(&["resume", "audit"]);
     folder.ok(&["retire", "audit", "--yes"]);
+}
+
+#[test]
+fn pausing_under_load_loses_nothing() {
+    let outbox = Outbox::postgres();
+    let relay = outbox.folder.leading_relay();
+    let writer = Writer::begin(Postgres::shared(PgVersion::V15).port(), outbox.database.as_deref().unwrap());
+    for round in 1..=3 {
+        for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
+            writer.writes();
+            outbox.folder.ok(&[command]);
+            relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains(logged)).count() == round);
+        }
+    }
+    writer.all_comes(&[&relay.stdout]);
 }
