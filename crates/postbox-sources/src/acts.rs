@@ -156,10 +156,27 @@ impl Act {
             "h.state"
         }
     }
+
+    /// Whether a retry also changes failed events although it does not select their state.
+    pub(crate) fn includes_failed(&self) -> bool {
+        self.verb == Verb::Retry && !self.states().iter().any(|state| state == "retry")
+    }
+
+    /// SQL for the key in [`Counts`] of held row `h`, given the condition that the operation changes the row.
+    pub(crate) fn counted_state(&self, affected: &str) -> String {
+        match self.includes_failed() {
+            true => format!("CASE WHEN h.state = 'retry' AND {affected} THEN '{INCLUDED_RETRY}' ELSE h.state END"),
+            false => self.state().into(),
+        }
+    }
 }
 
 /// The number of selected events in each state.
 pub type Counts = BTreeMap<String, u64>;
+
+/// The key in [`Counts`] for events in state `retry` that a retry changes only because their aggregate has a selected dead
+/// event. It occurs only if the retry does not select that state.
+pub const INCLUDED_RETRY: &str = "included_retry";
 
 /// A summary of one event and its state in one stream.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
@@ -238,7 +255,7 @@ pub struct Record {
     pub at: String,
     /// `retry`, `discard`, `replay`, `pause` or `resume`.
     pub verb: String,
-    /// The affected stream.
+    /// The affected stream. If the operation changed several, their names are separated by commas.
     pub stream: String,
     /// The selection as the operator gave it.
     pub selection: String,

@@ -4,7 +4,7 @@ use super::error::Error;
 use super::search;
 use super::sources::Service;
 use crate::config::{Database, show_duration};
-use postbox_sources::acts::{Act, Counts, Done, Moment, Selection, Verb};
+use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
 use postbox_sources::admin::{Admin, Filter, Progress};
 use std::sync::Arc;
 
@@ -64,9 +64,12 @@ impl Service {
         let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
         let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
         let (admin, states) = (self.admin(database)?, act.states());
-        let counts = admin.count_where(&act, &filter, progress).await?;
+        let mut counts = admin.count_where(&act, &filter, progress).await?;
+        let included = counts.remove(INCLUDED_RETRY);
         filter.timeout = None;
-        let (affected, unaffected) = counts.into_iter().partition(|(state, _)| states.contains(state));
+        let (mut affected, unaffected): (Counts, Counts) =
+            counts.into_iter().partition(|(state, _)| states.contains(state));
+        affected.extend(included.map(|count| ("retry".into(), count)));
         Ok(OperationPlan {
             affected,
             unaffected,

@@ -4,14 +4,14 @@ use crate::harness::{Folder, until};
 use crate::outbox::{Outbox, on_both_databases};
 use crate::tables::failures::webhook_keys;
 use crate::webhook::serve;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 
 /// What the receiver quotes in its error response.
 pub(crate) const QUOTED: &str = "card 4111";
 
 /// A webhook receiver that answers a body with `13` in it first with 422, and then with 413, which is final. It accepts all
-/// bodies after a request for `/fix`.
+/// bodies after a request for `/fix`, except that the body `500` always fails.
 pub(crate) struct Receiver {
     pub(crate) url: String,
     state: Arc<Mutex<State>>,
@@ -32,6 +32,8 @@ impl Receiver {
             let mut state = shared.lock().unwrap();
             if head.starts_with("post /fix") {
                 state.is_fixed = true;
+            } else if body == "500" {
+                return (422, "");
             } else if body.contains("13") && !state.is_fixed {
                 let status = if state.refused.contains(&body) { 413 } else { 422 };
                 state.refused.push(body);
@@ -111,7 +113,16 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     let log = folder.json(&["events", "log", "--json"]);
     assert_eq!([0, 1, 2].map(|n| log[n]["verb"].clone()), ["resume", "retry", "pause"]);
     assert!(log[1]["selection"].as_str().unwrap().contains("--header correlation_id="), "{log}");
+
+    // A retry of a dead event includes the failing events of its aggregate, and no others.
+    publish("b", "500", "same aggregate");
+    publish("c", "500", "another aggregate");
+    until("both are failing", || status()["retry"] == 2);
+    folder.ok(&["pause"]);
     relay.stop();
+    let retried = folder.json(&["events", "retry", "--state", "dead", "--yes", "--json"]);
+    assert_eq!((&retried["meant"], &retried["others"]), (&json!({ "dead": 1, "retry": 1 }), &json!({ "retry": 1 })));
+    assert_eq!(retried["changed"], 2);
 }
 
 /// The values of a row with the columns aggregate type, aggregate id, event type, payload and headers.

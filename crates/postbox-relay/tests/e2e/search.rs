@@ -10,6 +10,7 @@ on_both_databases! {
     an_index_changes_no_result
     a_search_that_cannot_be_answered_is_refused
     a_header_narrows_a_replay
+    the_log_names_every_stream_of_an_operation
 }
 
 /// Writes 300 events. Event `n` has the aggregate `order/x/{n % 100}` and the correlation id `c{n % 150}`.
@@ -85,6 +86,17 @@ fn a_header_narrows_a_replay(outbox: &Outbox) {
     let mut replayed = payloads(&relay.stdout, 302).split_off(300);
     replayed.sort_by_key(Value::as_u64);
     assert_eq!(replayed, [7, 157]);
+}
+
+fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
+    let (folder, keys) = (&outbox.folder, "sink = 'stdout'\nroutes = [{ event_type = 'other', topic = 't' }]");
+    outbox.configure(&format!("[stream.main]\n{keys}\n[stream.audit]\n{keys}"));
+    outbox.publish("unroutable");
+    let _relay = folder.leading_relay();
+    until("it is dead in both", || folder.json(&["events", "list", "--state", "dead", "--json"])[1].is_object());
+    folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
+    let record = folder.json(&["events", "log", "--json"])[0].take();
+    assert_eq!((&record["stream"], &record["events"]), (&"audit, main".into(), &2.into()));
 }
 
 #[test]

@@ -238,7 +238,9 @@ pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Reco
     with_outbox(path, schema, "list admin operations", move |database, c| {
         let pauses = if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
         let sql = format!(
-            "SELECT a.id, {}, a.verb, a.stream, a.selection, (SELECT sum(b.events) FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request)), a.who, a.why
+            "SELECT a.id, {}, a.verb,
+             (SELECT group_concat(stream, ', ') FROM (SELECT DISTINCT stream FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request) ORDER BY 1)),
+             a.selection, (SELECT sum(b.events) FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request)), a.who, a.why
              FROM \"postbox_act\" a WHERE a.request IS NULL {pauses} ORDER BY 1 DESC LIMIT {limit}",
             RFC3339.replace('@', "a.at")
         );

@@ -30,7 +30,7 @@ pub(super) fn count(database: &Database, act: &Act, filter: &Filter) -> Result<C
             format!(
                 "SELECT {}, count(*) FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
                  WHERE h.stream IN {streams} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {conditions}) GROUP BY 1",
-                act.state()
+                act.counted_state(&affected)
             )
         };
         let mut statement = c.prepare(&database.sql(&sql))?;

@@ -224,8 +224,12 @@ pub(super) async fn count(aws: &Aws, act: &Act, filter: &Filter) -> Result<Count
     for (store, stored) in targets(aws, act).await? {
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
-        for row in selected.affected.iter().chain(&selected.unaffected) {
-            *counts.entry(state_name(row).into()).or_default() += 1;
+        let affected = selected.affected.iter().map(|row| match state_name(row) {
+            "retry" if act.includes_failed() => crate::acts::INCLUDED_RETRY,
+            state => state,
+        });
+        for state in affected.chain(selected.unaffected.iter().map(state_name)) {
+            *counts.entry(state.into()).or_default() += 1;
         }
     }
     Ok(counts)

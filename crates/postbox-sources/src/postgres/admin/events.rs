@@ -43,7 +43,8 @@ pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, S
 pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, SourceError> {
     let (session, schema) = (pool.verified().await?, &pool.schema);
     let sql = format!(
-        "SELECT a.id, {}, a.verb, a.stream, a.selection, a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {s}.act WHERE request = a.id), a.who, a.why \
+        "SELECT a.id, {}, a.verb, (SELECT string_agg(DISTINCT b.stream, ', ' ORDER BY b.stream) FROM {s}.act b WHERE b.id = a.id OR b.request = a.id), \
+         a.selection, a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {s}.act WHERE request = a.id), a.who, a.why \
          FROM {s}.act a WHERE a.request IS NULL ORDER BY a.id DESC LIMIT {limit}",
         rfc3339("a.at"),
         s = quote(schema)

@@ -44,7 +44,7 @@ pub(crate) async fn count(
     let held = states.iter().map(|states| format!("SELECT * FROM {}.held WHERE state IN ({states})", admin.schema));
     let sql = format!(
         "SELECT {}, count(*) FROM ({}) h WHERE h.stream = ANY ({}) AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {}) GROUP BY 1",
-        act.state(),
+        act.counted_state(&affected),
         held.collect::<Vec<_>>().join(" UNION ALL "),
         values.add(streams),
         admin.conditions(&act.selection, "h", Rows::Held, &mut values),

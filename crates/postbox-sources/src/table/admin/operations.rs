@@ -23,13 +23,12 @@ impl Session {
             let (state, filter) = (self.replay_state(act)?.0, self.table_filter(&act.selection, now)?);
             format!("SELECT {state} AS postbox_state FROM {} WHERE {filter}", mapping.name)
         } else {
-            let streams = self.stream_names(act.selection.stream.as_deref())?;
+            let (streams, affected) = (self.stream_names(act.selection.stream.as_deref())?, self.affected(act, now));
             format!(
-                "SELECT {} AS postbox_state FROM {} h WHERE h.stream IN {} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({} OR {})",
-                act.state(),
+                "SELECT {} AS postbox_state FROM {} h WHERE h.stream IN {} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {})",
+                act.counted_state(&affected),
                 mapping.table.side_table("held"),
                 mapping.dialect.literals(streams.iter().map(String::as_str).chain([""])),
-                self.affected(act, now),
                 self.held_filter(&act.selection, now),
             )
         };

@@ -39,7 +39,7 @@ async fn wrong_files_are_named_with_their_remedy() {
     assert!(findings.iter().any(|f| !f.ok && f.remedy.as_deref() == Some("postbox migrate")), "{findings:?}");
 
     migrate(&file.path, "postbox").unwrap();
-    file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
+    file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
     assert_says(&acquire_error(file.options("r")).await, Refused, &["version 99", "use a newer postbox"]);
 }
 

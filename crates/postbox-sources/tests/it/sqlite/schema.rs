@@ -29,8 +29,9 @@ fn the_script_makes_what_migrate_makes() {
     let (printed, migrated) = (File::unmigrated(), File::new());
     for part in SQLITE {
         printed.connect().execute_batch(&script("postbox", part)).unwrap();
-        assert_eq!(install(&migrated.path, "postbox", part).unwrap(), i64::from(part.name == "outbox"));
-        assert_eq!(install(&migrated.path, "postbox", part).unwrap(), 1, "nothing is left to do");
+        let newest = part.steps.len() as i64;
+        assert_eq!(install(&migrated.path, "postbox", part).unwrap(), if part.name == "outbox" { newest } else { 0 });
+        assert_eq!(install(&migrated.path, "postbox", part).unwrap(), newest, "nothing is left to do");
     }
     let tables = |file: &File| {
         let sql = "SELECT group_concat(sql, ';') FROM (SELECT sql FROM sqlite_schema ORDER BY name)";
@@ -67,7 +68,7 @@ fn newer_and_foreign_tables_are_refused() {
     let error = migrate(&file.path, "postbox").unwrap_err();
     assert_eq!(error.kind, SourceErrorKind::Refused);
     assert!(error.to_string().contains("shop.db") && error.to_string().contains("checksum mismatch"), "{error}");
-    file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
+    file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
     let error = migrate(&file.path, "postbox").unwrap_err();
     assert!(error.to_string().contains("version 99") && error.to_string().contains("use a newer postbox"), "{error}");
 }
