@@ -87,7 +87,7 @@ fn a_file_without_tables_or_with_newer_ones_names_the_command() {
     folder.run(&["publish", "order", "1", "order.placed", "{}"]).failed_with(1, &["postbox migrate"]);
     folder.ok(&["migrate"]);
     let file = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
-    file.execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0)", []).unwrap();
+    file.execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
     checked(&folder, 1, &["version 99", "use a newer postbox"]);
     folder.ended_relay(&[]).failed_with(1, &["version 99", "use a newer postbox"]);
 }

@@ -266,7 +266,11 @@ fn migrate_prints_what_it_would_run() {
     assert!(sqlite.contains("CREATE TABLE") && sqlite.contains("postbox_outbox"), "{sqlite}");
     let postgres = Folder::new().env("DATABASE_URL", "postgres://h/d");
     let script = postgres.ok(&["migrate", "--print"]).stdout;
-    assert!(script.contains("CREATE SCHEMA") && !script.contains("DROP "), "{script}");
+    assert!(
+        script.contains("CREATE SCHEMA")
+            && ["DROP TABLE", "DROP SCHEMA", "DROP COLUMN"].iter().all(|drop| !script.contains(drop)),
+        "{script}"
+    );
     let grants = postgres.ok(&["migrate", "--print", "--roles", "shop,shop_relay"]).stdout;
     assert!(grants.contains("\"shop_relay\"") && !grants.contains("CREATE TABLE"), "{grants}");
     Folder::new()

@@ -48,6 +48,8 @@ fn replayed_into_another_stream(folder: &Folder) {
         (0..9).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     let relay = folder.relay(&[]);
     relay.stdout.wait_until(|lines| lines.len() == 18);
+    let pending = || folder.json(&["events", "list", "--state", "pending", "--json"]);
+    until("both streams have recorded the events", || pending()[0].is_null());
     let replay = ["events", "replay", "--type", "order.*", "--stream", "main", "--to", "copy"];
     let counted = folder.ok(&[&replay[..], &["--dry-run"]].concat()).stdout;
     assert!(counted.contains("9 published") && counted.contains("routes of copy"), "{counted}");

@@ -17,7 +17,7 @@ fn join_group(brokers: &str, group: &str, topic: &str) {
         ClientConfig::new().set("bootstrap.servers", brokers).set("group.id", group).create().unwrap();
     let mut offsets = TopicPartitionList::new();
     offsets.add_partition_offset(topic, 0, Offset::Offset(0)).unwrap();
-    consumer.fetch_watermarks(topic, 0, DEADLINE).unwrap();
+    until("the topic has a leader", || consumer.fetch_watermarks(topic, 0, DEADLINE).is_ok());
     until("the group has a coordinator", || consumer.commit(&offsets, CommitMode::Sync).is_ok());
 }
 

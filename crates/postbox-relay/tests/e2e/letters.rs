@@ -103,7 +103,7 @@ fn people_are_told_of_all_dead_events_in_one_word_and_again_if_nobody_took_it() 
             assert!(text.contains(said), "no {said:?} in {text}");
         }
     }
-    let log = relay.stderr.wait_for("could not send the dead event notification");
+    let log = relay.stderr.wait_for("could not send a notification");
     assert!(log.contains("503") && !log.contains("hidden"), "{log}");
     assert!(!folder.ok(&["config", "print"]).stdout.contains("hidden"));
     relay.stop();

@@ -36,6 +36,7 @@ fn every_line_on_stderr_is_json() {
     assert_eq!(relay.wait(), 0);
     let others = [
         folder.run(&["events", "discard"]),
+        folder.run(&["events", "list", "--since", "2026-12-17", "--state", "nope"]),
         folder.run(&["migrate"]),
         folder.shell("POSTBOX__RELAY__LEASE=never postbox relay"),
     ];
