@@ -15,7 +15,7 @@ const FIELDS = [
   ["type", "Event type", "order.*"],
   ["aggregate", "Aggregate", "order/42"],
   ["id", "Event id", ""],
-  ["error", "Error contains", "HTTP 500"],
+  ["error", "Error contains", "422"],
   ["since", "Since", "2h"],
   ["until", "Until", "2026-12-17T09:00Z"],
 ];
@@ -131,7 +131,12 @@ export function showEvents({ root, parameters, session, signal }) {
     if (wasLive && !isLive && hasLoaded) return; // frozen while the request was under way
     hasLoaded = true;
     const verbs = selection.size ? [...new Set(events.flatMap((event) => verbsFor(event.state)))] : [];
-    const buttons = verbs.map((verb) => operationButton(session, verb, selection, " all matching"));
+    const needsStream = session.streams.length > 1 && !selection.has("stream");
+    const buttons = verbs.map((verb) =>
+      verb === "replay" && needsStream
+        ? hint("to replay, choose a stream.")
+        : operationButton(session, verb, selection, " all matching"),
+    );
     const title = h(
       "h2",
       "",

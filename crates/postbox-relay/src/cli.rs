@@ -4,7 +4,7 @@ use crate::commands::{
     check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, recover, relay,
     repair, reshard, retire, schema, status, trace, verify,
 };
-use crate::config::log_format;
+use crate::config::{LogFormat, log_format};
 use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
@@ -100,11 +100,31 @@ enum Command {
 
 /// Runs the `postbox` command line with this process's arguments and environment.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
-    console::set_format(log_format(cli.config.as_deref(), &environment().unwrap_or_default()));
-    let code = cli.run().unwrap_or_else(|failure| failure.report());
+    let format = log_format(config_argument().as_deref(), &environment().unwrap_or_default());
+    console::set_format(format);
+    let outcome = match Cli::try_parse() {
+        Ok(cli) => cli.run(),
+        Err(error) if error.use_stderr() && format == LogFormat::Json => {
+            Err(Failure::usage(error.to_string().trim_end()))
+        }
+        Err(error) => error.exit(),
+    };
+    let code = outcome.unwrap_or_else(|failure| failure.report());
     console::flush();
     code
+}
+
+/// The value of `--config`. It is needed before parsing, whose own messages already have the configured format.
+fn config_argument() -> Option<PathBuf> {
+    let mut arguments = std::env::args_os().take_while(|argument| argument != "--");
+    while let Some(argument) = arguments.next() {
+        match argument.to_str().and_then(|text| text.strip_prefix("--config")) {
+            Some("") => return arguments.next().map(PathBuf::from),
+            Some(rest) if rest.starts_with('=') => return Some(rest[1..].into()),
+            _ => {}
+        }
+    }
+    None
 }
 
 impl Cli {

@@ -83,7 +83,7 @@ impl Subscription<'_> {
             _ => unreported.is_some() || Some(dead) > self.told.dead || deaths > self.told.deaths,
         };
         if is_news {
-            self.recipient.send(stream, &dead_notice(stream, dead, unreported)).await?;
+            self.recipient.send(stream, &dead_notice(stream, dead, unreported.or(listed.first()))).await?;
         }
         self.told.dead_ids = listed.into_iter().map(|event| event.event_id).collect();
         (self.told.dead, self.told.deaths) = (Some(dead), deaths);
@@ -109,7 +109,7 @@ fn first_line(error: Option<&str>) -> Option<&str> {
     error?.lines().next()
 }
 
-/// Describes only the newest unreported event.
+/// Describes only one event.
 fn dead_notice(stream: &str, dead: u64, newest: Option<&Listed>) -> Notice {
     let events = if dead == 1 { "1 event is dead".to_owned() } else { format!("{dead} events are dead") };
     let detail = newest.map(|Listed { event_type, aggregate_type, aggregate_id, event_id, error, .. }| {

@@ -40,6 +40,7 @@ pub(crate) struct DeadGroups {
 /// Parses `NAME=VALUE`. The value may contain further equals signs.
 pub(crate) fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, as in correlation_id=abc-123")?;
+    let value = if name.ends_with(' ') { value.trim() } else { value }; // as in `NAME = VALUE`
     Ok((parse_header_name(name)?, value.into()))
 }
 

@@ -148,7 +148,9 @@ impl Plan {
         }
         created.schema = true; // a failure can leave a part of it
         self.sandbox.create().await.map_err(|error| {
-            Failure::from(error).remedy(
+            // The source's own hint is about installing a real outbox.
+            let problem = crate::failure::with_causes(&error);
+            Failure::failed(problem.split("; hint: ").next().unwrap_or_default()).remedy(
                 "set the database URL to a role that may create a schema, such as the one for `postbox migrate`",
             )
         })

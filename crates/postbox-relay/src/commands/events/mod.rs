@@ -58,6 +58,7 @@ Examples:
     #[command(after_help = "\
 Replayed events keep their order within an aggregate. New events do not wait for them. Each run sends each matching event
 once more. --state skipped selects the events from before a stream's `begin`, which backfills a new consumer.
+If the outbox has several streams, name one with --stream or --to.
 
 Examples:
   postbox events replay --type 'order.*' --since 2026-12-17T09:00:00Z --until 2026-12-17T10:00:00Z --dry-run
