@@ -18,10 +18,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 /// Each search with the number of rows that it must find at least. The correlation id is that of event 0.
-const SEARCHES: [(&str, &[&str], usize); 4] = [
+const SEARCHES: [(&str, &[&str], usize); 5] = [
     ("pending", &["--state", "pending"], 0),
     ("dead", &["--state", "dead"], 0),
-    ("aggregate", &["--aggregate", "order/0"], 1),
+    ("busy_aggregate", &["--aggregate", "order/0"], 1),
+    ("unknown_aggregate", &["--aggregate", "order/unknown"], 0),
     ("header", &["--header", "correlation_id=cfcd2084-95d5-65ef-66e7-dff9f98764da"], 1),
 ];
 /// What a browser requests every two seconds, with both the overview and the live tail open.

@@ -143,3 +143,18 @@ fn pausing_under_load_loses_nothing() {
     }
     writer.all_comes(&[&relay.stdout]);
 }
+
+#[test]
+fn postgresql_uses_both_indexes() {
+    let outbox = Outbox::postgres();
+    outbox.sql(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
+         SELECT 'order', n, 'e', jsonb_build_object('correlation_id', n::text) FROM generate_series(1, 20000) n",
+    );
+    outbox.folder.ok(&["events", "index", "create", "--aggregate", "--header", "correlation_id"]);
+    for filter in [["--aggregate", "order/1"], ["--header", "correlation_id=1"]] {
+        assert_eq!(outbox.folder.json(&["events", "list", "--json", filter[0], filter[1]])[0]["aggregate_id"], "1");
+    }
+    let used = "SELECT count(*) FROM pg_stat_user_indexes WHERE indexrelname LIKE '%search%' AND idx_tup_read > 0";
+    until("each index has found its event", || outbox.number(used) == 2);
+}

@@ -91,7 +91,13 @@ impl Search<'_> {
             self.admin.schema,
             self.admin.conditions(self.selection, "o", Rows::Outbox, &mut values),
         );
-        Ok(self.admin.read("search the events", &sql, &values).await?.iter().map(|row| row.get(0)).collect())
+        Ok(self
+            .admin
+            .read_with_custom_plan("search the events", &sql, &values)
+            .await?
+            .iter()
+            .map(|row| row.get(0))
+            .collect())
     }
 
     /// An id up to which no event is pending. It looks only at the transactions that a cursor has not passed.

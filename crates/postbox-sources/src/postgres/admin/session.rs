@@ -100,6 +100,21 @@ impl AdminSession {
         }
     }
 
+    /// Like `read`, with a plan for these values. The session's generic plans would ignore a search index, because they
+    /// assume that any aggregate type is as common as the average one.
+    pub(super) async fn read_with_custom_plan(
+        &self,
+        doing: &str,
+        sql: &str,
+        values: &Parameters,
+    ) -> Result<Vec<Row>, SourceError> {
+        let set = async |setting: &str| with_timeout(STATEMENT_TIMEOUT, doing, self.session.set(&[setting])).await;
+        set("plan_cache_mode = force_custom_plan").await?;
+        let rows = self.read(doing, sql, values).await?;
+        set("plan_cache_mode = force_generic_plan").await?;
+        Ok(rows)
+    }
+
     /// Runs a large read with the filter's timeout, or else `READ_TIMEOUT`. The query must lock no rows, so that only the caller waits.
     pub(super) async fn read(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Vec<Row>, SourceError> {
         let limit = async |limit: Duration| {
