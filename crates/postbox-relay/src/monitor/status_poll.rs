@@ -24,8 +24,10 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     loop {
         let started = Instant::now();
         // The status comes last, because it is the query that notices a demoted primary and drops the connection.
-        let poll =
-            async { Ok::<_, SourceError>((admin.pauses().await?, admin.slots().await?, admin.poll_status().await?)) };
+        let poll = async {
+            let pauses = if may_be_paused(monitor) { admin.pauses().await? } else { Vec::new() };
+            Ok::<_, SourceError>((pauses, admin.slots().await?, admin.poll_status().await?))
+        };
         let result = tokio::time::timeout(POLL_TIMEOUT, poll).await;
         let elapsed = started.elapsed();
         {
@@ -57,6 +59,17 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
         };
         tokio::time::sleep((elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
     }
+}
+
+/// A lease holder learns of a pause with each renewal. So a relay that holds every stream, and knows of no pause, saves the
+/// statement.
+fn may_be_paused(monitor: &Monitor) -> bool {
+    let runs_here = |status: &StreamStatus| {
+        let served = monitor.served.iter().find(|served| *served.stream == *status.stream);
+        served.is_some_and(|served| served.counters.membership().leading && !served.counters.is_paused_by_operator())
+    };
+    let streams = monitor.observations().streams;
+    streams.is_empty() || !streams.iter().all(runs_here)
 }
 
 /// Logs which relay holds the lease, to explain why this relay is idle. Returns false if a later poll must try again,
