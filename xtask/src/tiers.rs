@@ -34,6 +34,7 @@ const FULL_ONLY: &[&str] = &[
     "two_relays_with_events_of_two_keys",
     "two_relays_with_a_delayed_event",
     "two_relays_beside_an_operator",
+    "two_relays_with_early_takeover",
 ];
 
 /// The other `cargo x` commands of the full tier.
@@ -85,7 +86,6 @@ pub(crate) fn run(full: bool, extra: &[String]) -> Result<()> {
         }
         step("lean builds", &mut lean::check);
         step("full build", &mut lean::check_full);
-        // Before the installation checks, the last of which replaces the release build.
         step("tests with the packaged relay", &mut with_packaged_relay);
         for check in Check::value_variants() {
             step(&format!("installation: {check:?}"), &mut || check.run(&dist::Options::default()));

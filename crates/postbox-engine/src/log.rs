@@ -27,6 +27,17 @@ pub trait Log: Send + Sync + 'static {
     /// Renews the lease like [`Source::renew`](crate::Source::renew). Also returns the number of the stream's newest
     /// admin operation; see [`Loaded::acts`].
     fn renew(&self) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send;
+    /// See [`Source::allows_early_takeover`](crate::Source::allows_early_takeover).
+    fn allows_early_takeover(&self) -> bool {
+        false
+    }
+    /// Like `renew`, but also stores a send window; see [`Source::renew_with_window`](crate::Source::renew_with_window).
+    fn renew_with_window(
+        &self,
+        _window: Duration,
+    ) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send {
+        self.renew()
+    }
     /// Reads whether an operator has paused the stream. Pausing and resuming are admin operations, so this is called
     /// only after `acquire`, and when `renew` returns a new operation number.
     fn is_paused(&self) -> impl Future<Output = Result<bool, SourceError>> + Send {

@@ -206,6 +206,32 @@ impl<L: Log> LogSource<L> {
         }
     }
 
+    /// Renews the lease, and reacts to the outages and admin operations since the last renewal.
+    async fn renew_lease(&self, window: Option<Duration>) -> Result<Duration, SourceError> {
+        let requested = Instant::now();
+        let (ttl, acts) = self.classify(match window {
+            Some(window) => self.log.renew_with_window(window).await,
+            None => self.log.renew().await,
+        })?;
+        let permit = {
+            let mut inner = self.inner();
+            std::mem::take(&mut inner.outage_reported).then(|| inner.permit.take()).flatten()
+        };
+        if permit.as_ref().is_some_and(Permit::is_exclusive) {
+            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source can claim
+        }
+        drop(permit);
+        if !planted::is(Bug::ActsIgnored) {
+            self.note_admin_operation(acts);
+        }
+        if self.inner().pause_read_at != acts {
+            let is_paused = self.classify(self.log.is_paused().await)?;
+            let mut inner = self.inner();
+            (inner.is_paused, inner.pause_read_at) = (is_paused, acts);
+        }
+        Ok(ttl.saturating_sub(requested.elapsed()))
+    }
+
     /// Tries once to acquire the lease.
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let (log, mut attempt) = (self.log.clone(), self.attempt.lock().await);
@@ -266,25 +292,15 @@ impl<L: Log> Source for LogSource<L> {
     }
 
     async fn renew(&self) -> Result<Duration, SourceError> {
-        let requested = Instant::now();
-        let (ttl, acts) = self.classify(self.log.renew().await)?;
-        let permit = {
-            let mut inner = self.inner();
-            std::mem::take(&mut inner.outage_reported).then(|| inner.permit.take()).flatten()
-        };
-        if permit.as_ref().is_some_and(Permit::is_exclusive) {
-            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source can claim
-        }
-        drop(permit);
-        if !planted::is(Bug::ActsIgnored) {
-            self.note_admin_operation(acts);
-        }
-        if self.inner().pause_read_at != acts {
-            let is_paused = self.classify(self.log.is_paused().await)?;
-            let mut inner = self.inner();
-            (inner.is_paused, inner.pause_read_at) = (is_paused, acts);
-        }
-        Ok(ttl.saturating_sub(requested.elapsed()))
+        self.renew_lease(None).await
+    }
+
+    fn allows_early_takeover(&self) -> bool {
+        self.log.allows_early_takeover()
+    }
+
+    async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
+        self.renew_lease(Some(window)).await
     }
 
     fn is_paused(&self) -> bool {

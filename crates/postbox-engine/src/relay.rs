@@ -4,6 +4,7 @@
 //! loop, which claims, sends and settles.
 
 mod lease_term;
+mod send_window;
 mod timeout;
 
 use crate::planted::{self, Bug};

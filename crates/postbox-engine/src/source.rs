@@ -23,6 +23,19 @@ pub trait Source: Send + Sync + 'static {
     /// `LeaseLost` if another relay holds the lease, or `Unavailable` if a retry may succeed.
     fn renew(&self) -> impl Future<Output = Result<Duration, SourceError>> + Send;
 
+    /// Whether the source supports [`renew_with_window`](Source::renew_with_window), as of the last `acquire`. The relay
+    /// then uses that method for every renewal.
+    fn allows_early_takeover(&self) -> bool {
+        false
+    }
+
+    /// Like `renew`, but also stores a promise: the relay starts no send later than `window` from now, unless it renews
+    /// again. After that time, another relay may take the lease if this one appears to have exited. The source must never
+    /// shorten a stored window, and must not allow early takeover of a term that has stored none.
+    fn renew_with_window(&self, _window: Duration) -> impl Future<Output = Result<Duration, SourceError>> + Send {
+        self.renew()
+    }
+
     /// Waits for ready events and claims at least one. For each key, the claim is a prefix of its unsettled events.
     /// Must be cancel-safe: a dropped call claims nothing.
     fn claim(&self, limit: ClaimLimit) -> impl Future<Output = Result<Claim, SourceError>> + Send;

@@ -61,6 +61,7 @@ impl World {
         let (now, lives) = (self.db_now(), self.plan.lease);
         self.relays.insert(instance, now + millis(lives));
         self.relays.retain(|_, until| *until > now);
+        self.remove_disconnected_relays(instance);
         let place = |relay: u64| self.relays.keys().position(|other| *other == relay);
         let owner = |lease: &Lease| lease.owner.filter(|_| now < lease.until).and_then(place);
         let closed = if self.halted().is_some() { Some(Closed::Halted) } else { None };

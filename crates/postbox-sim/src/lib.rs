@@ -17,10 +17,12 @@ mod plan;
 mod process;
 mod run;
 mod sink;
+mod takeover;
 mod watch;
 mod world;
 
 pub use postbox_engine::planted::Bug;
+pub use takeover::TakeoverBug;
 
 use serde::Serialize;
 use std::fmt;
@@ -51,6 +53,7 @@ pub(crate) enum Kind {
     Recovery,
     Reshard,
     Admin,
+    Disconnect,
 }
 
 /// The combined results of a range of seeds.
@@ -96,6 +99,10 @@ pub struct Stats {
     pub divisions: u64,
     /// Slow keys whose queues moved to held rows.
     pub parked: u64,
+    /// Leases that another relay took before they expired.
+    pub early_takeovers: u64,
+    /// Those among them whose holder only appeared to be disconnected.
+    pub mistaken_takeovers: u64,
     pub virtual_seconds: u64,
 }
 
@@ -117,6 +124,8 @@ impl Stats {
         self.killed += other.killed;
         self.divisions += other.divisions;
         self.parked += other.parked;
+        self.early_takeovers += other.early_takeovers;
+        self.mistaken_takeovers += other.mistaken_takeovers;
         self.virtual_seconds += other.virtual_seconds;
     }
 }
@@ -156,6 +165,18 @@ impl std::error::Error for Failure {}
 /// # Errors
 /// Returns the failure with the lowest seed.
 pub fn run(seeds: Range<u64>, bug: Option<Bug>) -> Result<Summary, Failure> {
+    run_with(seeds, bug, None)
+}
+
+/// Like [`run`], with a defect in early takeover.
+///
+/// # Errors
+/// Returns the failure with the lowest seed.
+pub fn run_with_takeover_bug(seeds: Range<u64>, bug: TakeoverBug) -> Result<Summary, Failure> {
+    run_with(seeds, None, Some(bug))
+}
+
+fn run_with(seeds: Range<u64>, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Result<Summary, Failure> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
     let total = Mutex::new((Summary::default(), None::<Failure>));
@@ -165,7 +186,7 @@ pub fn run(seeds: Range<u64>, bug: Option<Bug>) -> Result<Summary, Failure> {
             if seed >= end.load(Relaxed) {
                 return;
             }
-            let outcome = std::panic::catch_unwind(|| run::run_seed(seed, bug));
+            let outcome = std::panic::catch_unwind(|| run::run_seed(seed, bug, takeover_bug));
             let outcome = outcome.unwrap_or_else(|_| Err(Failure::panicked(seed, bug)));
             let mut total = total.lock().expect("the mutex is poisoned");
             match outcome {

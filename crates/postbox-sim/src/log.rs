@@ -175,6 +175,18 @@ impl Log for SimLog {
         self.connection.call(move |world| world.renew(instance, shard, epoch, out)).await
     }
 
+    fn allows_early_takeover(&self) -> bool {
+        self.connection.shared.world().stores_windows(self.process().instance)
+    }
+
+    async fn renew_with_window(&self, window: Duration) -> Result<(Duration, i64), SourceError> {
+        let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
+        let renew = move |world: &mut World| {
+            world.renew(instance, shard, epoch, out).inspect(|_| world.store_window(shard, window))
+        };
+        self.connection.call(renew).await
+    }
+
     fn trouble(&self, what: Option<&str>) {
         self.out.store(what.is_some(), Relaxed);
     }

@@ -1,6 +1,7 @@
 //! Derives the parameters of a run from its seed: relays, writers, sizes, timings and fault rates. Each seed disables
 //! some kinds of fault entirely, so that the other kinds are also tested in isolation.
 
+use crate::TakeoverBug;
 use postbox_engine::{DeadPolicy, Rng};
 use std::time::Duration;
 
@@ -58,6 +59,9 @@ pub(crate) struct Plan {
     pub(crate) claimed_bytes_max: usize,
     pub(crate) page_max: usize,
     pub(crate) lease: Duration,
+    /// Whether the database supports early takeover.
+    pub(crate) early_takeover: bool,
+    pub(crate) takeover_bug: Option<TakeoverBug>,
     pub(crate) retry_base: Duration,
     pub(crate) retry_pause_max: Duration,
     pub(crate) attempts_max: u32,
@@ -107,6 +111,8 @@ impl Plan {
             claimed_bytes_max: pick(rng, &[1, 1_000, 1 << 20, 1 << 20]),
             page_max: pick(rng, &[1, 3, 10, 50]),
             lease: millis(rng, 1_500, 10_000),
+            early_takeover: false,
+            takeover_bug: None,
             retry_base: millis(rng, 5, 300),
             retry_pause_max: millis(rng, 100, 5_000),
             attempts_max: u32::try_from(between(rng, 1, 5)).expect("at most five"),
@@ -145,6 +151,11 @@ impl Plan {
     pub(crate) fn with_slow_keys(self, seed: u64) -> Plan {
         let slow = self.sink == SinkKind::Single && Rng::new(seed ^ 0x510e).below(2) == 0;
         Plan { latency_max: if slow { 400 } else { self.latency_max }, ..self }
+    }
+
+    /// Enables early takeover in half of the runs.
+    pub(crate) fn with_early_takeover(self, seed: u64, takeover_bug: Option<TakeoverBug>) -> Plan {
+        Plan { early_takeover: Rng::new(seed ^ 0xea41).below(2) == 0, takeover_bug, ..self }
     }
 
     /// Whether no fault can delay a relay's polls of the database.

@@ -7,7 +7,7 @@ use crate::plan::{Plan, between, chance};
 use crate::process::{Process, Running};
 use crate::sink::SimSink;
 use crate::world::{EventKind, Shared, World};
-use crate::{Bug, Failure, Kind, Stats};
+use crate::{Bug, Failure, Kind, Stats, TakeoverBug};
 use postbox_engine::{
     Event, EventParts, RelayOptions, Retry, Rng, Route, Rule, SourceError, Stopped, Stream, StreamCounters, planted,
 };
@@ -21,19 +21,23 @@ type Outcome = Result<(Stats, u64), Failure>;
 type Ended = Result<Result<Stopped, SourceError>, JoinError>;
 
 /// Runs one seed on this thread.
-pub(crate) fn run_seed(seed: u64, bug: Option<Bug>) -> Outcome {
+pub(crate) fn run_seed(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Outcome {
     planted::plant(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let outcome = runtime.expect("cannot start a Tokio runtime").block_on(simulate(seed, bug));
+    let outcome = runtime.expect("cannot start a Tokio runtime").block_on(simulate(seed, bug, takeover_bug));
     planted::plant(None);
     outcome
 }
 
-async fn simulate(seed: u64, bug: Option<Bug>) -> Outcome {
+async fn simulate(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Outcome {
     let mut rng = Rng::new(seed);
     let plan = Plan::new(&mut rng);
     // Skip these variations for planted bugs, so that the known seeds of rare bugs stay valid.
-    let plan = if bug.is_none() { plan.with_killers(seed).with_slow_keys(seed) } else { plan };
+    let plan = if bug.is_none() {
+        plan.with_killers(seed).with_slow_keys(seed).with_early_takeover(seed, takeover_bug)
+    } else {
+        plan
+    };
     let plan = if matches!(bug, None | Some(Bug::HaltIgnored)) { plan.with_halts(seed) } else { plan };
     let shared = Shared::new(World::new(plan.clone(), rng));
     let violated = tokio::select! {
@@ -82,6 +86,10 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     let writers: Vec<_> = (0..plan.writers).map(|_| tokio::spawn(write(shared.clone(), locks.clone()))).collect();
     let operator = tokio::spawn(crate::operator::operate(shared.clone()));
     let divider = tokio::spawn(crate::group::reshard(shared.clone()));
+    // A mistaken takeover counts as a crash; see `Plan::with_killers`.
+    if plan.early_takeover && plan.killers == 0 {
+        tokio::spawn(crate::takeover::mislead(shared.clone()));
+    }
     sleep(Duration::from_millis(plan.fault_phase_ms)).await;
     operator.abort();
     divider.abort();
@@ -303,6 +311,7 @@ fn crash(shared: &Shared, running: &Incarnation) {
     world.stats.crashes += 1;
     world.stats.tenures += running.counters.snapshot().tenures;
     world.note(Kind::Crash, running.process.instance, 0, 0);
+    world.close_connections(running.process.instance);
 }
 
 /// Injects process faults until the relay crashes or should be stopped.

@@ -1,6 +1,7 @@
 //! Wraps the log source to check the contract between relay and source. Claims must stay within their limits and skip
 //! no event of a key. Each claimed event gets one verdict, and `Published` requires an actual delivery.
 
+use crate::TakeoverBug;
 use crate::log::SimLog;
 use crate::process::Process;
 use crate::world::{Shared, World};
@@ -38,6 +39,12 @@ impl CheckedSource {
         process: Arc<Process>,
     ) -> CheckedSource {
         CheckedSource { inner, shared, process, shard, claims: Mutex::default() }
+    }
+
+    fn count_renewal(&self, renewed: Result<Duration, SourceError>) -> Result<Duration, SourceError> {
+        let failed_before = std::mem::replace(&mut self.claims().renewal_failed, renewed.is_err());
+        self.shared.world().stats.renewed_late += u64::from(failed_before && renewed.is_ok());
+        renewed
     }
 
     fn claims(&self) -> MutexGuard<'_, Claims> {
@@ -126,10 +133,17 @@ impl Source for CheckedSource {
     }
 
     async fn renew(&self) -> Result<Duration, SourceError> {
-        let renewed = self.inner.renew().await;
-        let failed_before = std::mem::replace(&mut self.claims().renewal_failed, renewed.is_err());
-        self.shared.world().stats.renewed_late += u64::from(failed_before && renewed.is_ok());
-        renewed
+        self.count_renewal(self.inner.renew().await)
+    }
+
+    fn allows_early_takeover(&self) -> bool {
+        self.inner.allows_early_takeover()
+    }
+
+    async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
+        // To the database, a relay that ignores its window is one that stores an empty window.
+        let is_ignored = self.shared.world().plan.takeover_bug == Some(TakeoverBug::WindowIgnored);
+        self.count_renewal(self.inner.renew_with_window(if is_ignored { Duration::ZERO } else { window }).await)
     }
 
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {

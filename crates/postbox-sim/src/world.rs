@@ -57,6 +57,10 @@ pub(crate) struct Lease {
     pub(crate) epoch: u64,
     /// The expiry time on the database clock.
     pub(crate) until: u64,
+    /// The expiry time before another relay shortened it. Only for statistics.
+    pub(crate) renewed_until: u64,
+    /// The end of the holder's send window, if it has stored one.
+    pub(crate) window_until: Option<u64>,
     pub(crate) crashes: Crashes,
     /// The owner's only in-flight event, during poison isolation.
     pub(crate) isolated: Option<HeldId>,
@@ -196,6 +200,10 @@ pub(crate) struct World {
     pub(crate) closed: bool,
     /// When each relay's group membership expires, on the database clock.
     pub(crate) relays: BTreeMap<u64, u64>,
+    /// The processes whose connections appear to be closed.
+    pub(crate) disconnected: BTreeSet<u64>,
+    /// The one among them that has not crashed.
+    pub(crate) misjudged: Option<u64>,
     pub(crate) held: BTreeSet<usize>,
     /// The id of the latest admin operation.
     pub(crate) acts: i64,
@@ -225,6 +233,8 @@ impl World {
             epoch: 0,
             closed: false,
             relays: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
+            misjudged: None,
             held: BTreeSet::new(),
             acts: 0,
             deliveries: 0,
@@ -355,11 +365,16 @@ impl World {
         if self.closed || shard.of != self.leases.len() {
             return Err(Duration::from_millis(100));
         }
+        self.shorten(shard, instance);
         let lease = &self.leases[shard.number];
         let rival = lease.owner.is_some_and(|owner| owner != instance);
         let held = lease.owner.is_some() && mine != Some(lease.epoch);
         if held && now < lease.until && !planted::is(Bug::LeaseTakenEarly) {
             return Err(Duration::from_millis(lease.until - now));
+        }
+        if rival && now < lease.renewed_until {
+            self.stats.early_takeovers += 1;
+            self.stats.mistaken_takeovers += u64::from(lease.owner == self.misjudged);
         }
         let ttl = self.plan.lease;
         self.epoch += 1;
@@ -396,7 +411,7 @@ impl World {
         let until = self.db_now() + millis(self.plan.lease);
         let lease = self.leases.get_mut(shard.number).filter(|l| l.epoch == epoch && l.owner == Some(instance));
         let lease = lease.ok_or_else(SourceError::lease_lost)?;
-        (lease.until, lease.out) = (until, out);
+        (lease.until, lease.renewed_until, lease.out) = (until, until, out);
         self.note(Kind::Renew, instance, epoch, until);
         Ok((self.plan.lease, self.acts))
     }

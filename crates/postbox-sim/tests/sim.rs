@@ -1,6 +1,6 @@
 //! Tests the simulator: the unmodified engine passes, every planted bug is detected, and runs are deterministic.
 
-use postbox_sim::{Bug, run};
+use postbox_sim::{Bug, TakeoverBug, run, run_with_takeover_bug};
 
 #[test]
 fn three_hundred_seeds_pass() {
@@ -12,6 +12,17 @@ fn three_hundred_seeds_pass() {
     assert!(stats.tenures > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
     assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
+    assert!(stats.mistaken_takeovers > 50 && stats.early_takeovers > stats.mistaken_takeovers + 20, "{stats:?}");
+}
+
+#[test]
+fn finds_each_defect_in_early_takeover() {
+    use TakeoverBug::{NoWindowNeeded, WindowIgnored, WindowNotAwaited};
+    for (bug, seeds) in [(WindowNotAwaited, 0..300), (WindowIgnored, 0..300), (NoWindowNeeded, 600..3_000)] {
+        let failure = run_with_takeover_bug(seeds, bug).err().unwrap_or_else(|| panic!("{bug:?} was not detected"));
+        println!("{bug:?}: seed {}", failure.seed);
+        assert!(failure.violation.contains("without the lease"), "{bug:?}: {failure}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! All claimed events belong to the term and are dropped when it ends. The next term reads them from the source again.
 
+use super::send_window::SendWindow;
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
 use crate::dead_reason::poison_error;
@@ -68,6 +69,8 @@ pub(super) struct LeaseTerm<'a, S, K> {
     /// No send may be in flight after this time, unless the lease is renewed.
     send_until: Instant,
     renew_at: Instant,
+    /// Present if the source allows early takeover.
+    window: Option<SendWindow>,
     /// Consecutive sink outages. While nonzero, only one batch at a time probes the sink.
     outages: u32,
     send_timeout: AdaptiveTimeout,
@@ -119,6 +122,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             sent: now,
             send_until: now,
             renew_at: now,
+            window: relay.source.allows_early_takeover().then(|| SendWindow::new(now)),
             outages: 0,
             send_timeout: AdaptiveTimeout::new(relay.options.send_timeout),
             paused_until: None,
@@ -133,6 +137,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             retries_logged_at: None,
         };
         term.set_deadlines(now, valid_for);
+        if term.window.is_some() {
+            term.renew_at = now; // other relays can take over early only after the first window is stored
+        }
         term
     }
 
@@ -209,6 +216,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             self.send(batch).await;
         }
         self.settle().await;
+        // An idle or paused relay lets its window close, so it needs no extra statements.
+        if let Some(window) = self.window.as_ref().filter(|_| self.lanes.events() > 0 && self.paused_until.is_none()) {
+            self.renew_at = self.renew_at.min(window.renew_at());
+        }
         if self.round_ends.is_none() && self.lanes.has_queues() {
             self.round_ends = Some(Instant::now() + SLOW_KEY_ROUND);
         }
@@ -247,10 +258,40 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         });
     }
 
-    /// Checks the lease deadline again, because the process may have been suspended since the last step.
+    /// Checks the deadlines again, because the process may have been suspended since the last step.
     fn may_send(&self) -> bool {
-        let lease_valid = Instant::now() < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
-        lease_valid && self.paused_until.is_none() && self.draining.is_none() && !self.halted
+        let now = Instant::now();
+        let lease_valid = now < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
+        let window_open = self.window.as_ref().is_none_or(|window| window.is_open(now));
+        lease_valid && window_open && self.paused_until.is_none() && self.draining.is_none() && !self.halted
+    }
+
+    fn start_renewal(&mut self) {
+        let source = self.relay.source.clone();
+        self.renewing = Some(match self.window.as_mut().map(|window| window.request(Instant::now())) {
+            Some(length) => Box::pin(async move { source.renew_with_window(length).await }),
+            None => Box::pin(async move { source.renew().await }),
+        });
+    }
+
+    fn finish_renewal(&mut self, renewed: Result<Duration, SourceError>) -> Result<(), SourceError> {
+        let now = Instant::now();
+        self.renewing = None;
+        match renewed {
+            Ok(valid_for) => {
+                self.set_deadlines(now, valid_for);
+                self.window.iter_mut().for_each(|window| window.granted(now));
+            }
+            // The lease is still valid. `send_until` ends the term unless a later renewal succeeds.
+            Err(error) if error.kind == SourceErrorKind::Unavailable => {
+                tracing::warn!(stream = %self.relay.options.stream, %error, "lease renewal failed, retrying");
+                self.relay.counters.failed(&error);
+                self.renew_at = now + RENEW_BACKOFF;
+                self.window.iter_mut().for_each(|window| window.retry_at(now + RENEW_BACKOFF));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Routes and sends one batch. Unroutable and ignored events get their outcome immediately.
@@ -471,23 +512,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             () = sleep_until(self.send_until), if !planted::is(Bug::LeaseDeadlineIgnored) => {
                 return Err(SourceError::new(SourceErrorKind::Unavailable, "the lease could not be renewed in time"));
             }
-            renewed = ready(&mut self.renewing) => {
-                self.renewing = None;
-                match renewed {
-                    Ok(valid_for) => self.set_deadlines(Instant::now(), valid_for),
-                    // The lease is still valid. `send_until` ends the term unless a later renewal succeeds.
-                    Err(error) if error.kind == SourceErrorKind::Unavailable => {
-                        tracing::warn!(stream = %self.relay.options.stream, %error, "lease renewal failed, retrying");
-                        self.relay.counters.failed(&error);
-                        self.renew_at = Instant::now() + RENEW_BACKOFF;
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            () = sleep_until(self.renew_at), if self.renewing.is_none() => {
-                let source = self.relay.source.clone();
-                self.renewing = Some(Box::pin(async move { source.renew().await }));
-            }
+            renewed = ready(&mut self.renewing) => self.finish_renewal(renewed)?,
+            () = sleep_until(self.renew_at), if self.renewing.is_none() => self.start_renewal(),
             Some(settled) = self.settling.next() => {
                 self.unsettled -= settled.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
             }

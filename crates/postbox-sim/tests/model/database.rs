@@ -4,6 +4,7 @@
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{Changes, DeadPolicy, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Loaded, LogPage};
+use postbox_sim::TakeoverBug;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,6 +27,15 @@ pub(crate) enum BrokerOutcome {
     Accepted,
 }
 
+/// The send window on the lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Window {
+    /// The holder has stored no window, so its lease must expire.
+    Absent,
+    Open,
+    Ended,
+}
+
 /// A lease epoch. State comparison considers only whether an epoch is the latest; see `State`.
 pub(crate) type Epoch = u32;
 
@@ -41,6 +51,7 @@ pub(crate) struct Database {
     pub(crate) acts: i64,
     pub(crate) owner: Owner,
     pub(crate) epoch: Epoch,
+    pub(crate) window: Window,
     pub(crate) broker_outcome: [BrokerOutcome; EVENTS],
 }
 
@@ -55,6 +66,7 @@ impl Database {
             acts: 0,
             owner,
             epoch: 0,
+            window: Window::Absent,
             broker_outcome,
         }
     }
@@ -64,9 +76,19 @@ impl Database {
         self.owner == Owner::Nobody || self.owner == Owner::Relay(relay) || planted::is(Bug::LeaseTakenEarly)
     }
 
+    /// Whether another relay would get the lease early. Any holder may appear to be disconnected at any time.
+    pub(crate) fn gives_lease_early(&self, bug: Option<TakeoverBug>) -> bool {
+        match self.window {
+            Window::Absent => bug == Some(TakeoverBug::NoWindowNeeded),
+            Window::Open => bug == Some(TakeoverBug::WindowNotAwaited),
+            Window::Ended => true,
+        }
+    }
+
     /// Gives a relay the lease, under a new epoch.
     pub(crate) fn acquire(&mut self, relay: usize) -> Epoch {
         self.owner = Owner::Relay(relay);
+        self.window = Window::Absent;
         self.epoch += 1;
         self.epoch
     }

@@ -4,6 +4,7 @@
 //! mirrors their call sequence. Neither makes decisions about ordering, held events or the cursor.
 
 use crate::database::{BrokerOutcome, Database, Epoch, Owner, index, is_timed};
+use crate::mix::Mix;
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{
@@ -51,6 +52,8 @@ pub(crate) struct LeaseTerm {
     pub(crate) epoch: Epoch,
     /// Set after a stop signal: the relay starts no new claims or sends.
     pub(crate) drains: bool,
+    /// Set while the relay's send window is closed: it claims events, but starts no sends.
+    pub(crate) awaits_window: bool,
     /// The read position in the log.
     pub(crate) at: usize,
     backlog: Backlog<usize>,
@@ -78,6 +81,7 @@ impl Hash for LeaseTerm {
         let LeaseTerm {
             epoch: _,
             drains,
+            awaits_window,
             at,
             backlog,
             lanes,
@@ -91,7 +95,7 @@ impl Hash for LeaseTerm {
             unreported,
         } = self;
         (drains, at, backlog, lanes, write, ask, found, accepted, unreported).hash(h);
-        (acts, loading.as_ref().map(|l| (&l.keys, l.next_due, l.acts))).hash(h);
+        (acts, awaits_window, loading.as_ref().map(|l| (&l.keys, l.next_due, l.acts))).hash(h);
         flying.iter().for_each(|f| (f.event, f.fate).hash(h));
     }
 }
@@ -105,6 +109,7 @@ impl LeaseTerm {
         LeaseTerm {
             epoch,
             drains: false,
+            awaits_window: false,
             at: database.cursor,
             ask: loaded.next_due.is_some() || backlog.has_open(),
             backlog,
@@ -117,6 +122,16 @@ impl LeaseTerm {
             accepted: [false; EVENTS],
             unreported: Vec::new(),
         }
+    }
+
+    /// Whether another relay has taken the lease early. This relay does not know yet, but its window stays closed.
+    pub(crate) fn is_superseded(&self, database: &Database) -> bool {
+        self.awaits_window && self.epoch != database.epoch
+    }
+
+    /// A hash of what a superseded relay can still do to the broker and the database.
+    pub(crate) fn remaining_effects(&self) -> u64 {
+        Mix::of(&(Vec::from_iter(self.flying.iter().map(|f| (f.event, f.fate))), self.write.is_some()))
     }
 
     /// Claims a ready event, or else starts writing pending changes. Returns `false` if neither was possible.
@@ -185,6 +200,7 @@ impl LeaseTerm {
     /// arrive at any later time, even after its relay exits.
     pub(crate) fn send(&mut self, relay: usize, database: &Database, outbox: &Outbox) -> Result<(), Rule> {
         while !self.drains
+            && !self.awaits_window
             && let Some(batch) = self.lanes.next_batch(1, usize::MAX)
         {
             let event = index(batch.events[0].event.id());

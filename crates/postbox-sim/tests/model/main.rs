@@ -14,6 +14,7 @@ mod trace;
 use mix::Mix;
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{DeadPolicy, Event, EventParts};
+use postbox_sim::TakeoverBug;
 use stateright::{Checker, Model, Property};
 use std::collections::HashSet;
 use std::sync::{LazyLock, Mutex};
@@ -54,6 +55,7 @@ pub(crate) struct Outbox {
     pub(crate) pipelined: bool,
     pub(crate) policy: DeadPolicy,
     bug: Option<Bug>,
+    pub(crate) takeover_bug: Option<TakeoverBug>,
     /// Hashes of states that are known to settle all events once the faults stop.
     known_to_settle: Mutex<HashSet<u64>>,
 }
@@ -65,12 +67,15 @@ pub(crate) struct Setup {
     delayed: Option<usize>,
     /// Whether one admin operation on held events may occur.
     pub(crate) operated: bool,
+    /// Whether a relay may take the lease early.
+    pub(crate) early: bool,
 }
 
-pub(crate) const TWO_KEYS: Setup = Setup { keys: [0, 0, 1], delayed: None, operated: false };
-pub(crate) const ONE_KEY: Setup = Setup { keys: [0, 0, 0], delayed: None, operated: false };
-pub(crate) const DELAYED: Setup = Setup { keys: [0, 0, 0], delayed: Some(0), operated: false };
+pub(crate) const TWO_KEYS: Setup = Setup { keys: [0, 0, 1], delayed: None, operated: false, early: false };
+pub(crate) const ONE_KEY: Setup = Setup { keys: [0, 0, 0], delayed: None, operated: false, early: false };
+pub(crate) const DELAYED: Setup = Setup { keys: [0, 0, 0], delayed: Some(0), operated: false, early: false };
 pub(crate) const OPERATED: Setup = Setup { operated: true, ..ONE_KEY };
+pub(crate) const EARLY: Setup = Setup { early: true, ..ONE_KEY };
 
 impl Outbox {
     pub(crate) fn new(setup: Setup, policy: DeadPolicy, pipelined: bool, bug: Option<Bug>) -> Outbox {
@@ -79,7 +84,7 @@ impl Outbox {
             Event::new(&EventParts { id, aggregate_type: "k", aggregate_id, headers: "{}", ..Default::default() })
         };
         let events = (1..).zip(&setup.keys).map(event).collect();
-        Outbox { events, setup, pipelined, policy, bug, known_to_settle: Mutex::default() }
+        Outbox { events, setup, pipelined, policy, bug, takeover_bug: None, known_to_settle: Mutex::default() }
     }
 
     pub(crate) fn same_key(&self, a: usize, b: usize) -> bool {
@@ -164,7 +169,7 @@ pub(crate) fn check(setup: Setup, policy: DeadPolicy, pipelined: bool) -> usize 
     checker.unique_state_count()
 }
 
-const CHECKS: [(&str, Setup, DeadPolicy, bool); 12] = [
+const CHECKS: [(&str, Setup, DeadPolicy, bool); 14] = [
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, false),
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, true),
     ("a1 a2 a3", ONE_KEY, DeadPolicy::Skip, false),
@@ -177,6 +182,8 @@ const CHECKS: [(&str, Setup, DeadPolicy, bool); 12] = [
     ("a1 a2 a3, a1 delayed", DELAYED, DeadPolicy::Block, true),
     ("a1 a2 a3, one admin operation", OPERATED, DeadPolicy::Skip, false),
     ("a1 a2 a3, one admin operation", OPERATED, DeadPolicy::Block, false),
+    ("a1 a2 a3, early takeover", EARLY, DeadPolicy::Skip, false),
+    ("a1 a2 a3, early takeover", EARLY, DeadPolicy::Block, true),
 ];
 
 fn check_all(setup: Setup) {
@@ -205,4 +212,20 @@ fn two_relays_with_a_delayed_event_break_no_rule_in_any_order() {
 #[test]
 fn two_relays_beside_an_operator_break_no_rule_in_any_order() {
     check_all(OPERATED);
+}
+
+#[test]
+fn two_relays_with_early_takeover_break_no_rule_in_any_order() {
+    check_all(EARLY);
+}
+
+#[test]
+fn each_defect_in_early_takeover_lets_two_relays_send() {
+    for bug in [TakeoverBug::WindowNotAwaited, TakeoverBug::WindowIgnored, TakeoverBug::NoWindowNeeded] {
+        let outbox = Outbox { takeover_bug: Some(bug), ..Outbox::new(EARLY, DeadPolicy::Skip, false, None) };
+        let checker = outbox.checker().spawn_bfs().join();
+        let path = checker.discovery("the rules hold").unwrap_or_else(|| panic!("the model missed {bug:?}"));
+        let trace = trace::format_trace(checker.model(), path);
+        assert!(trace.contains("takes the lease early") && trace.contains("does not hold the lease"), "{trace}");
+    }
 }

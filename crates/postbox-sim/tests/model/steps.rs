@@ -1,11 +1,12 @@
 //! The model's state machine: the steps enabled in each state, and the state that each step produces.
 
-use crate::database::{BrokerOutcome, Database, Epoch, Owner, is_timed};
+use crate::database::{BrokerOutcome, Database, Epoch, Owner, Window, is_timed};
 use crate::lease_term::{Answer, LeaseTerm};
 use crate::mix::Mix;
 use crate::{EVENTS, Outbox, Rule};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{Changes, DeadPolicy, HeldState};
+use postbox_sim::TakeoverBug;
 use std::hash::{Hash, Hasher};
 
 /// What happens to a pending database write when a lease term ends.
@@ -22,6 +23,12 @@ pub(crate) enum Write {
 pub(crate) enum Step {
     /// The relay takes the lease.
     Take(usize),
+    /// The relay takes the lease before it expires. The former holder keeps running, and does not know.
+    TakeEarly(usize),
+    /// The relay renews its lease with a new send window, or learns that it has lost the lease.
+    OpenWindow(usize),
+    /// The holder's send window ends.
+    EndWindow,
     /// The pending settle is persisted and the relay sees the response.
     Settle(usize),
     /// Verdicts reach the source late. Occurs only with a planted bug.
@@ -72,12 +79,15 @@ impl Hash for State {
     /// Symmetry reduction: the relays are interchangeable, and an epoch matters only as latest or stale.
     fn hash<H: Hasher>(&self, h: &mut H) {
         let State { database, relays, late, broken } = self;
-        let Database { log, cursor, rows, row_acts, acts, owner, epoch, broker_outcome } = database;
-        (log, cursor, rows, row_acts, acts, broken).hash(h);
+        let Database { log, cursor, rows, row_acts, acts, owner, epoch, window, broker_outcome } = database;
+        (log, cursor, rows, row_acts, acts, window, broken).hash(h);
         // The broker's outcome no longer matters once an event is finished.
         (0..EVENTS).filter(|&e| !database.is_decided(e)).for_each(|e| broker_outcome[e].hash(h));
         (*owner == Owner::Nobody, *owner == Owner::Gone, late.is_some()).hash(h);
         let mut each = [0, 1].map(|r| {
+            if let Some(t) = relays[r].as_ref().filter(|t| t.is_superseded(database)) {
+                return t.remaining_effects();
+            }
             let newest = relays[r].as_ref().map(|lease_term| lease_term.epoch == *epoch);
             Mix::of(&(*owner == Owner::Relay(r), newest, &relays[r]))
         });
@@ -104,7 +114,11 @@ impl State {
                 steps.extend(self.database.gives_lease(r).then_some(Step::Take(r)));
                 continue;
             };
+            steps.extend(t.awaits_window.then_some(Step::OpenWindow(r)));
             steps.extend(t.write.is_some().then_some(Step::Settle(r)));
+            if t.is_superseded(&self.database) {
+                continue;
+            }
             steps.extend((!t.unreported.is_empty()).then_some(Step::Tell(r)));
             steps.extend(t.found.is_some().then_some(Step::ClaimHeld(r)));
             steps.extend((0..t.flying.len()).map(|n| Step::Answer(r, n, t.answers(n, outbox)[0])));
@@ -140,6 +154,13 @@ impl State {
                 steps.extend((self.database.owner == Owner::Relay(r)).then_some(Step::Crash(r, Write::Arrives)));
                 continue;
             };
+            if t.is_superseded(&self.database) {
+                for n in 0..t.flying.len() {
+                    steps.extend(t.answers(n, outbox).iter().map(|answer| Step::Answer(r, n, *answer)));
+                }
+                steps.push(Step::GiveUp(r, Write::Arrives));
+                continue;
+            }
             let writes = if t.write.is_some() { &[Write::Arrives, Write::Late][..] } else { &[Write::Arrives] };
             steps.extend(writes.iter().map(|write| Step::Crash(r, *write)));
             if self.database.owner == Owner::Relay(r) {
@@ -162,8 +183,26 @@ impl State {
                 steps.extend(matches!(state, HeldState::Dead | HeldState::Retry).then_some(Step::Retry(e)));
             }
         }
+        if outbox.setup.early {
+            self.takeover_steps(outbox, steps);
+        }
         if self.late.is_some() && planted::is(Bug::WritesAfterFailure) {
             steps.push(Step::LateWrite);
+        }
+    }
+
+    /// Appends the steps of early takeover. A holder that never stores a window stands for an older relay.
+    fn takeover_steps(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
+        let db = &self.database;
+        steps.extend((db.window == Window::Open).then_some(Step::EndWindow));
+        for (r, relay) in self.relays.iter().enumerate() {
+            match relay {
+                Some(t) if t.epoch == db.epoch && db.window == Window::Absent => steps.push(Step::OpenWindow(r)),
+                None if !db.gives_lease(r) && db.gives_lease_early(outbox.takeover_bug) => {
+                    steps.push(Step::TakeEarly(r));
+                }
+                _ => {}
+            }
         }
     }
 
@@ -182,7 +221,14 @@ impl State {
     fn take(&mut self, step: Step, outbox: &Outbox) -> Result<bool, Rule> {
         let db = &mut self.database;
         match step {
-            Step::Take(r) => {
+            Step::EndWindow => {
+                db.window = Window::Ended;
+                let is_ignored = outbox.takeover_bug == Some(TakeoverBug::WindowIgnored);
+                self.relays.iter_mut().flatten().for_each(|t| t.awaits_window = !is_ignored);
+            }
+            Step::OpenWindow(r) if db.owner != Owner::Relay(r) => self.end(r, Write::Arrives)?,
+            Step::OpenWindow(r) => return self.work(r, step, outbox),
+            Step::Take(r) | Step::TakeEarly(r) => {
                 let epoch = db.acquire(r);
                 self.relays[r] = Some(LeaseTerm::new(epoch, db, outbox));
                 // Any later arrival is equivalent, because fencing compares only the epoch.
@@ -265,6 +311,7 @@ impl State {
             Step::AskLoad(_) => t.ask_load(db, outbox),
             Step::Load(_) => t.load(),
             Step::Stop(_) => t.drain(),
+            Step::OpenWindow(_) => (db.window, t.awaits_window) = (Window::Open, false),
             _ => {}
         }
         t.send(r, db, outbox)?;

@@ -58,6 +58,9 @@ fn describe_step(outbox: &Outbox, before: &State, step: Step) -> (usize, String)
             (r, "acquires the lease, then the delayed settle reaches the database".into())
         }
         Step::Take(r) => (r, "acquires the lease".into()),
+        Step::TakeEarly(r) => (r, "takes the lease early".into()),
+        Step::OpenWindow(r) => (r, "renews its lease with a send window".into()),
+        Step::EndWindow => return (0, "the send window ends".into()),
         Step::Settle(r) => (r, "settles".into()),
         Step::Tell(r) => (r, "passes its verdicts to the source".into()),
         Step::ClaimHeld(r) => (r, "claims the held event".into()),
