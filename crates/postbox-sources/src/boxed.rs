@@ -61,6 +61,12 @@ impl Source for BoxSource {
     async fn renew(&self) -> Result<Duration, SourceError> {
         self.0.dyn_renew().await
     }
+    fn allows_early_takeover(&self) -> bool {
+        self.0.dyn_allows_early_takeover()
+    }
+    async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
+        self.0.dyn_renew_with_window(window).await
+    }
     fn is_paused(&self) -> bool {
         self.0.dyn_is_paused()
     }
@@ -91,6 +97,8 @@ impl Source for BoxSource {
 trait DynSource: Send + Sync {
     async fn dyn_acquire(&self) -> Result<Duration, SourceError>;
     async fn dyn_renew(&self) -> Result<Duration, SourceError>;
+    fn dyn_allows_early_takeover(&self) -> bool;
+    async fn dyn_renew_with_window(&self, window: Duration) -> Result<Duration, SourceError>;
     fn dyn_is_paused(&self) -> bool;
     fn dyn_trouble(&self, error: Option<&str>);
     fn dyn_park(&self, slow: &[u64]) -> Vec<u64>;
@@ -108,6 +116,12 @@ impl<T: Source> DynSource for T {
     }
     async fn dyn_renew(&self) -> Result<Duration, SourceError> {
         self.renew().await
+    }
+    fn dyn_allows_early_takeover(&self) -> bool {
+        self.allows_early_takeover()
+    }
+    async fn dyn_renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
+        self.renew_with_window(window).await
     }
     fn dyn_is_paused(&self) -> bool {
         self.is_paused()

@@ -65,7 +65,8 @@ macro_rules! part {
 
 /// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests and audit trail.
 pub const POSTGRES: &[Part] = &[
-    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql", 4 => "postgres/0004_operations.sql"),
+    part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql",
+        4 => "postgres/0004_operations.sql", 5 => "postgres/0005_early_takeover.sql"),
     part!("inbox", 1 => "postgres/0001_inbox.sql", 2 => "postgres/0002_inbox_arguments.sql"),
     part!("requests", 1 => "postgres/0001_requests.sql", 2 => "postgres/0002_requests_arguments.sql"),
     part!("audit", 1 => "postgres/0001_audit.sql", 2 => "postgres/0002_audit_arguments.sql"),

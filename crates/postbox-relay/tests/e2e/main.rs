@@ -67,6 +67,7 @@ mod search;
 mod shards;
 mod streams;
 mod tables;
+mod takeover;
 #[cfg(feature = "webhook")]
 mod troubles;
 mod upgrade;

@@ -20,6 +20,7 @@ pub(crate) use admin::PostgresAdmin;
 pub use connection::address::{Address, Connection};
 pub(crate) use connection::error::{failed, sqlstate, with_timeout};
 pub(crate) use connection::pooler::pooler_error;
+pub(crate) use connection::presence;
 pub(crate) use connection::replication::{Received, Replication};
 pub(crate) use connection::session::{Role, Session, connect, connect_admin};
 pub(crate) use connection::target::database_address;

@@ -41,6 +41,12 @@ impl Source for AnySource {
     async fn renew(&self) -> Result<Duration, SourceError> {
         inner!(self, source => source.renew().await)
     }
+    fn allows_early_takeover(&self) -> bool {
+        inner!(self, source => source.allows_early_takeover())
+    }
+    async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
+        inner!(self, source => source.renew_with_window(window).await)
+    }
     fn is_paused(&self) -> bool {
         inner!(self, source => source.is_paused())
     }

@@ -44,7 +44,7 @@ async fn check_database(
             Ok(version) if (1..newest).contains(&version) => findings.push(Finding {
                 remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
                 ..good(match name {
-                    "outbox" => format!("outbox: {} need version {newest}", missing_features(version)),
+                    "outbox" => format!("outbox: version {newest} adds {}", missing_features(version)),
                     _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
                 })
             }),
@@ -72,8 +72,11 @@ async fn check_database(
 /// What an outbox of this version cannot do.
 fn missing_features(version: i32) -> &'static str {
     match version {
-        ..3 => "pausing, the history of attempts, and passing ids of any type and jsonb to its functions",
-        _ => "pausing and the history of attempts",
+        ..3 => {
+            "early takeover, pausing, the history of attempts, and passing ids of any type and jsonb to its functions"
+        }
+        3 => "early takeover, pausing and the history of attempts",
+        _ => "early takeover",
     }
 }
 

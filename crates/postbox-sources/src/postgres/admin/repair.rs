@@ -132,9 +132,11 @@ impl Repair<'_> {
                 recreated.extend(object.is_table().then_some(object.name));
             }
         }
-        // Version 4 changes the tables of version 1, and its triggers are dropped together with their function.
-        if self.changes.len() > before && migrate::version(self.session, self.schema).await? >= 4 {
-            self.run(&format!("SELECT {}.extend_tables()", self.name)).await?;
+        // These versions change the tables of version 1. Triggers are dropped together with their function.
+        for (version, function) in [(4, "extend_tables"), (5, "add_takeover_columns")] {
+            if self.changes.len() > before && migrate::version(self.session, self.schema).await? >= version {
+                self.run(&format!("SELECT {}.{function}()", self.name)).await?;
+            }
         }
         self.restore_streams(&recreated).await
     }

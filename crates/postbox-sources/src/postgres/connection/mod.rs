@@ -15,6 +15,7 @@ mod foreign;
 pub(super) mod listener;
 mod passfile;
 pub(super) mod pooler;
+pub(crate) mod presence;
 pub(super) mod replication;
 pub(super) mod session;
 pub(super) mod shared;

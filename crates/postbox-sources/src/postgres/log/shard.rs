@@ -12,6 +12,7 @@ use crate::crashes::{self, LeaseError};
 use crate::postgres::connection::clock;
 use crate::postgres::connection::error::{refused, unavailable, with_timeout};
 use crate::postgres::connection::listener::Subscription;
+use crate::postgres::connection::presence;
 use crate::postgres::connection::session::{Role, Session, connect};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::retention;
@@ -23,6 +24,7 @@ use crate::postgres::state::lease::{self, LeaseSql};
 use crate::postgres::state::orphans;
 use crate::postgres::state::settle::{self, LeaseTerm, SettleSql};
 use crate::size_limit::UNLIMITED;
+use postbox::schema::quote;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, DeadPolicy, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError,
     SourceErrorKind, SourceMeter,
@@ -47,6 +49,8 @@ pub struct PostgresLog {
     acquired_epoch: Mutex<Option<i64>>,
     /// The settle connection while this relay does not hold the lease.
     standby: Mutex<Option<Box<(Session, Identity)>>>,
+    /// Whether the settle connection holds the relay's advisory lock; see `presence`.
+    early_takeover: AtomicBool,
     /// The current delivery error. See `Source::trouble`.
     last_error: Mutex<Option<String>>,
     /// Set after a failed settle. The next lease term must check that it can write before it sends events.
@@ -95,6 +99,7 @@ impl PostgresLog {
             term: Mutex::default(),
             acquired_epoch: Mutex::default(),
             standby: Mutex::default(),
+            early_takeover: AtomicBool::new(false),
             last_error: Mutex::default(),
             settle_failed: AtomicBool::new(false),
             meter: Arc::default(),
@@ -140,6 +145,8 @@ impl PostgresLog {
         if shards != o.shards || o.shard >= shards {
             return Err(refused(lease::shard_count_mismatch(&o.stream, shards, o.shards.unsigned_abs())));
         }
+        let (table, owner) = (format!("{}.lease", quote(&o.schema)), &self.resources.connections.owner);
+        self.early_takeover.store(presence::announce(&session, &table, owner).await?, Relaxed);
         Ok((session, identity))
     }
 
@@ -148,9 +155,11 @@ impl PostgresLog {
         let pending_join = self.resources.coordinator(&self.options.stream).announce_join();
         let (settler, identity) = self.settler().await?;
         let own_epoch = *self.acquired_epoch.lock().unwrap_or_else(PoisonError::into_inner);
-        match lease::acquire(&settler, &self.lease_sql, &self.options, &self.resources.connections.owner, own_epoch)
-            .await?
-        {
+        let owner = &self.resources.connections.owner;
+        if self.allows_early_takeover() {
+            lease::shorten(&settler, &self.lease_sql, &self.options, owner).await?;
+        }
+        match lease::acquire(&settler, &self.lease_sql, &self.options, owner, own_epoch).await? {
             Err(remaining) => {
                 self.replace_epoch(None);
                 *self.standby.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new((settler, identity)));
@@ -200,7 +209,8 @@ impl PostgresLog {
             return Err(unavailable("PostgreSQL: the outbox was rebased while this relay was on standby"));
         }
         let settle_sql = SettleSql::new(&o.schema);
-        let statements = settle::prepare(&settler, &settle_sql, &self.lease_sql, o.ttl).await?;
+        let statements =
+            settle::prepare(&settler, &settle_sql, &self.lease_sql, self.allows_early_takeover(), o.ttl).await?;
         clock::synchronize(&settler, &self.meter).await?;
         let (mark, max_id) = match cursor::load(&settler, o).await? {
             Some(position) => position,
@@ -273,19 +283,18 @@ impl PostgresLog {
         last_error.or_else(|| self.meter.retention_trouble()).map(|text| session.escape_for_storage(&text).into_owned())
     }
 
-    async fn renew_lease(&self) -> Result<(Duration, i64), SourceError> {
+    async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
         let (term, o) = (self.current_term()?, &self.options);
         let (ttl, asked) = (o.ttl.as_secs_f64(), Instant::now());
         let last_error = self.lease_error(&term.lease.settler);
-        let renewed = with_timeout(
-            o.ttl,
-            "renew the lease",
-            term.lease.settler.client.query_opt(
-                &term.lease.statements.renew,
-                &[&&*o.stream, &o.shard, &term.lease.epoch, &ttl, &last_error],
-            ),
-        )
-        .await;
+        let (stream, window, statements) = (&*o.stream, window.map(|w| w.as_secs_f64()), &term.lease.statements);
+        let values: [&(dyn ToSql + Sync); 6] = [&stream, &o.shard, &term.lease.epoch, &ttl, &last_error, &window];
+        let (statement, values) = match (window, &statements.renew_with_window) {
+            (Some(_), Some(statement)) => (statement, &values[..]),
+            _ => (&statements.renew, &values[..5]),
+        };
+        let renewed =
+            with_timeout(o.ttl, "renew the lease", term.lease.settler.client.query_opt(statement, values)).await;
         let row = renewed.map_err(|mut error| {
             if term.lease.settler.is_closed() {
                 error.kind = SourceErrorKind::Disconnected;
@@ -306,7 +315,15 @@ impl Log for PostgresLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        self.renew_lease().await
+        self.renew_lease(None).await
+    }
+
+    fn allows_early_takeover(&self) -> bool {
+        self.early_takeover.load(Relaxed)
+    }
+
+    async fn renew_with_window(&self, window: Duration) -> Result<(Duration, i64), SourceError> {
+        self.renew_lease(Some(window)).await
     }
 
     async fn is_paused(&self) -> Result<bool, SourceError> {
@@ -367,7 +384,7 @@ impl Log for PostgresLog {
         let page = term.pages.lock().await.recv().await;
         if let Some(Err(SourceError { kind: SourceErrorKind::Refused, message, .. })) = &page {
             self.trouble(Some(message));
-            let _ = self.renew_lease().await; // stores the message for `postbox status`, if the database allows
+            let _ = self.renew_lease(None).await; // stores the message for `postbox status`, if the database allows
         }
         page.unwrap_or_else(|| Err(unavailable("PostgreSQL: the reader stopped after an earlier error")))
     }

@@ -2,6 +2,8 @@
 //!
 //! Each acquisition increments the epoch, which fences all of the holder's writes. Only the database's clock decides
 //! when a lease expires. To be safe, the relay measures the lease from before it sent the request.
+//!
+//! For early takeover, a standby shortens the lease of a disconnected holder to the end of that holder's send window.
 
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
@@ -10,6 +12,7 @@ use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
 use crate::postgres::connection::pooler::require_own_backend;
+use crate::postgres::connection::presence::{SERVER_STARTED, is_gone_sql};
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;
 use postbox::schema::quote;
@@ -73,6 +76,20 @@ pub(crate) async fn acquire(
     Ok(Err(Duration::from_secs_f64(remaining)))
 }
 
+/// Makes the lease expire with its send window, if the holder has disconnected.
+pub(crate) async fn shorten(
+    session: &Session,
+    sql: &LeaseSql,
+    options: &PostgresOptions,
+    owner: &str,
+) -> Result<(), SourceError> {
+    let values: [&(dyn ToSql + Sync); 3] = [&&*options.stream, &options.shard, &owner];
+    if with_timeout(options.ttl, "check the lease's holder", session.execute(&sql.shorten, &values)).await? > 0 {
+        tracing::info!(stream = %options.stream, shard = options.shard, "the lease holder has disconnected, taking over early");
+    }
+    Ok(())
+}
+
 /// Verifies that `session` sees this lease and has its own backend. A proxy may have routed the connection to another
 /// server, such as the old primary, or to a shared backend. `settler_pid` is the backend that acquired the lease.
 pub(crate) async fn require_same_server(
@@ -119,7 +136,9 @@ pub(crate) struct LeaseSql {
     pub(crate) named: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
+    shorten: String,
     pub(crate) renew: String,
+    pub(crate) renew_with_window: String,
     pub(crate) suspect: String,
     pub(crate) release: String,
 }
@@ -127,6 +146,12 @@ pub(crate) struct LeaseSql {
 impl LeaseSql {
     pub(crate) fn new(schema: &str) -> LeaseSql {
         let schema = quote(schema);
+        let renew = |window: &str| {
+            format!(
+                "UPDATE {schema}.lease SET until = clock_timestamp() + make_interval(secs => $4), error = $5{window} \
+                 WHERE stream = $1 AND shard = $2 AND epoch = $3 AND until > clock_timestamp() RETURNING {NOW_US}, acts"
+            )
+        };
         LeaseSql {
             // A new stream that skips older events gets an initial cursor row per shard, with epoch -1. The position is
             // copied from the furthest cursor row that is at least $3 seconds old. That row saw only events committed
@@ -166,10 +191,19 @@ impl LeaseSql {
             remaining: format!(
                 "SELECT greatest(0, extract(epoch FROM greatest(until, closed) - clock_timestamp()))::float8 FROM {schema}.lease WHERE stream = $1 AND shard = $2"
             ),
-            renew: format!(
-                "UPDATE {schema}.lease SET until = clock_timestamp() + make_interval(secs => $4), error = $5 \
-                 WHERE stream = $1 AND shard = $2 AND epoch = $3 AND until > clock_timestamp() RETURNING {NOW_US}, acts"
+            // A crash is blamed on the event in `hand`. That needs stronger evidence than a closed connection.
+            shorten: format!(
+                "UPDATE {schema}.lease SET until = window_until WHERE stream = $1 AND shard = $2 AND {}",
+                is_gone_sql(
+                    "owner <> $3 AND window_epoch = epoch AND hand IS NULL AND until > greatest(window_until, clock_timestamp())",
+                    "owner"
+                )
             ),
+            renew: renew(""),
+            renew_with_window: renew(&format!(
+                ", window_epoch = epoch, window_until = greatest(window_until, clock_timestamp() + make_interval(secs => $6)), \
+                 server_started = {SERVER_STARTED}"
+            )),
             suspect: format!(
                 "UPDATE {schema}.lease SET {} WHERE stream = $1 AND shard = $2 AND epoch = $3",
                 set_in_flight_sql("$4::text", "$5::text")

@@ -2,12 +2,14 @@
 //!
 //! A heartbeat refreshes this relay's row in the `relay` table, and reads the other relays and the shards' leases. A
 //! relay with less than its share of the shards polls more often. Only the database's clock decides when a row expires.
+//! The row of a relay that has disconnected is removed at once, so that the others start to acquire its shards.
 
 use super::connections::RelayConnections;
 use super::identity::verify_identity;
 use super::lease::{self, LeaseSql};
 use crate::Told;
 use crate::postgres::connection::error::{refused, with_timeout};
+use crate::postgres::connection::presence::{self, SERVER_STARTED, is_gone_sql};
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::schema::migrate;
@@ -38,7 +40,6 @@ pub(crate) struct Membership {
     pub(crate) halts: bool,
     /// The shard count last read from the database, or 0 before the first read.
     stored_shards: AtomicI16,
-    sql: MembershipSql,
     lease_sql: LeaseSql,
     /// The connection whose server was verified, and the heartbeat statement prepared on it.
     verified: Mutex<Option<(Weak<Session>, Statement)>>,
@@ -47,7 +48,6 @@ pub(crate) struct Membership {
 impl Membership {
     pub(crate) fn new(connections: Arc<RelayConnections>, options: PostgresOptions, shards: Option<u16>) -> Membership {
         Membership {
-            sql: MembershipSql::new(&options.schema),
             lease_sql: LeaseSql::new(&options.schema),
             options,
             connections,
@@ -127,8 +127,11 @@ impl Membership {
         self.check_shard_count(
             lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?,
         )?; // before the first heartbeat
-        let statement =
-            with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&self.sql.heartbeat)).await?;
+        let schema = quote(&options.schema);
+        let is_announced =
+            presence::announce(state_session, &format!("{schema}.relay"), &self.connections.owner).await?;
+        let sql = heartbeat_sql(&schema, is_announced);
+        let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&sql)).await?;
         *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));
         Ok(statement)
     }
@@ -156,7 +159,8 @@ impl Membership {
     pub(crate) async fn leave(&self) {
         let Ok(state_session) = self.connections.state_session().await else { return };
         let stream = &*self.options.stream;
-        let left = async { state_session.execute(&self.sql.leave, &[&stream, &self.connections.owner]).await };
+        let sql = format!("DELETE FROM {}.relay WHERE stream = $1 AND owner = $2", quote(&self.options.schema));
+        let left = async { state_session.execute(&sql, &[&stream, &self.connections.owner]).await };
         if let Err(error) = with_timeout(self.options.ttl, "leave the stream", left).await {
             tracing::debug!(%error, "could not deregister the relay; its heartbeat will expire");
         }
@@ -167,33 +171,33 @@ impl Membership {
     }
 }
 
-/// The statements on the `relay` table.
-struct MembershipSql {
-    heartbeat: String,
-    leave: String,
-}
-
-impl MembershipSql {
-    fn new(schema: &str) -> MembershipSql {
-        let schema = quote(schema);
-        let named = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
-        MembershipSql {
-            // Returns the other live relays, then the shards in order. Most heartbeats write nothing. $6 means that
-            // this relay has no configured sink. If the stream has a sink, such a relay does not join and gets a row
-            // with shard -1. A row of nulls means that the stream is halted.
-            heartbeat: format!(
-                "WITH lives AS (INSERT INTO {schema}.relay (stream, owner, until) SELECT $1, $2, clock_timestamp() + make_interval(secs => $3) \
-                 WHERE NOT ($6 AND EXISTS ({named})) AND NOT EXISTS (SELECT FROM {schema}.relay WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)) \
-                 ON CONFLICT (stream, owner) DO UPDATE SET until = excluded.until), \
-                 gone AS (DELETE FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND until < clock_timestamp() - interval '1 hour') \
-                 SELECT NULL::smallint AS shard, owner FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND until > clock_timestamp() \
-                 UNION ALL (SELECT shard, CASE WHEN until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts THEN owner END \
-                 FROM {schema}.lease WHERE stream = $1 AND (closed IS NULL OR closed <= clock_timestamp()) ORDER BY shard) \
-                 UNION ALL SELECT (-1)::smallint, NULL WHERE $6 AND EXISTS ({named}) \
-                 UNION ALL SELECT NULL, NULL WHERE $5 AND EXISTS (SELECT FROM {schema}.held h WHERE stream = $1 AND state = 'dead' AND replay = 0 \
-                 AND EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id))"
-            ),
-            leave: format!("DELETE FROM {schema}.relay WHERE stream = $1 AND owner = $2"),
-        }
-    }
+/// Returns the other live relays, then the shards in order. Most heartbeats write nothing. $6 means that this relay has no
+/// configured sink. If the stream has a sink, such a relay does not join and gets a row with shard -1. A row of nulls means
+/// that the stream is halted.
+///
+/// `is_announced` says that the session holds the relay's advisory lock.
+fn heartbeat_sql(schema: &str, is_announced: bool) -> String {
+    let named = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
+    let (column, value, assignment, is_gone) = match is_announced {
+        true => (
+            ", server_started",
+            format!(", {SERVER_STARTED}"),
+            ", server_started = excluded.server_started",
+            is_gone_sql("owner <> $2 AND until > clock_timestamp()", "owner"),
+        ),
+        false => ("", String::new(), "", "false".into()),
+    };
+    format!(
+        "WITH lives AS (INSERT INTO {schema}.relay (stream, owner, until{column}) SELECT $1, $2, clock_timestamp() + make_interval(secs => $3){value} \
+         WHERE NOT ($6 AND EXISTS ({named})) AND NOT EXISTS (SELECT FROM {schema}.relay WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)) \
+         ON CONFLICT (stream, owner) DO UPDATE SET until = excluded.until{assignment}), \
+         gone AS (DELETE FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND (until < clock_timestamp() - interval '1 hour' OR {is_gone}) RETURNING owner) \
+         SELECT NULL::smallint AS shard, owner FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND until > clock_timestamp() \
+         AND owner <> ALL (ARRAY(SELECT owner FROM gone)) \
+         UNION ALL (SELECT shard, CASE WHEN until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts THEN owner END \
+         FROM {schema}.lease WHERE stream = $1 AND (closed IS NULL OR closed <= clock_timestamp()) ORDER BY shard) \
+         UNION ALL SELECT (-1)::smallint, NULL WHERE $6 AND EXISTS ({named}) \
+         UNION ALL SELECT NULL, NULL WHERE $5 AND EXISTS (SELECT FROM {schema}.held h WHERE stream = $1 AND state = 'dead' AND replay = 0 \
+         AND EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id))"
+    )
 }

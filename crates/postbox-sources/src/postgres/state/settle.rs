@@ -39,6 +39,8 @@ pub(crate) struct Statements {
     pub(crate) record: Statement,
     pub(crate) record_held: Statement,
     pub(crate) renew: Statement,
+    /// Present if the lease allows early takeover.
+    pub(crate) renew_with_window: Option<Statement>,
 }
 
 /// # Errors
@@ -196,17 +198,21 @@ pub(crate) async fn prepare(
     settler: &Session,
     sql: &SettleSql,
     lease_sql: &LeaseSql,
+    early_takeover: bool,
     timeout: Duration,
 ) -> Result<Statements, SourceError> {
     let all = async {
         tokio::try_join!(
             settler.prepare(&sql.record),
             settler.prepare(&sql.record_held),
-            settler.prepare(&lease_sql.renew)
+            settler.prepare(&lease_sql.renew),
+            async {
+                if early_takeover { settler.prepare(&lease_sql.renew_with_window).await.map(Some) } else { Ok(None) }
+            }
         )
     };
-    let (record, record_held, renew) = with_timeout(timeout, "prepare to settle", all).await?;
-    Ok(Statements { record, record_held, renew })
+    let (record, record_held, renew, renew_with_window) = with_timeout(timeout, "prepare to settle", all).await?;
+    Ok(Statements { record, record_held, renew, renew_with_window })
 }
 
 /// Writes a shard's first cursor row, which has passed no event. Its id floor is the sequence's value, read beforehand.

@@ -39,6 +39,8 @@ pub(crate) struct TableLog {
     window: ClaimLimit,
     holder: String,
     may_hold_lease: AtomicBool,
+    /// Whether the connection for the lease holds this relay's advisory lock.
+    early_takeover: AtomicBool,
     meter: Arc<SourceMeter>,
     /// What a standby keeps between its attempts.
     standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
@@ -54,6 +56,7 @@ impl TableLog {
             window,
             holder: uuid::Uuid::now_v7().to_string(),
             may_hold_lease: AtomicBool::new(false),
+            early_takeover: AtomicBool::new(false),
             meter: Arc::default(),
             standby: Mutex::default(),
             term: Mutex::default(),
@@ -100,6 +103,8 @@ impl TableLog {
 
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let Settings { table, config, .. } = &self.settings;
+        // Until the new connection has the advisory lock, the old one keeps this relay from looking as if it had crashed.
+        let previous = lock(&self.term).take().map(|term| term.writing.clone());
         let kept = lock(&self.standby).take();
         let is_fresh = kept.is_none();
         let (connection, mut mapping) = match kept {
@@ -107,10 +112,15 @@ impl TableLog {
             None => {
                 let connection = table.connect(Purpose::Relay).await?;
                 let mapping = schema::open(&connection, table).await?;
+                self.early_takeover.store(lease::announce(&connection, table, &self.holder).await?, Relaxed);
                 (connection, mapping)
             }
         };
+        drop(previous);
         let candidate = self.candidate(&connection, &mapping);
+        if self.allows_early_takeover() {
+            candidate.shorten().await?;
+        }
         let stand_by = |kept, wait| {
             *lock(&self.standby) = Some(kept);
             Ok(Err(wait))
@@ -154,8 +164,16 @@ impl TableLog {
     async fn keep_renewing(&self, lease: &Lease, connection: &Connection) -> Result<Infallible, SourceError> {
         loop {
             tokio::time::sleep(self.settings.config.lease / 3).await;
-            lease.renew(connection, "NULL").await?;
+            lease.renew(connection, "NULL", None).await?;
         }
+    }
+
+    async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
+        let (term, asked) = (self.term()?, Instant::now());
+        let (operation, now) = term.guard(term.lease.renew(&term.writing, &self.error_sql(&term), window).await)?;
+        term.require_running()?; // after the renewal, which tells if another relay has taken the slot
+        self.meter.clock_was(asked, now);
+        Ok((self.settings.config.lease, operation))
     }
 
     /// The current error, as SQL.
@@ -168,7 +186,6 @@ impl Log for TableLog {
     type Mark = Mark;
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
-        *lock(&self.term) = None;
         let started = Instant::now();
         let acquired = Box::pin(self.try_acquire()).await?;
         // The engine counts the lease from the start of this call. The checks before the lease was taken can be slow on
@@ -181,11 +198,15 @@ impl Log for TableLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        let (term, asked) = (self.term()?, Instant::now());
-        let (operation, now) = term.guard(term.lease.renew(&term.writing, &self.error_sql(&term)).await)?;
-        term.require_running()?; // after the renewal, which tells if another relay has taken the slot
-        self.meter.clock_was(asked, now);
-        Ok((self.settings.config.lease, operation))
+        self.renew_lease(None).await
+    }
+
+    fn allows_early_takeover(&self) -> bool {
+        self.early_takeover.load(Relaxed)
+    }
+
+    async fn renew_with_window(&self, window: Duration) -> Result<(Duration, i64), SourceError> {
+        self.renew_lease(self.allows_early_takeover().then_some(window)).await
     }
 
     async fn is_paused(&self) -> Result<bool, SourceError> {

@@ -4,9 +4,10 @@
 
 use crate::admin::pause::PAUSE;
 use crate::error::{refused, sink_not_configured};
+use crate::postgres::presence::{self, ANNOUNCING, SERVER_STARTED, is_gone_sql};
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Row};
+use crate::table::sql::{Connection, Dialect, Row};
 use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -131,6 +132,20 @@ pub(in crate::table) async fn find(
     let stored = all.into_iter().find(|stored| stored.stream == stream);
     stored.as_ref().map(|stored| stored.verify(mapping)).transpose()?;
     Ok(stored)
+}
+
+/// Takes this process's advisory lock if early takeover is supported, and returns whether it is.
+pub(in crate::table) async fn announce(
+    connection: &Connection,
+    table: &Table,
+    holder: &str,
+) -> Result<bool, SourceError> {
+    if table.dialect() != Dialect::Postgres
+        || connection.query(ANNOUNCING, presence::is_supported_sql(&table.side_table("lease"))).await?.is_empty()
+    {
+        return Ok(false);
+    }
+    connection.query(ANNOUNCING, presence::lock_sql(holder)).await.map(|_| true)
 }
 
 /// Frees the lease if this process holds it, in whichever term. `error` is SQL.
@@ -262,6 +277,28 @@ impl Candidate<'_> {
         }
     }
 
+    /// Makes the lease expire with its send window, if the holder has disconnected. Only for PostgreSQL.
+    ///
+    /// A crash is blamed on the event in `in_flight`. That needs stronger evidence than a closed connection.
+    pub(in crate::table) async fn shorten(&self) -> Result<(), SourceError> {
+        let (dialect, stream) = (self.mapping.dialect, &self.config.stream);
+        let may_shorten = format!(
+            "stream = {} AND holder <> '{}' AND window_epoch = epoch AND in_flight IS NULL AND expires_at > greatest(window_until, {})",
+            dialect.literal(stream),
+            self.holder,
+            dialect.now()
+        );
+        let sql = format!(
+            "UPDATE {} SET expires_at = window_until WHERE {} RETURNING 1",
+            self.mapping.table.side_table("lease"),
+            is_gone_sql(&may_shorten, "holder")
+        );
+        if !self.connection.query("check the lease's holder", sql).await?.is_empty() {
+            tracing::info!(%stream, "the lease holder has disconnected, taking over early");
+        }
+        Ok(())
+    }
+
     /// How long another relay still holds the lease.
     ///
     /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
@@ -326,15 +363,21 @@ impl Candidate<'_> {
 }
 
 impl Lease {
-    /// Extends the lease. Returns the number of the newest admin operation, and the database's time. `error` is SQL.
+    /// Extends the lease, and stores the send window if there is one. Returns the number of the newest admin operation, and
+    /// the database's time. `error` is SQL.
     pub(in crate::table) async fn renew(
         &self,
         connection: &Connection,
         error: &str,
+        window: Option<Duration>,
     ) -> Result<(i64, i64), SourceError> {
         let Lease { table, owned, now, duration, .. } = self;
+        let window = window.map_or_else(String::new, |window| {
+            let until = format!("greatest(window_until, {now} + {})", window.as_micros());
+            format!(", window_epoch = epoch, window_until = {until}, server_started = {SERVER_STARTED}")
+        });
         let sql = format!(
-            "UPDATE {table} SET expires_at = {now} + {duration}, error = {error} WHERE {owned};
+            "UPDATE {table} SET expires_at = {now} + {duration}, error = {error}{window} WHERE {owned};
              SELECT last_operation, {now} FROM {table} WHERE {owned}"
         );
         let row = connection.query("renew the lease", sql).await?.pop().ok_or_else(SourceError::lease_lost)?;

@@ -17,6 +17,7 @@ const POSTGRES: Part = Part {
     steps: &[
         Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") },
         Migration { version: 2, template: include_str!("../../../schema/postgres/0002_table_history.sql") },
+        Migration { version: 3, template: include_str!("../../../schema/postgres/0003_table_takeover.sql") },
     ],
 };
 const WAL: Part = Part {
@@ -97,11 +98,13 @@ pub(in crate::table) struct Installed {
     pub(in crate::table) namespace: String,
     /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
     pub(in crate::table) has_operations: bool,
+    /// Whether `postbox migrate` has nothing to add.
+    pub(in crate::table) is_current: bool,
 }
 
 /// Checks the side tables, and maps the source table.
 pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
-    let Installed { namespace, has_operations } = require(connection, table).await?;
+    let Installed { namespace, has_operations, .. } = require(connection, table).await?;
     let mut mapping = Box::pin(Mapping::load(connection, table, &namespace)).await?;
     mapping.has_operations = has_operations;
     Ok(Arc::new(mapping))
@@ -118,7 +121,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let existing =
         connection.query("find postbox's tables", format!("{existing} = {}", dialect.literal(schema))).await?;
     let exists = |name: &str| existing.iter().any(|row| row.text(0) == name);
-    let mut has_operations = false;
+    let (mut has_operations, mut is_current) = (false, true);
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { applied(connection, table, part).await? } else { Vec::new() };
         let checksum = match dialect {
@@ -127,6 +130,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
         };
         let version = ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))?;
         has_operations |= part.name == POSTGRES.name && version >= 2;
+        is_current &= version >= part.steps.len() as i32;
         if version == 0 {
             return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
         }
@@ -137,7 +141,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let identity =
         connection.query("read postbox's tables", format!("SELECT namespace FROM {}", table.side_table("identity")));
     match &identity.await?[..] {
-        [row] => Ok(Installed { namespace: row.text(0), has_operations }),
+        [row] => Ok(Installed { namespace: row.text(0), has_operations, is_current }),
         _ => Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table)))),
     }
 }

@@ -1,0 +1,257 @@
+//! Early takeover on PostgreSQL. The lease lasts much longer than any wait here, so every takeover is an early one.
+
+use crate::harness::{Folder, Running, until};
+use crate::postgres::{execute, fresh};
+use crate::tables::{messages, names};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres, TcpProxy};
+
+const LEASE: &str = "10m";
+const TABLE: &str =
+    "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
+    payload jsonb, published_at timestamptz)";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    Outbox,
+    Table,
+    Wal,
+}
+
+struct Shop {
+    source: Source,
+    folder: Folder,
+    /// The WAL source has a server of its own.
+    server: Option<Postgres>,
+    database: String,
+}
+
+impl Shop {
+    /// `stream` has further keys of a stream that prints.
+    fn new(source: Source, stream: &str) -> Shop {
+        let (server, (folder, database)) = match source {
+            Source::Wal => {
+                let server = Postgres::start_with(PgVersion::V15, &PgOptions::default()).unwrap();
+                let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+                (Some(server), (folder, "postgres".into()))
+            }
+            _ => (None, fresh()),
+        };
+        let keys = match source {
+            Source::Outbox => "",
+            Source::Table => "type = 'table'\n[source.table]\nname = 'outbox'",
+            Source::Wal => "type = 'wal'\n[source.wal]\ntable = 'outbox'\nallow_unbounded_wal = true",
+        };
+        let config = format!("[source]\n{keys}\n[relay]\nlease = '{LEASE}'\n[stream.main]\nsink = 'stdout'\n{stream}");
+        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+        let shop = Shop { source, folder, server, database };
+        shop.sql(TABLE);
+        shop.folder.ok(&["migrate"]);
+        shop
+    }
+
+    /// Returns the first cell.
+    fn sql(&self, sql: &str) -> String {
+        let rows = match &self.server {
+            Some(server) => server.execute(&self.database, sql).unwrap(),
+            None => execute(&self.database, sql),
+        };
+        rows.first().and_then(|row| row[0].clone()).unwrap_or_default()
+    }
+
+    fn wait_for_sql(&self, sql: &str, value: &str) {
+        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+    }
+
+    fn lease_table(&self) -> &'static str {
+        if self.source == Source::Outbox { "postbox.lease" } else { "postbox.table_lease" }
+    }
+
+    /// Writes the events `first..=last` of the aggregate `a`.
+    fn publish(&self, first: u32, last: u32) {
+        let table = if self.source == Source::Outbox { "postbox.outbox" } else { "outbox" };
+        self.sql(&format!(
+            "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', 'a', 'order.placed', to_json(n) FROM generate_series({first}, {last}) n"
+        ));
+    }
+
+    /// Waits until every lease has a send window, without which its holder would keep it for the full time.
+    fn wait_for_windows(&self) {
+        let sql = format!("SELECT bool_and((window_epoch = epoch) IS TRUE) FROM {}", self.lease_table());
+        self.wait_for_sql(&sql, "t");
+    }
+
+    fn leader(&self) -> Running {
+        let relay = self.folder.leading_relay();
+        self.wait_for_windows();
+        relay
+    }
+
+    /// Waits until a standby has tried to acquire the lease after this call began.
+    fn wait_for_attempt(&self) {
+        let begin = self.sql("SELECT clock_timestamp() + interval '500 ms'");
+        let attempts = format!(
+            "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = current_database() AND query_start > '{begin}'
+             AND application_name IN ('postbox settler', 'postbox table') AND query ~ 'greatest.until, closed|ORDER BY stream'"
+        );
+        self.wait_for_sql(&attempts, "t");
+    }
+}
+
+fn crash(mut relay: Running) {
+    relay.signal("KILL");
+    assert_eq!(relay.wait(), 128 + 9);
+}
+
+/// Waits until the relay has printed this event of the aggregate `a`.
+fn wait_for_event(relay: &Running, number: u32) {
+    relay
+        .stdout
+        .wait_until(|lines| lines.iter().any(|line| line.parse::<serde_json::Value>().unwrap()["payload"] == number));
+}
+
+fn a_standby_and_a_restarted_relay_take_over(source: Source) {
+    let shop = Shop::new(source, "");
+    let (first, standby) = (shop.leader(), shop.folder.relay(&[]));
+    shop.publish(1, 1);
+    assert_eq!(names(&first, 1), "a1");
+    crash(first);
+    shop.publish(2, 2);
+    wait_for_event(&standby, 2);
+    standby.stderr.wait_for("the lease holder has disconnected");
+    crash(standby);
+    let restarted = shop.folder.relay(&[]);
+    shop.publish(3, 3);
+    wait_for_event(&restarted, 3);
+}
+
+#[test]
+fn a_killed_relay_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Outbox);
+}
+
+#[test]
+fn a_killed_relay_of_a_table_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Table);
+}
+
+#[test]
+fn a_killed_relay_of_the_wal_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Wal);
+}
+
+#[test]
+fn the_shards_of_a_killed_relay_move_early() {
+    let shop = Shop::new(Source::Outbox, "shards = 4");
+    let (first, _second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
+    let owners = "SELECT count(DISTINCT owner) || ' own ' || count(owner) FROM postbox.lease";
+    shop.wait_for_sql(owners, "2 own 4");
+    shop.wait_for_windows();
+    crash(first);
+    shop.wait_for_sql(owners, "1 own 4");
+}
+
+/// The server closes the leader's connections, and the leader never learns it.
+fn a_disconnected_relay_stops_sending(source: Source) {
+    const EVENTS: u32 = 300;
+    let shop = Shop::new(source, "rate_max = 20");
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::V15).port()).unwrap();
+    let url = format!(
+        "postgres://postgres@127.0.0.1:{}/{}?sslmode=disable&application_name=cut",
+        proxy.port(),
+        shop.database
+    );
+    shop.publish(1, EVENTS);
+    let cut_off = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    messages(&cut_off, 1);
+    proxy.hang();
+    shop.sql(
+        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+    );
+    let standby = shop.folder.relay(&[]);
+    wait_for_event(&standby, EVENTS);
+    // Both relays send at the same rate, so the first would have finished by now.
+    let sent = cut_off.stdout.all().len();
+    assert!(sent < EVENTS as usize, "the relay has sent all {sent} events without its lease");
+}
+
+#[test]
+fn a_relay_that_is_cut_off_stops_sending() {
+    a_disconnected_relay_stops_sending(Source::Outbox);
+}
+
+#[test]
+fn a_relay_of_a_table_that_is_cut_off_stops_sending() {
+    a_disconnected_relay_stops_sending(Source::Table);
+}
+
+fn the_full_wait_is_kept(source: Source, in_flight: &str) {
+    let shop = Shop::new(source, "");
+    let (table, leader) = (shop.lease_table(), shop.leader());
+    let epoch = || shop.sql(&format!("SELECT epoch FROM {table}"));
+    let first_epoch = epoch();
+    let set = |window_epoch: &str, server_started: &str, event: &str| {
+        shop.sql(&format!(
+            "UPDATE {table} SET window_epoch = {window_epoch}, server_started = {server_started}, {in_flight} = {event}"
+        ));
+    };
+    let this_server = "pg_postmaster_start_time()";
+    leader.signal("STOP");
+    if source == Source::Outbox {
+        shop.sql("DELETE FROM postbox.relay"); // otherwise the standby would not even try
+    }
+    let standby = shop.folder.relay(&[]);
+    let assert_waits = |case: &str| {
+        shop.wait_for_attempt();
+        assert_eq!(epoch(), first_epoch, "{case}");
+    };
+    assert_waits("the holder is suspended, and still connected");
+    set("epoch - 1", this_server, "NULL");
+    crash(leader);
+    assert_waits("the holder is an older relay, which stores no window");
+    set("epoch", "now() - interval '1 year'", "NULL");
+    assert_waits("the server has restarted or failed over");
+    set("epoch", this_server, "'1/0'");
+    assert_waits("a crash would be blamed on an event");
+    set("epoch", this_server, "NULL");
+    standby.stderr.wait_for("lease acquired");
+}
+
+#[test]
+fn a_standby_waits_for_the_lease_unless_it_is_sure() {
+    the_full_wait_is_kept(Source::Outbox, "hand");
+}
+
+#[test]
+fn a_standby_of_a_table_waits_for_the_lease_unless_it_is_sure() {
+    the_full_wait_is_kept(Source::Table, "in_flight");
+}
+
+#[test]
+fn a_role_without_advisory_locks_still_relays() {
+    let shop = Shop::new(Source::Outbox, "");
+    let role = format!("relay_{}", shop.database);
+    shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{},{role}", shop.database)]).stdout);
+    shop.sql(&format!(
+        "ALTER ROLE {role} LOGIN; REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC"
+    ));
+    let url = Postgres::shared(PgVersion::V15).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
+    let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    shop.publish(1, 1);
+    assert_eq!(names(&relay, 1), "a1");
+    assert_eq!(shop.sql("SELECT count(window_epoch) FROM postbox.lease"), "0");
+}
+
+/// A pause starts a new lease term on a new connection.
+#[test]
+fn pausing_a_table_beside_a_standby_counts_no_crash() {
+    let mut shop = Shop::new(Source::Table, "");
+    shop.folder = shop.folder.env("POSTBOX__RELAY__LEASE", "6s"); // a pause takes effect at the next renewal
+    let (leader, _standby) = (shop.leader(), shop.folder.relay(&[]));
+    shop.wait_for_attempt();
+    for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
+        shop.folder.ok(&[command, "main"]);
+        leader.stderr.wait_for(logged);
+    }
+    assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
+}

@@ -1,0 +1,55 @@
+//! Tells whether a relay is still connected, for early takeover.
+//!
+//! A relay holds a shared advisory lock on its name, which the server releases when the relay's connections close. A free
+//! lock is only a hint that the relay has crashed. The send window on the lease keeps a wrong hint from doing harm.
+
+use super::error::{STATEMENT_TIMEOUT, with_timeout};
+use super::session::Session;
+use super::values::literal;
+use postbox_engine::SourceError;
+
+/// 'pbrl' in ASCII: the namespace of the advisory locks.
+const LOCK_CLASS: i32 = 0x7062_726c;
+
+/// The value for the column `server_started`, which says that the row's relay holds its lock on this server.
+pub(crate) const SERVER_STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
+
+/// The action of the two statements below, for error messages.
+pub(crate) const ANNOUNCING: &str = "take the relay's advisory lock";
+
+/// Selects no row if `table` is older than early takeover, or if the role may not call the functions. `table` is quoted.
+pub(crate) fn is_supported_sql(table: &str) -> String {
+    format!(
+        "SELECT 1 FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass({}) AND attname = 'server_started' \
+         AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE') \
+         AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE') \
+         AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')",
+        literal(table)
+    )
+}
+
+/// Takes the relay's lock for as long as the session lasts.
+pub(crate) fn lock_sql(relay: &str) -> String {
+    format!("SELECT pg_catalog.pg_advisory_lock_shared({LOCK_CLASS}, hashtext({}))", literal(relay))
+}
+
+/// Takes the relay's lock if early takeover is supported, and returns whether it is.
+pub(crate) async fn announce(session: &Session, table: &str, relay: &str) -> Result<bool, SourceError> {
+    let announced = async {
+        if session.query_typed(&is_supported_sql(table), &[]).await?.is_empty() {
+            return Ok(false);
+        }
+        session.batch_execute(&lock_sql(relay)).await.map(|()| true)
+    };
+    with_timeout(STATEMENT_TIMEOUT, ANNOUNCING, announced).await
+}
+
+/// The SQL condition that a row meets `condition`, and that the relay named in its column `relay` has disconnected.
+///
+/// Locks survive neither a restart nor a failover, so a row that was written on another server never meets it.
+pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
+    format!(
+        "CASE WHEN {condition} AND server_started = {SERVER_STARTED} \
+         THEN pg_catalog.pg_try_advisory_xact_lock({LOCK_CLASS}, hashtext({relay})) ELSE false END"
+    )
+}
