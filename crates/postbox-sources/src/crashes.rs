@@ -23,6 +23,12 @@ pub(crate) fn from_columns(relays: i32, suspect: Option<&str>, alone: i32) -> Cr
     Crashes { relays: relays.unsigned_abs(), suspect, alone: alone.unsigned_abs() }
 }
 
+/// The SQL condition that a crash would not be blamed on an event. `column` holds the only event in flight. Between two
+/// sends, and sometimes after poison isolation has ended, it holds an id that no event has.
+pub(crate) fn blames_no_event_sql(column: &str) -> String {
+    format!("coalesce({column}, '{0}') = '{0}'", format_id((0, 0)))
+}
+
 /// The `SET` assignments for acquiring a lease. `crashed` is the SQL condition that the previous holder crashed.
 ///
 /// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays

@@ -213,7 +213,7 @@ fn the_full_wait_is_kept(source: Source, in_flight: &str) {
     assert_waits("the server has restarted or failed over");
     set("epoch", this_server, "'1/0'");
     assert_waits("a crash would be blamed on an event");
-    set("epoch", this_server, "NULL");
+    set("epoch", this_server, "'0/0'"); // what poison isolation leaves behind
     standby.stderr.wait_for("lease acquired");
 }
 
@@ -240,6 +240,14 @@ fn a_role_without_advisory_locks_still_relays() {
     shop.publish(1, 1);
     assert_eq!(names(&relay, 1), "a1");
     assert_eq!(shop.sql("SELECT count(window_epoch) FROM postbox.lease"), "0");
+}
+
+#[test]
+fn a_lease_without_a_takeover_column_still_relays() {
+    let shop = Shop::new(Source::Outbox, "");
+    shop.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
+    shop.publish(1, 1);
+    assert_eq!(names(&shop.folder.relay(&[]), 1), "a1");
 }
 
 /// A pause starts a new lease term on a new connection.

@@ -44,7 +44,7 @@ async fn check_database(
             Ok(version) if (1..newest).contains(&version) => findings.push(Finding {
                 remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
                 ..good(match name {
-                    "outbox" => format!("outbox: version {newest} adds {}", missing_features(version)),
+                    "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
                     _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
                 })
             }),

@@ -17,14 +17,20 @@ pub(crate) const SERVER_STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
 /// The action of the two statements below, for error messages.
 pub(crate) const ANNOUNCING: &str = "take the relay's advisory lock";
 
-/// Selects no row if `table` is older than early takeover, or if the role may not call the functions. `table` is quoted.
-pub(crate) fn is_supported_sql(table: &str) -> String {
+/// The columns that early takeover needs in a table of leases, and in the table of relays.
+pub(crate) const LEASE_COLUMNS: &[&str] = &["server_started", "window_epoch", "window_until"];
+pub(crate) const RELAY_COLUMNS: &[&str] = &["server_started"];
+
+/// Selects no row if `table` lacks one of the columns, or if the role may not call the functions. `table` is quoted.
+pub(crate) fn is_supported_sql(table: &str, columns: &[&str]) -> String {
     format!(
-        "SELECT 1 FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass({}) AND attname = 'server_started' \
-         AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE') \
+        "SELECT 1 FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass({}) AND attname IN ('{}') \
+         HAVING count(*) = {} AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE') \
          AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE') \
          AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')",
-        literal(table)
+        literal(table),
+        columns.join("', '"),
+        columns.len()
     )
 }
 
@@ -34,9 +40,14 @@ pub(crate) fn lock_sql(relay: &str) -> String {
 }
 
 /// Takes the relay's lock if early takeover is supported, and returns whether it is.
-pub(crate) async fn announce(session: &Session, table: &str, relay: &str) -> Result<bool, SourceError> {
+pub(crate) async fn announce(
+    session: &Session,
+    table: &str,
+    columns: &[&str],
+    relay: &str,
+) -> Result<bool, SourceError> {
     let announced = async {
-        if session.query_typed(&is_supported_sql(table), &[]).await?.is_empty() {
+        if session.query_typed(&is_supported_sql(table, columns), &[]).await?.is_empty() {
             return Ok(false);
         }
         session.batch_execute(&lock_sql(relay)).await.map(|()| true)

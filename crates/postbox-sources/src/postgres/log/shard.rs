@@ -146,7 +146,7 @@ impl PostgresLog {
             return Err(refused(lease::shard_count_mismatch(&o.stream, shards, o.shards.unsigned_abs())));
         }
         let (table, owner) = (format!("{}.lease", quote(&o.schema)), &self.resources.connections.owner);
-        self.early_takeover.store(presence::announce(&session, &table, owner).await?, Relaxed);
+        self.early_takeover.store(presence::announce(&session, &table, presence::LEASE_COLUMNS, owner).await?, Relaxed);
         Ok((session, identity))
     }
 

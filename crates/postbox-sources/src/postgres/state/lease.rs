@@ -8,7 +8,7 @@
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
 use crate::Told;
-use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
+use crate::crashes::{self, blames_no_event_sql, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
 use crate::postgres::connection::pooler::require_own_backend;
@@ -195,7 +195,10 @@ impl LeaseSql {
             shorten: format!(
                 "UPDATE {schema}.lease SET until = window_until WHERE stream = $1 AND shard = $2 AND {}",
                 is_gone_sql(
-                    "owner <> $3 AND window_epoch = epoch AND hand IS NULL AND until > greatest(window_until, clock_timestamp())",
+                    &format!(
+                        "owner <> $3 AND window_epoch = epoch AND {} AND until > greatest(window_until, clock_timestamp())",
+                        blames_no_event_sql("hand")
+                    ),
                     "owner"
                 )
             ),

@@ -128,8 +128,13 @@ impl Membership {
             lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?,
         )?; // before the first heartbeat
         let schema = quote(&options.schema);
-        let is_announced =
-            presence::announce(state_session, &format!("{schema}.relay"), &self.connections.owner).await?;
+        let is_announced = presence::announce(
+            state_session,
+            &format!("{schema}.relay"),
+            presence::RELAY_COLUMNS,
+            &self.connections.owner,
+        )
+        .await?;
         let sql = heartbeat_sql(&schema, is_announced);
         let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&sql)).await?;
         *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));

@@ -37,9 +37,10 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
             "pausing and the history of attempts need version 2 of the side tables",
             "upgrade all relays, then run: postbox migrate".into(),
         ),
-        Ok(installed) if !installed.is_current => {
-            warning("early takeover needs version 3 of the side tables", "run: postbox migrate".into())
-        }
+        Ok(installed) if !installed.is_current => warning(
+            "early takeover needs version 3 of the side tables",
+            "run `postbox migrate`, then restart the relays".into(),
+        ),
         Ok(_) => passed(format!("schema {}: postbox's tables are installed", table.location.schema)),
         Err(error) => failed(error),
     });

@@ -3,6 +3,7 @@
 //! another table.
 
 use crate::admin::pause::PAUSE;
+use crate::crashes::blames_no_event_sql;
 use crate::error::{refused, sink_not_configured};
 use crate::postgres::presence::{self, ANNOUNCING, SERVER_STARTED, is_gone_sql};
 use crate::table::definition::{Table, TableKind};
@@ -141,7 +142,10 @@ pub(in crate::table) async fn announce(
     holder: &str,
 ) -> Result<bool, SourceError> {
     if table.dialect() != Dialect::Postgres
-        || connection.query(ANNOUNCING, presence::is_supported_sql(&table.side_table("lease"))).await?.is_empty()
+        || connection
+            .query(ANNOUNCING, presence::is_supported_sql(&table.side_table("lease"), presence::LEASE_COLUMNS))
+            .await?
+            .is_empty()
     {
         return Ok(false);
     }
@@ -283,9 +287,10 @@ impl Candidate<'_> {
     pub(in crate::table) async fn shorten(&self) -> Result<(), SourceError> {
         let (dialect, stream) = (self.mapping.dialect, &self.config.stream);
         let may_shorten = format!(
-            "stream = {} AND holder <> '{}' AND window_epoch = epoch AND in_flight IS NULL AND expires_at > greatest(window_until, {})",
+            "stream = {} AND holder <> '{}' AND window_epoch = epoch AND {} AND expires_at > greatest(window_until, {})",
             dialect.literal(stream),
             self.holder,
+            blames_no_event_sql("in_flight"),
             dialect.now()
         );
         let sql = format!(
