@@ -100,8 +100,6 @@ const POLL: Duration = Duration::from_millis(50);
 /// If the local broker returns nothing for this long, no more messages are coming.
 const QUIET_MAX: Duration = Duration::from_secs(20);
 
-/// A longer gap between events counts as a stall.
-const STALL_MIN_MS: u64 = 500;
 /// If no stall starts within this time, the kill did not cause one.
 const STALL_WINDOW: Duration = Duration::from_secs(5);
 
@@ -122,12 +120,18 @@ pub(crate) struct Listener {
 pub(crate) struct StallWatch<'a>(&'a Listener, Instant);
 
 impl StallWatch<'_> {
-    /// Waits up to `timeout` for delivery to stall and resume. Returns the longest gap in milliseconds.
-    pub(crate) fn longest(self, timeout: Duration) -> u64 {
+    /// The longest gap that has ended by now, in milliseconds.
+    pub(crate) fn longest_so_far(&self) -> u64 {
+        self.0.silence_ms.load(Relaxed)
+    }
+
+    /// Waits up to `timeout` for delivery to stall for more than `stall_ms` and to resume. Returns the longest gap in
+    /// milliseconds.
+    pub(crate) fn longest(self, stall_ms: u64, timeout: Duration) -> u64 {
         while self.1.elapsed() < timeout {
-            let longest = self.0.silence_ms.load(Relaxed);
+            let longest = self.longest_so_far();
             let now = (self.0.begun.elapsed().as_millis() as u64).saturating_sub(self.0.newest_ms.load(Relaxed));
-            if longest > STALL_MIN_MS || self.1.elapsed() > STALL_WINDOW && now < STALL_MIN_MS {
+            if longest > stall_ms || self.1.elapsed() > STALL_WINDOW && now < stall_ms {
                 return longest;
             }
             std::thread::sleep(Duration::from_millis(5));

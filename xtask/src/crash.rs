@@ -11,6 +11,7 @@ mod sinks;
 mod sources;
 
 use crate::audit::{Audit, Listener, Mismatch, Seen};
+use crate::relay::Relay;
 use crate::world::{World, connect};
 use crate::{Reported, load};
 use anyhow::{Result, bail};
@@ -132,11 +133,17 @@ struct Run {
     silent_ms: Vec<u64>,
     /// The longest stall after a kill that closely followed another kill.
     again_ms_max: Option<u64>,
+    early_takeovers: usize,
+}
+
+/// How often these relays and their killed predecessors, which share their log files, have shortened a lease.
+fn early_takeovers(relays: &[Relay]) -> usize {
+    relays.iter().map(|relay| relay.count_log_lines(&["taking over early"])).sum()
 }
 
 /// Prints the result, and fails unless exactly the journal's events arrived in per-key order.
 async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
-    let Run { kills, seed, silent_ms, again_ms_max } = run;
+    let Run { kills, seed, silent_ms, again_ms_max, early_takeovers } = run;
     let journal = journal(world).await?;
     let written = journal.len();
     let audit = listener.finish()?;
@@ -147,7 +154,7 @@ async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
         "{}",
         json!({ "kills": kills, "written": written, "delivered": delivered, "lost": lost, "reordered": reordered, "duplicated": duplicated,
             "silent_ms_median": silent(50), "silent_ms_p99": silent(99), "silent_ms_max": silent(100),
-            "again_ms_max": again_ms_max })
+            "again_ms_max": again_ms_max, "early_takeovers": early_takeovers })
     );
     if lost + reordered + phantom > 0 {
         let what = format!("{lost} lost, {reordered} reordered, {phantom} delivered but never committed; seed {seed}");

@@ -103,24 +103,17 @@ pub(crate) fn build_postbox() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
-/// Builds the product's release binary with MySQL support, and the textbook loop. Returns their paths.
-pub(crate) fn build_postbox_and_textbook() -> Result<(PathBuf, PathBuf)> {
-    run(cargo(&[
-        "build",
-        "--release",
-        "-p",
-        "postbox-relay",
-        "-p",
-        "xtask-textbook",
-        "--features=postbox-relay/mysql",
-    ]))?;
-    Ok((target().join("release/postbox"), target().join("release/textbook")))
+/// Builds the textbook loop, optimized, and returns its path.
+pub(crate) fn build_textbook() -> Result<PathBuf> {
+    run(cargo(&["build", "--release", "--package", "xtask-textbook"]))?;
+    Ok(target().join("release/textbook"))
 }
 
-/// Builds the release binary as users do, with all connectors and no dependency features from other workspace members.
+/// Builds the binary that is packaged: with link-time optimization, all connectors, and no dependency features from other
+/// workspace members.
 pub(crate) fn build_for_users() -> Result<PathBuf> {
-    run(cargo(&["build", "--release", "--locked", "--package", "postbox-relay", "--features", "full"]))?;
-    Ok(target().join("release/postbox"))
+    run(cargo(&["build", "--profile", "packaged", "--locked", "--package", "postbox-relay", "--features", "full"]))?;
+    Ok(target().join("packaged/postbox"))
 }
 
 /// Builds the release binary with all sinks, and returns its path. It also builds xtask, which shares their clients.

@@ -44,6 +44,19 @@ pub(crate) fn debug_relay() -> Result<PathBuf> {
     }
 }
 
+/// The program that runs the textbook loop, and its subcommand if it has one.
+pub(crate) struct Textbook(PathBuf, Option<&'static str>);
+
+impl Textbook {
+    /// An optimized build, unless `is_smoke_test`.
+    pub(crate) fn build(is_smoke_test: bool) -> Result<Textbook> {
+        Ok(match is_smoke_test {
+            true => Textbook(shell::target().join("debug/xtask"), Some("textbook")),
+            false => Textbook(shell::build_textbook()?, None),
+        })
+    }
+}
+
 impl SourceWorld {
     pub(crate) fn start(binary: &Path, setup: Setup) -> Result<SourceWorld> {
         eprintln!("starting Kafka");
@@ -113,6 +126,12 @@ impl Deployment {
     /// Starts a relay that logs to a file called `log`.
     pub(crate) fn relay(&self, log: &str) -> Result<Relay> {
         self.spawn(&self.binary, &["relay"], log)
+    }
+
+    /// Starts the textbook loop in place of the relay.
+    pub(crate) fn textbook(&self, Textbook(program, subcommand): &Textbook) -> Result<Relay> {
+        let args = [&self.url, &self.bootstrap, &self.topic].map(String::as_str);
+        self.spawn(program, &Vec::from_iter(subcommand.iter().copied().chain(args)), "textbook")
     }
 
     /// Starts another program in place of the relay.

@@ -199,12 +199,17 @@ fn reached(samples: &[(f64, u64)], goal: u64) -> f64 {
 }
 
 /// Waits until the topic holds that many messages.
-pub(super) fn wait(world: &World, events: u64, mut relay: Relay) -> Result<Relay> {
-    let client = audit::client(&world.bootstrap())?;
+pub(super) fn wait(world: &World, events: u64, relay: Relay) -> Result<Relay> {
+    wait_on(&world.bootstrap(), TOPIC, events, relay)
+}
+
+/// Like `wait`, for another topic.
+pub(super) fn wait_on(bootstrap: &str, topic: &str, events: u64, mut relay: Relay) -> Result<Relay> {
+    let client = audit::client(bootstrap)?;
     let (mut last, mut moved) = (0, Instant::now());
     while last < events {
         std::thread::sleep(SAMPLE);
-        let now = audit::messages(&client, TOPIC)?;
+        let now = audit::messages(&client, topic)?;
         if now > last {
             (last, moved) = (now, Instant::now());
         }

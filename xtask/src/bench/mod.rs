@@ -55,7 +55,7 @@ pub(crate) enum Scenario {
     Sinks,
     /// An existing outbox table: drain rate, latency and memory, compared with the textbook polling loop
     Table,
-    /// The WAL and log sources: drain rate, latency and memory, compared with Debezium
+    /// postbox beside Debezium and the textbook loop: drain rate, latency, memory, writer rate and recovery from a kill
     Peers,
     /// Search times as the outbox grows, the write cost of search indexes, and the drain rate with the dashboard open
     Operations,
@@ -94,12 +94,15 @@ pub(crate) struct Scale {
     /// s2: background workload to add to the measured events
     #[arg(long, value_enum)]
     beside: Option<Beside>,
-    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table and peers 15]
+    /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table and peers 15 (writers 10)]
     #[arg(long)]
     seconds: Option<u64>,
     /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks, table, peers and operations 3]
     #[arg(long)]
     rounds: Option<usize>,
+    /// peers: write the results, the table and the chart into docs/
+    #[arg(long)]
+    publish: bool,
     /// table: the database that holds the table
     #[arg(long, value_enum, default_value_t = TableDatabase::Postgres)]
     source: TableDatabase,

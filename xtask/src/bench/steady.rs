@@ -1,7 +1,7 @@
 //! Measures the latency of one publisher at a steady rate, for the benchmarks that compare several.
 
 use super::Scale;
-use crate::audit::{Audit, Listener, Mismatch};
+use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::latencies::{Latencies, ms};
 use crate::load::{self, place};
 use crate::relay::Relay;
@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 use std::time::{Duration, Instant};
 
 /// The number of writer connections.
-const WRITERS: u64 = 8;
+pub(super) const WRITERS: u64 = 8;
 
 pub(super) struct Steady {
     pub(super) scale: Scale,
@@ -52,8 +52,12 @@ impl Steady {
 
 /// Checks that each of the events `0..events` arrived exactly once, and in order.
 pub(super) fn require_exact(audit: &Audit, events: u64) -> Result<()> {
-    let (Mismatch { lost, phantom }, Audit { reordered, duplicated, .. }) =
-        (audit.against((0..events).map(place)), audit);
+    require_once(audit, (0..events).map(place))
+}
+
+/// Checks that each of the committed events arrived exactly once, and in order.
+pub(super) fn require_once(audit: &Audit, truth: impl Iterator<Item = Seen>) -> Result<()> {
+    let (Mismatch { lost, phantom }, Audit { reordered, duplicated, .. }) = (audit.against(truth), audit);
     ensure!(
         lost + phantom + reordered + duplicated == 0,
         "{lost} lost, {reordered} reordered, {duplicated} duplicated, {phantom} never committed"

@@ -12,11 +12,10 @@ use crate::load::KEYS;
 use crate::machine::CpuMonitor;
 use crate::relay::Relay;
 use crate::shell;
-use crate::source_world::{Database, Deployment, Source, SourceWorld, debug_relay};
+use crate::source_world::{Database, Deployment, Source, SourceWorld, Textbook, debug_relay};
 use crate::world::Setup;
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// The relay's drain rate should be at least this multiple of the loop's.
@@ -48,8 +47,7 @@ struct Bench {
     world: SourceWorld,
     source: Source,
     scale: Scale,
-    /// The program that runs the textbook loop, and its subcommand if it has one.
-    textbook: (PathBuf, Option<&'static str>),
+    textbook: Textbook,
 }
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
@@ -114,12 +112,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 impl Bench {
     fn start(scale: Scale) -> Result<Bench> {
         let mysql = scale.source == TableDatabase::Mysql;
-        let (relay, textbook) = if scale.small {
-            (debug_relay()?, (shell::target().join("debug/xtask"), Some("textbook")))
-        } else {
-            let (relay, textbook) = shell::build_postbox_and_textbook()?;
-            (relay, (textbook, None))
-        };
+        let relay = if scale.small { debug_relay()? } else { shell::build_for_users()? };
+        let textbook = Textbook::build(scale.small)?;
         let world = SourceWorld::start(&relay, Setup { bench: true, ..Setup::default() })?;
         Ok(Bench { world, source: if mysql { Source::MYSQL_TABLE } else { Source::TABLE }, scale, textbook })
     }
@@ -127,11 +121,7 @@ impl Bench {
     fn spawn(&self, publisher: Publisher, deployment: &Deployment) -> Result<Relay> {
         match publisher {
             Publisher::Postbox => deployment.relay("relay"),
-            Publisher::Textbook => {
-                let (program, subcommand) = &self.textbook;
-                let args = [&deployment.url, &deployment.bootstrap, &deployment.topic].map(String::as_str);
-                deployment.spawn(program, &Vec::from_iter(subcommand.iter().copied().chain(args)), "textbook")
-            }
+            Publisher::Textbook => deployment.textbook(&self.textbook),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The default mode of `cargo x crash`: repeatedly kills one of two relays, then checks that the kills account for all
 //! duplicates.
 
-use super::{Run, WAIT_TIMEOUT, Writers, arrived, judge};
+use super::{Run, WAIT_TIMEOUT, Writers, arrived, early_takeovers, judge};
 use crate::Reported;
 use crate::audit::{self, Listener};
 use crate::relay::Relay;
@@ -14,8 +14,10 @@ use tokio_postgres::Client;
 
 /// The most events that a relay may have in flight.
 const EVENTS_MAX: usize = 250;
-/// A killed relay is replaced only after this lease expires.
+/// Short, because a relay that is killed during its startup or during poison isolation keeps its lease to the end.
 const LEASE: Duration = Duration::from_secs(2);
+/// A longer gap between events counts as the stall that a kill has caused.
+const STALL_MS: u64 = 150;
 
 pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
     let relay = format!("lease = \"{}s\"\nevents_max = {EVENTS_MAX}", LEASE.as_secs()).leak();
@@ -29,7 +31,7 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
     let Killed { of_owner, unrecorded, mut silent_ms, again_ms_max } = killed?;
     silent_ms.sort_unstable();
     arrived(&world, &listener).await?;
-    let mut others = 0;
+    let (mut others, early_takeovers) = (0, early_takeovers(&relays));
     for relay in relays {
         others += relay.count_log_lines(&[
             "lease lost",
@@ -39,7 +41,8 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16) -> Result<()> {
         ]) as u64;
         relay.stop()?;
     }
-    let duplicated = judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max }).await?.duplicated;
+    let duplicated =
+        judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max, early_takeovers }).await?.duplicated;
     // A lease lost without a kill, for example on a stalled machine, can cause as many duplicates as a kill. A clean
     // handover causes none. The extra 1 covers a busy broker that appends a killed relay's last batches after its
     // offsets were queried.
@@ -103,7 +106,7 @@ async fn kill_often(
         let stall = listener.watch_stall();
         relays[victim].kill()?;
         // Query ownership after the kill, so that the victim cannot acquire or release a lease in between. Its row
-        // remains until the lease expires and is taken over, and a relay with an expired lease has stopped sending.
+        // remains until it is taken over, which takes a quarter of a second unless the victim had stopped sending.
         let pid = relays[victim].pid();
         let mut owned = lease_owners(&client).await?;
         owned.retain(|(owner, _)| owns(owner, pid));
@@ -111,13 +114,13 @@ async fn kill_often(
         if leases > 0 {
             killed.of_owner += 1;
             killed.unrecorded += match shards {
-                1 => records.missing(&client, listener).await?,
+                1 => records.missing(&client, listener, &owned[0].0).await?,
                 // The other relay keeps delivering, so use the upper bound instead of measuring.
                 _ => leases * repeated_max(EVENTS_MAX / usize::from(shards)) as u64,
             };
             if shards == 1 && random.below(2) == 0 {
                 // When this wait is skipped, the next kill can precede the takeover.
-                let silent = stall.longest(WAIT_TIMEOUT);
+                let silent = stall.longest(STALL_MS, WAIT_TIMEOUT);
                 match owned[0].1 {
                     0 => killed.silent_ms.push(silent),
                     _ => killed.again_ms_max = killed.again_ms_max.max(Some(silent)),
@@ -147,7 +150,7 @@ struct Checkpoints {
 
 impl Checkpoints {
     /// Waits for a killed relay's deliveries to stop, then counts the events that were delivered but not checkpointed.
-    async fn missing(&mut self, client: &Client, listener: &Listener) -> Result<u64> {
+    async fn missing(&mut self, client: &Client, listener: &Listener, victim: &str) -> Result<u64> {
         let (dead, mut there) = (Instant::now(), 0);
         while dead.elapsed() < LEASE / 2 {
             let now = audit::messages(&self.broker, TOPIC)?;
@@ -155,12 +158,16 @@ impl Checkpoints {
                 let sum = "SELECT coalesce(sum(events), 0)::bigint, coalesce(max(seq), $1) FROM postbox.cursor WHERE seq > $1";
                 let row = client.query_one(sum, &[&self.seq]).await?;
                 (self.events, self.seq) = (self.events + row.get::<_, i64>(0), row.get(1));
-                return Ok(listener.delivered().saturating_sub(self.events as u64));
+                let missing = listener.delivered().saturating_sub(self.events as u64);
+                if lease_owners(client).await?.iter().any(|(owner, _)| owner == victim) {
+                    return Ok(missing);
+                }
+                break;
             }
             there = now;
             tokio::time::sleep(Duration::from_millis(100)).await; // lets the broker append the requests it has received
         }
-        Ok(repeated_max(EVENTS_MAX) as u64) // the machine is too busy to measure, so use the upper bound
+        Ok(repeated_max(EVENTS_MAX) as u64) // another relay took over first, so use the upper bound
     }
 }
 

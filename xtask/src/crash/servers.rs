@@ -3,13 +3,18 @@
 //! - `--broker`: one of three Kafka brokers, which then restarts.
 //! - `--database`: PostgreSQL, which then restarts.
 //! - `--failover`: the PostgreSQL primary. Its standby is promoted and gets a new standby.
+//!
+//! After each recovery of the database, a relay is killed too, which tests early takeover on the new server.
 
-use super::{Run, WAIT_TIMEOUT, Writers, arrived, judge};
+use super::{Run, WAIT_TIMEOUT, Writers, arrived, early_takeovers, judge};
 use crate::audit::Listener;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail};
 use postbox_engine::Rng;
 use std::time::{Duration, Instant};
+
+/// A longer gap between events counts as the stall that a kill has caused.
+const STALL_MS: u64 = 500;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Server {
@@ -42,20 +47,27 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server) -> Result<()> {
             }
             Server::Primary => fail_over(&mut world)?,
         };
-        silent_ms.push(stall.longest(WAIT_TIMEOUT));
+        silent_ms.push(stall.longest(STALL_MS, WAIT_TIMEOUT));
         for relay in &mut relays {
             relay.alive()?;
+        }
+        if server != Server::Broker {
+            let victim = random.below(2) as usize;
+            listener.wait_for(listener.delivered() + 1_000, WAIT_TIMEOUT);
+            relays[victim].kill()?;
+            relays[victim] = world.relay(&format!("relay-{victim}"))?;
         }
         let after = begin.elapsed().as_secs_f64();
         eprintln!("kill {kill}/{kills} after {after:.1} s: {what}; {} delivered", listener.delivered());
     }
     writers.stop().await?;
     arrived(&world, &listener).await?;
+    let early_takeovers = early_takeovers(&relays);
     for relay in relays {
         relay.stop()?;
     }
     silent_ms.sort_unstable();
-    judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max: None }).await.map(drop)
+    judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max: None, early_takeovers }).await.map(drop)
 }
 
 fn fail_over(world: &mut World) -> Result<String> {

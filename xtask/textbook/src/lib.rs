@@ -1,5 +1,5 @@
 //! The outbox relay that articles recommend: lock a batch of pending rows, send it to Kafka, mark it, and commit.
-//! `cargo x bench table` uses this loop as its baseline.
+//! The benchmarks `table` and `peers` use this loop as their baseline.
 //!
 //! A fair comparison needs an optimized build. The loop is a separate crate because an optimized build of xtask also
 //! compiles the client of every broker.

@@ -1,0 +1,50 @@
+//! Draws panels of horizontal bars as SVG. Each panel has its own linear scale, which starts at zero.
+
+const COLUMNS: usize = 2;
+const MARGIN: usize = 16;
+const PANEL_WIDTH: usize = 430;
+const PANEL_HEIGHT: usize = 136;
+const ROW_HEIGHT: usize = 24;
+const NAME_WIDTH: usize = 142;
+const BAR_WIDTH_MAX: f64 = 210.0;
+
+pub(super) struct Panel {
+    pub(super) title: String,
+    pub(super) bars: Vec<Bar>,
+}
+
+pub(super) struct Bar {
+    pub(super) name: &'static str,
+    pub(super) value: f64,
+    pub(super) label: String,
+    pub(super) is_highlighted: bool,
+}
+
+/// The background is white, so that the chart is also readable on a dark page. The texts must contain no markup.
+pub(super) fn svg(panels: &[Panel]) -> String {
+    let (width, height) = (COLUMNS * PANEL_WIDTH + MARGIN, panels.len().div_ceil(COLUMNS) * PANEL_HEIGHT + MARGIN);
+    let mut lines = vec![
+        format!(
+            r##"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="13" fill="#1f2328">"##
+        ),
+        r##"<rect width="100%" height="100%" fill="#ffffff"/>"##.into(),
+    ];
+    for (n, panel) in panels.iter().enumerate() {
+        let (x, y) = (MARGIN + n % COLUMNS * PANEL_WIDTH, MARGIN + n / COLUMNS * PANEL_HEIGHT);
+        lines.push(format!(r#"<g transform="translate({x} {y})">"#));
+        lines.push(format!(r#"<text y="12" font-weight="bold">{}</text>"#, panel.title));
+        let largest = panel.bars.iter().map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
+        lines.extend((1..).zip(&panel.bars).map(|(row, bar)| draw(bar, row * ROW_HEIGHT, largest)));
+        lines.push("</g>".into());
+    }
+    lines.join("\n") + "\n</svg>\n"
+}
+
+fn draw(Bar { name, value, label, is_highlighted }: &Bar, top: usize, largest: f64) -> String {
+    let length = ((value / largest * BAR_WIDTH_MAX).round() as usize).max(1);
+    let (color, baseline, label_x) =
+        (if *is_highlighted { "#0969da" } else { "#8c959f" }, top + 13, NAME_WIDTH + length + 6);
+    format!(
+        r#"<text y="{baseline}">{name}</text><rect x="{NAME_WIDTH}" y="{top}" width="{length}" height="17" fill="{color}"/><text x="{label_x}" y="{baseline}">{label}</text>"#
+    )
+}

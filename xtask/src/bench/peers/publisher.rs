@@ -1,0 +1,152 @@
+//! The publishers that `cargo x bench peers` compares: their tables, and how each one starts.
+
+use crate::relay::Relay;
+use crate::source_world::{Deployment, Source, SourceWorld, Textbook};
+use anyhow::{Result, ensure};
+use postbox_testkit::services::{DebeziumSetup, free_port};
+use std::time::{Duration, Instant};
+
+const CONNECTOR: &str = include_str!("debezium.properties");
+/// The default of a minute would repeat up to a minute of events after a crash.
+const OFFSET_FLUSH_MS: u32 = 1_000;
+const START_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// These take the same parameters as [`crate::load::INSERT`].
+const WAL_INSERT: &str = "INSERT INTO app.outbox_events (aggregatetype, aggregateid, type, payload)
+    SELECT 'order', $1::text, 'order.placed', $3::text::jsonb WHERE $2::bigint > 0";
+const TABLE_INSERT: &str = "INSERT INTO app.outbox_events (aggregate_type, aggregate_id, event_type, payload)
+    SELECT 'order', $1::text, 'order.placed', $3::text::jsonb WHERE $2::bigint > 0";
+const LOG_INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+    SELECT 'order', $1::text, 'order.placed', $3::text::json WHERE $2::bigint > 0";
+
+/// Keeps the textbook loop's queries from being planned for an empty table.
+const PUBLISHED_ROWS: &str = "INSERT INTO app.outbox_events (aggregate_type, aggregate_id, event_type, payload, published_at)
+    SELECT 'order', n, 'order.placed', to_jsonb(repeat('x', 500)), now() FROM generate_series(1, 30000) n; ANALYZE app.outbox_events";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Peer {
+    /// postbox on its own outbox.
+    Log,
+    /// postbox on Debezium's table.
+    Wal,
+    Debezium,
+    Textbook,
+}
+
+impl Peer {
+    pub(super) const ALL: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook];
+
+    /// The field with this peer's results.
+    pub(super) fn key(self) -> &'static str {
+        match self {
+            Peer::Log => "log",
+            Peer::Wal => "wal",
+            Peer::Debezium => "debezium",
+            Peer::Textbook => "textbook",
+        }
+    }
+
+    pub(super) fn title(self) -> &'static str {
+        match self {
+            Peer::Log => "postbox",
+            Peer::Wal => "postbox, WAL source",
+            Peer::Debezium => "Debezium",
+            Peer::Textbook => "Textbook loop",
+        }
+    }
+
+    pub(super) fn is_postbox(self) -> bool {
+        matches!(self, Peer::Log | Peer::Wal)
+    }
+
+    fn source(self) -> Source {
+        match self {
+            Peer::Log => Source::LOG,
+            Peer::Wal | Peer::Debezium => Source::WAL,
+            Peer::Textbook => Source::TABLE,
+        }
+    }
+
+    pub(super) fn insert(self) -> &'static str {
+        match self {
+            Peer::Log => LOG_INSERT,
+            Peer::Wal | Peer::Debezium => WAL_INSERT,
+            Peer::Textbook => TABLE_INSERT,
+        }
+    }
+
+    /// An INSERT of one event with a payload of about `size` bytes. `key` and `seq` are SQL expressions.
+    pub(super) fn insert_values(self, key: &str, seq: &str, size: usize) -> String {
+        let target = self.insert().split("SELECT").next().unwrap_or_default().trim();
+        let padding = "x".repeat(size.saturating_sub(r#"{"seq": 1, "fill": ""}"#.len()));
+        let json = if self == Peer::Log { "json" } else { "jsonb" };
+        format!(
+            r#"{target} VALUES ('order', {key}, 'order.placed', concat('{{"seq": ', {seq}, ', "fill": "{padding}"}}')::{json})"#
+        )
+    }
+
+    /// The unmeasured time under load after a start. A JVM needs it to compile its hot paths.
+    pub(super) fn warm_up(self) -> Duration {
+        Duration::from_secs(if self == Peer::Debezium { 20 } else { 4 })
+    }
+}
+
+pub(super) struct Publishers {
+    pub(super) world: SourceWorld,
+    pub(super) textbook: Textbook,
+}
+
+impl Publishers {
+    /// Creates the peer's empty table and topic.
+    pub(super) async fn deploy(&mut self, peer: Peer) -> Result<Deployment> {
+        let mut deployment = self.world.deploy(peer.source()).await?;
+        if peer == Peer::Debezium {
+            create_slot(&mut deployment, "debezium").await?;
+        }
+        Ok(deployment)
+    }
+
+    pub(super) fn start(&self, peer: Peer, deployment: &Deployment, topic: &str) -> Result<Relay> {
+        match peer {
+            Peer::Log | Peer::Wal => deployment.relay("relay"),
+            Peer::Debezium => start_debezium(deployment, topic),
+            Peer::Textbook => deployment.textbook(&self.textbook),
+        }
+    }
+
+    /// Deploys and starts the peer. If it reads the WAL, waits until it does.
+    pub(super) async fn running(&mut self, peer: Peer) -> Result<(Deployment, Relay)> {
+        let mut deployment = self.deploy(peer).await?;
+        if peer == Peer::Textbook {
+            deployment.session.execute(PUBLISHED_ROWS).await?;
+        }
+        let (process, deadline) = (self.start(peer, &deployment, &deployment.topic)?, Instant::now() + START_TIMEOUT);
+        let readers = "SELECT count(*) FROM pg_replication_slots WHERE active";
+        while peer.source() == Source::WAL && deployment.session.number(readers).await? == 0 {
+            ensure!(Instant::now() < deadline, "the slot has no reader:\n{}", process.log_tail());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok((deployment, process))
+    }
+}
+
+pub(super) async fn create_slot(deployment: &mut Deployment, name: &str) -> Result<()> {
+    let sql = format!("SELECT count(*) FROM pg_create_logical_replication_slot('{name}', 'pgoutput')");
+    deployment.session.execute(&sql).await
+}
+
+fn start_debezium(deployment: &Deployment, topic: &str) -> Result<Relay> {
+    let worker = format!(
+        "bootstrap.servers={}\nkey.converter={1}\nvalue.converter={1}\noffset.flush.interval.ms={OFFSET_FLUSH_MS}",
+        deployment.bootstrap, "org.apache.kafka.connect.storage.StringConverter"
+    );
+    let port = deployment.url.parse::<tokio_postgres::Config>()?.get_ports()[0];
+    let connector = format!("{CONNECTOR}database.port={port}\ntransforms.outbox.route.topic.replacement={topic}\n");
+    let mut setup = DebeziumSetup::new(worker, vec![connector]);
+    setup.jvm_options = ["-Xmx1g", "-XX:+UseParallelGC"].map(Into::into).into();
+    let command = setup.command(deployment.folder.path(), free_port()?)?;
+    let mut jvm =
+        deployment.spawn(command[0].as_ref(), &Vec::from_iter(command[1..].iter().map(String::as_str)), "debezium")?;
+    jvm.clean_exit = 128 + 15;
+    Ok(jvm)
+}
