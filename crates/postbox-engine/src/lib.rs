@@ -49,7 +49,7 @@ pub use log_source::LogSource;
 pub use message::{Headers, Message};
 pub use meter::SourceMeter;
 pub use observer::{Deliveries, Delivery, DeliveryResult, Observer};
-pub use poison::{Crashes, Hands};
+pub use poison::{Crashes, Hands, NO_SUSPECT};
 pub use read_ahead::repeated_max;
 pub use relay::{Relay, RelayOptions, Stopped};
 pub use retry::{Retry, Rng};

@@ -17,8 +17,9 @@ pub(crate) const POISON_CRASHES: u32 = 3;
 /// The claim limit after the second crash. It is about the square root of the usual limit, so two more crashes narrow
 /// thousands of events down to one.
 const REDUCED_EVENTS_MAX: usize = 64;
-/// Clears the suspect but keeps the crash history. No event has this id.
-pub(crate) const NO_SUSPECT: HeldId = (0, 0);
+/// The id that the engine stores between two isolated sends. No event has it, so it clears the suspect but keeps the
+/// crash history.
+pub const NO_SUSPECT: HeldId = (0, 0);
 /// Idleness ends isolation only after this long. The events in flight at the crash are claimed first, and no database
 /// query takes longer than this.
 const ISOLATION_MIN: Duration = Duration::from_secs(90);

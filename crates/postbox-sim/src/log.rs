@@ -147,6 +147,18 @@ impl SimLog {
     fn at(&self) -> std::sync::MutexGuard<'_, Mark> {
         self.at.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
+        let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
+        let renew = move |world: &mut World| {
+            let renewed = world.renew(instance, shard, epoch, out)?;
+            if let Some(window) = window {
+                world.store_window(shard, window);
+            }
+            Ok(renewed)
+        };
+        self.connection.call(renew).await
+    }
 }
 
 impl Log for SimLog {
@@ -171,8 +183,7 @@ impl Log for SimLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
-        self.connection.call(move |world| world.renew(instance, shard, epoch, out)).await
+        self.renew_lease(None).await
     }
 
     fn allows_early_takeover(&self) -> bool {
@@ -180,11 +191,7 @@ impl Log for SimLog {
     }
 
     async fn renew_with_window(&self, window: Duration) -> Result<(Duration, i64), SourceError> {
-        let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
-        let renew = move |world: &mut World| {
-            world.renew(instance, shard, epoch, out).inspect(|_| world.store_window(shard, window))
-        };
-        self.connection.call(renew).await
+        self.renew_lease(Some(window)).await
     }
 
     fn trouble(&self, what: Option<&str>) {

@@ -6,13 +6,10 @@
 use crate::Kind;
 use crate::plan::{between, chance};
 use crate::world::{Shard, Shared, World, millis};
-use postbox_engine::HeldId;
+use postbox_engine::NO_SUSPECT;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-
-/// The id that the engine stores between two isolated sends.
-const NO_EVENT: HeldId = (0, 0);
 
 /// A deliberate defect in early takeover, which proves that the checks detect such faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +34,7 @@ impl World {
         let lease = &mut self.leases[shard.number];
         let is_gone = lease.owner.is_some_and(|owner| owner != instance && self.disconnected.contains(&owner));
         // A crash is blamed on an isolated event, which needs stronger evidence than a closed connection.
-        if !is_gone || lease.isolated.is_some_and(|event| event != NO_EVENT) {
+        if !is_gone || lease.isolated.is_some_and(|event| event != NO_SUSPECT) {
             return;
         }
         lease.until = match (lease.window_until, self.plan.takeover_bug) {

@@ -7,7 +7,7 @@
 mod lease_error;
 
 pub(crate) use lease_error::LeaseError;
-use postbox_engine::{Crashes, HeldId};
+use postbox_engine::{Crashes, HeldId, NO_SUSPECT};
 
 /// Formats an event's id for the `hand` and `suspect` columns.
 pub(crate) fn format_id((id, replay): HeldId) -> String {
@@ -24,9 +24,9 @@ pub(crate) fn from_columns(relays: i32, suspect: Option<&str>, alone: i32) -> Cr
 }
 
 /// The SQL condition that a crash would not be blamed on an event. `column` holds the only event in flight. Between two
-/// sends, and sometimes after poison isolation has ended, it holds an id that no event has.
+/// sends, and sometimes after poison isolation has ended, it holds [`NO_SUSPECT`].
 pub(crate) fn blames_no_event_sql(column: &str) -> String {
-    format!("coalesce({column}, '{0}') = '{0}'", format_id((0, 0)))
+    format!("coalesce({column}, '{0}') = '{0}'", format_id(NO_SUSPECT))
 }
 
 /// The `SET` assignments for acquiring a lease. `crashed` is the SQL condition that the previous holder crashed.

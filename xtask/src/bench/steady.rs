@@ -57,10 +57,14 @@ pub(super) fn require_exact(audit: &Audit, events: u64) -> Result<()> {
 
 /// Checks that each of the committed events arrived exactly once, and in order.
 pub(super) fn require_once(audit: &Audit, truth: impl Iterator<Item = Seen>) -> Result<()> {
-    let (Mismatch { lost, phantom }, Audit { reordered, duplicated, .. }) = (audit.against(truth), audit);
-    ensure!(
-        lost + phantom + reordered + duplicated == 0,
-        "{lost} lost, {reordered} reordered, {duplicated} duplicated, {phantom} never committed"
-    );
+    require_complete(audit, truth)?;
+    ensure!(audit.duplicated == 0, "{} duplicated", audit.duplicated);
+    Ok(())
+}
+
+/// Fails unless exactly the committed events arrived, in order. Duplicates are allowed.
+pub(super) fn require_complete(audit: &Audit, truth: impl Iterator<Item = Seen>) -> Result<()> {
+    let (Mismatch { lost, phantom }, reordered) = (audit.against(truth), audit.reordered);
+    ensure!(lost + phantom + reordered == 0, "{lost} lost, {reordered} reordered, {phantom} never committed");
     Ok(())
 }

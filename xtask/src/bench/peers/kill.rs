@@ -1,9 +1,9 @@
 //! Kills a peer under a steady load, and measures the pause in delivery and the duplicates.
 
 use super::publisher::{Peer, Publishers};
-use crate::audit::{Listener, Mismatch};
+use crate::audit::Listener;
 use crate::bench::Scale;
-use crate::bench::steady::WRITERS;
+use crate::bench::steady::{WRITERS, require_complete};
 use crate::load::{self, place};
 use anyhow::{Result, ensure};
 use postbox_engine::Rng;
@@ -66,9 +66,7 @@ pub(super) async fn measure(
     process.stop()?;
 
     let audit = listener.finish()?;
-    let Mismatch { lost, phantom } = audit.against((0..events).map(place));
-    let reordered = audit.reordered;
-    ensure!(lost + phantom + reordered == 0, "{lost} lost, {reordered} reordered, {phantom} never committed");
+    require_complete(&audit, (0..events).map(place))?;
     eprintln!("{peer:?}, {successor:?}: a pause of {pause_ms} ms, {} duplicates", audit.duplicated);
     Ok(Killed { pause_ms, duplicates: audit.duplicated })
 }

@@ -6,6 +6,7 @@
 use super::error::{STATEMENT_TIMEOUT, with_timeout};
 use super::session::Session;
 use super::values::literal;
+use crate::crashes::blames_no_event_sql;
 use postbox_engine::SourceError;
 
 /// 'pbrl' in ASCII: the namespace of the advisory locks.
@@ -63,4 +64,32 @@ pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
         "CASE WHEN {condition} AND server_started = {SERVER_STARTED} \
          THEN pg_catalog.pg_try_advisory_xact_lock({LOCK_CLASS}, hashtext({relay})) ELSE false END"
     )
+}
+
+/// The SQL for the parts of a lease row that differ between the outbox and the table source.
+pub(crate) struct LeaseRow<'a> {
+    pub(crate) holder: &'a str,
+    pub(crate) expiry: &'a str,
+    /// The only event in flight during poison isolation.
+    pub(crate) in_flight: &'a str,
+    /// The current time, in the unit of `expiry`.
+    pub(crate) now: &'a str,
+}
+
+/// The SQL condition that the relay `standby` may make a lease expire with its send window.
+///
+/// A lease with an event in flight never meets it. The crash would be blamed on that event, which needs stronger evidence
+/// than a closed connection.
+pub(crate) fn may_shorten_sql(row: &LeaseRow<'_>, standby: &str) -> String {
+    let LeaseRow { holder, expiry, in_flight, now } = row;
+    let condition = format!(
+        "{holder} <> {standby} AND window_epoch = epoch AND {} AND {expiry} > greatest(window_until, {now})",
+        blames_no_event_sql(in_flight)
+    );
+    is_gone_sql(&condition, holder)
+}
+
+/// The `SET` assignments, each after a comma, that extend the send window to `until`.
+pub(crate) fn extend_window_sql(until: &str) -> String {
+    format!(", window_epoch = epoch, window_until = greatest(window_until, {until}), server_started = {SERVER_STARTED}")
 }

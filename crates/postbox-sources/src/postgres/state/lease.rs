@@ -8,17 +8,20 @@
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
 use crate::Told;
-use crate::crashes::{self, blames_no_event_sql, count_crash_sql, set_in_flight_sql};
+use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
 use crate::postgres::connection::pooler::require_own_backend;
-use crate::postgres::connection::presence::{SERVER_STARTED, is_gone_sql};
+use crate::postgres::connection::presence::{LeaseRow, extend_window_sql, may_shorten_sql};
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;
 use postbox::schema::quote;
 use postbox_engine::{Crashes, SourceError};
 use std::time::Duration;
 use tokio_postgres::types::ToSql;
+
+const LEASE_ROW: LeaseRow<'_> =
+    LeaseRow { holder: "owner", expiry: "until", in_flight: "hand", now: "clock_timestamp()" };
 
 /// Creates lease rows for `shards` shards if the stream is new. Returns the stream's shard count in the database.
 pub(crate) async fn register_stream(
@@ -191,22 +194,12 @@ impl LeaseSql {
             remaining: format!(
                 "SELECT greatest(0, extract(epoch FROM greatest(until, closed) - clock_timestamp()))::float8 FROM {schema}.lease WHERE stream = $1 AND shard = $2"
             ),
-            // A crash is blamed on the event in `hand`. That needs stronger evidence than a closed connection.
             shorten: format!(
                 "UPDATE {schema}.lease SET until = window_until WHERE stream = $1 AND shard = $2 AND {}",
-                is_gone_sql(
-                    &format!(
-                        "owner <> $3 AND window_epoch = epoch AND {} AND until > greatest(window_until, clock_timestamp())",
-                        blames_no_event_sql("hand")
-                    ),
-                    "owner"
-                )
+                may_shorten_sql(&LEASE_ROW, "$3")
             ),
             renew: renew(""),
-            renew_with_window: renew(&format!(
-                ", window_epoch = epoch, window_until = greatest(window_until, clock_timestamp() + make_interval(secs => $6)), \
-                 server_started = {SERVER_STARTED}"
-            )),
+            renew_with_window: renew(&extend_window_sql("clock_timestamp() + make_interval(secs => $6)")),
             suspect: format!(
                 "UPDATE {schema}.lease SET {} WHERE stream = $1 AND shard = $2 AND epoch = $3",
                 set_in_flight_sql("$4::text", "$5::text")

@@ -3,9 +3,8 @@
 //! another table.
 
 use crate::admin::pause::PAUSE;
-use crate::crashes::blames_no_event_sql;
 use crate::error::{refused, sink_not_configured};
-use crate::postgres::presence::{self, ANNOUNCING, SERVER_STARTED, is_gone_sql};
+use crate::postgres::presence::{self, ANNOUNCING, LeaseRow, extend_window_sql, may_shorten_sql};
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Dialect, Row};
@@ -282,21 +281,14 @@ impl Candidate<'_> {
     }
 
     /// Makes the lease expire with its send window, if the holder has disconnected. Only for PostgreSQL.
-    ///
-    /// A crash is blamed on the event in `in_flight`. That needs stronger evidence than a closed connection.
     pub(in crate::table) async fn shorten(&self) -> Result<(), SourceError> {
         let (dialect, stream) = (self.mapping.dialect, &self.config.stream);
-        let may_shorten = format!(
-            "stream = {} AND holder <> '{}' AND window_epoch = epoch AND {} AND expires_at > greatest(window_until, {})",
-            dialect.literal(stream),
-            self.holder,
-            blames_no_event_sql("in_flight"),
-            dialect.now()
-        );
+        let row = LeaseRow { holder: "holder", expiry: "expires_at", in_flight: "in_flight", now: dialect.now() };
         let sql = format!(
-            "UPDATE {} SET expires_at = window_until WHERE {} RETURNING 1",
+            "UPDATE {} SET expires_at = window_until WHERE stream = {} AND {} RETURNING 1",
             self.mapping.table.side_table("lease"),
-            is_gone_sql(&may_shorten, "holder")
+            dialect.literal(stream),
+            may_shorten_sql(&row, &dialect.literal(self.holder))
         );
         if !self.connection.query("check the lease's holder", sql).await?.is_empty() {
             tracing::info!(%stream, "the lease holder has disconnected, taking over early");
@@ -377,10 +369,8 @@ impl Lease {
         window: Option<Duration>,
     ) -> Result<(i64, i64), SourceError> {
         let Lease { table, owned, now, duration, .. } = self;
-        let window = window.map_or_else(String::new, |window| {
-            let until = format!("greatest(window_until, {now} + {})", window.as_micros());
-            format!(", window_epoch = epoch, window_until = {until}, server_started = {SERVER_STARTED}")
-        });
+        let window =
+            window.map(|window| extend_window_sql(&format!("{now} + {}", window.as_micros()))).unwrap_or_default();
         let sql = format!(
             "UPDATE {table} SET expires_at = {now} + {duration}, error = {error}{window} WHERE {owned};
              SELECT last_operation, {now} FROM {table} WHERE {owned}"
