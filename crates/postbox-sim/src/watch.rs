@@ -53,7 +53,8 @@ impl CheckedSource {
 }
 
 impl Claims {
-    fn take(&mut self, world: &mut World, instance: u64, claim: &Claim) {
+    /// `epoch` identifies the lease term that claims.
+    fn take(&mut self, world: &mut World, instance: u64, epoch: u64, claim: &Claim) {
         if claim.events.is_empty() {
             world.violated(format!("p{instance} got an empty claim"));
         }
@@ -61,6 +62,11 @@ impl Claims {
             let i = world.index(&claimed.event);
             let id = claimed.event.id();
             let twice = !self.events.insert(i) | self.tickets.insert(claimed.ticket, i).is_some();
+            // After an early takeover, the former holder may read rows that its successor has changed. It must not send
+            // or write any more, which other checks verify.
+            if world.stores_windows(instance) && world.lease(i).epoch != epoch {
+                continue;
+            }
             if twice || self.published.contains(&i) || (self.dead.contains(&i) && !world.events[i].asked()) {
                 world.violated(format!("p{instance} claims event {id} again"));
             }
@@ -148,7 +154,7 @@ impl Source for CheckedSource {
 
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
         let claim = self.inner.claim(limit).await?;
-        self.claims().take(&mut self.shared.world(), self.process.instance, &claim);
+        self.claims().take(&mut self.shared.world(), self.process.instance, self.process.epoch(self.shard), &claim);
         Ok(claim)
     }
 

@@ -25,6 +25,15 @@ fn finds_each_defect_in_early_takeover() {
     }
 }
 
+/// In these runs, a relay whose lease was taken early claims events out of order or twice.
+#[test]
+fn a_replaced_relay_neither_sends_nor_writes_what_it_claims() {
+    for seed in [2_439, 7_498, 16_568, 17_311, 20_366, 31_890] {
+        let stats = run(seed..seed + 1, None).unwrap_or_else(|failure| panic!("{failure}")).stats;
+        assert!(stats.early_takeovers > 0, "seed {seed} no longer has an early takeover");
+    }
+}
+
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let trace = |seed| run(seed..seed + 1, None).unwrap_or_else(|failure| panic!("{failure}")).trace;
