@@ -67,14 +67,18 @@ fn dependencies() -> Result<()> {
 }
 
 /// Cargo runs outside the checkout and compiles postbox's crates from its own clone. It reuses the third-party crates
-/// of the `dist` build, so the C libraries are not compiled again without `.cargo/config.toml`.
+/// of earlier release builds, so the C libraries are not compiled again without `.cargo/config.toml`.
 fn from_git() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", shell::root().display());
     let mut install = shell::cargo(&["install", "--locked", "--git", &url, "postbox-relay", "--features", "full"]);
     install.arg("--root").arg(folder.path()).arg("--target-dir").arg(shell::target());
     install.current_dir(folder.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
-    shell::run(install)?;
+    // Cargo gives the same file names to every clone's crates, and never checks a clone for changes. Without cleaning,
+    // it would install those of an earlier commit, and the next release build could reuse those of this one.
+    let clean = || shell::run(shell::cargo(&["clean", "--release", "--workspace"]));
+    clean()?;
+    shell::run(install).and(clean())?;
 
     fs::write(folder.path().join("postbox.toml"), "[stream.main]\nsink = \"kafka\"\n")?;
     Trial::new(&folder.path().join("bin/postbox"), folder.path())?.with_kafka()?.migrate_and_relay()
