@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 /// Building one small test makes cargo apply the features of dev-dependencies too.
-const BUILD: [&str; 7] = ["build", "--workspace", "--all-features", "--bin", "xtask", "--test", "refusals"];
+const BUILD: [&str; 7] = ["build", "--workspace", "--all-features", "--bin", "xtask", "--test", "parsers"];
 
 fn main() -> std::io::Result<ExitCode> {
     let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/packages");

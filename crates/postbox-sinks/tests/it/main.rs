@@ -1,6 +1,9 @@
-//! Integration tests of the sinks against a real Kafka broker and a misbehaving HTTP server.
+//! Integration tests of the sinks against real brokers, AWS emulators and a misbehaving HTTP server.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
+#[cfg(all(feature = "rabbitmq", feature = "sqs", feature = "sns", feature = "eventbridge"))]
+#[cfg(all(feature = "nats", feature = "redis", feature = "postgres"))]
+mod brokers;
 mod consumer;
 mod kafka;
 #[cfg(feature = "kafka-tls")]

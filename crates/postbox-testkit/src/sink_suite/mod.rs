@@ -2,7 +2,7 @@
 //!
 //! To test a sink, implement [`Harness`] and [`Destination`] in its test file and invoke
 //! `postbox_testkit::sink_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh destination.
-//! This crate's `tests/sink_suite.rs` is a complete in-memory example.
+//! This crate's `tests/it/sink_suite.rs` is a complete in-memory example.
 //!
 //! The rules call the sink as the engine does. They respect its limits, and have at most one message per key in flight
 //! unless the sink declares `keeps_key_order`.

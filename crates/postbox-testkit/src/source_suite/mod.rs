@@ -2,7 +2,7 @@
 //!
 //! To test a source, implement [`Harness`] and [`Outbox`] in its test file and invoke
 //! `postbox_testkit::source_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh outbox. This
-//! crate's `tests/memory/mod.rs` is a complete in-memory example.
+//! crate's `tests/it/memory.rs` is a complete in-memory example.
 //!
 //! To prove that an event is not delivered, a rule writes a later event with another key and waits for that event. A
 //! source may defer persisting a verdict until the events read with it are settled too, so the rules settle every

@@ -1,8 +1,8 @@
 //! The AWS sinks against a scripted server, for the responses that no emulator gives: throttling, partial failure, and a
 //! missing bus that accepts events.
 
-use crate::aws::{eventbridge, sns, sqs};
-use crate::common::*;
+use super::aws::{eventbridge, sns, sqs};
+use super::common::*;
 use axum::http::{HeaderMap, StatusCode};
 use postbox_engine::SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
 use postbox_engine::{Message, Sink};

@@ -1,6 +1,6 @@
 //! The RabbitMQ sink against a real node: the sink suite on quorum queues, and the broker's own failures.
 
-use crate::common::*;
+use super::common::*;
 use futures_util::future::join_all;
 use lapin::ExchangeKind;
 use lapin::options::QueueDeclareOptions;

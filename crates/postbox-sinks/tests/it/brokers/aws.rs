@@ -1,6 +1,6 @@
 //! The AWS sinks against emulators: the sink suite, and the message formats.
 
-use crate::common::*;
+use super::common::*;
 use aws_sdk_sqs::types::MessageSystemAttributeName::MessageGroupId;
 use postbox_engine::SendErrorKind::{Failed, Rejected};
 use postbox_engine::Sink;

@@ -1,7 +1,4 @@
 //! Tests the sink suite itself: a correct in-memory sink passes, and each planted bug fails a rule.
-#![allow(clippy::unwrap_used)] // helpers of tests are tests
-
-mod planted;
 
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
@@ -201,7 +198,7 @@ mod one_of_a_key_at_a_time {
     postbox_testkit::sink_suite!(super::Memory { bug: None, keeps_key_order: false });
 }
 
-planted::planted! {
+crate::planted::planted! {
     sink_suite, |bug| Memory { bug: Some(bug), keeps_key_order: true };
     a_lost_message: LosesOne is caught by each_message_has_its_outcome_and_arrives_once_in_order as "acknowledged message did not arrive"
     a_missing_outcome: ForgetsAnOutcome is caught by each_message_has_its_outcome_and_arrives_once_in_order as "one outcome per message"

@@ -1,5 +1,4 @@
 //! Compares the backlog with a naive model: a list of all events with their outcomes, and a table of held rows.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Backlog, Changes, ClaimLimit, Claimed, DeadPolicy, Event, EventParts, HeldEvent, HeldPage, HeldState, Loaded,

@@ -1,6 +1,6 @@
 //! The NATS sink against a real server: the sink suite, and JetStream's own failures.
 
-use crate::common::*;
+use super::common::*;
 use async_nats::ConnectOptions;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy};
 use futures_util::StreamExt;

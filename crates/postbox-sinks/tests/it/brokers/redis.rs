@@ -1,6 +1,6 @@
 //! The Redis sink against a real server: the sink suite, and the server's own failures.
 
-use crate::common::*;
+use super::common::*;
 use postbox_engine::SendErrorKind::{Failed, PlaceUnavailable, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::redis::RedisSink;

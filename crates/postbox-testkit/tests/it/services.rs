@@ -1,5 +1,4 @@
 //! Tests that the test servers start, restart after a crash, and are cleaned up however their parent process exits.
-#![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 use postbox_testkit::services::{self, Kafka, KafkaOptions, PgOptions, PgVersion, Postgres, free_port, is_running};
 use socket2::{Domain, Socket, Type};

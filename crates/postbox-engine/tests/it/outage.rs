@@ -1,6 +1,5 @@
 //! Memory use and duplicates stay bounded while writers continue and the sink is slow or unavailable.
 //! Runs in paused time and asserts counts.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Changes, ClaimLimit, Counters, DeadPolicy, Event, EventParts, HeldId, HeldPage, HeldQuery, Limits, Loaded, Log,

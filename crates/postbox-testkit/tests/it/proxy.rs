@@ -1,5 +1,4 @@
 //! Tests each fault mode of the TCP proxy against an echo server.
-#![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 use postbox_testkit::services::{Mode, Side, TcpProxy};
 use std::io::{ErrorKind, Read, Write};

@@ -1,5 +1,4 @@
 //! Compares `Lanes` with a naive model of one list per key: which events may be sent, and the effect of each outcome.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{Batch, Claimed, Event, EventParts, Lanes, Outcome, Settlement, Verdict};
 use proptest::prelude::*;

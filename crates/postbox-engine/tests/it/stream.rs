@@ -1,5 +1,4 @@
 //! Shard assignment among several processes, and rebalancing when one joins or leaves. Runs in paused time.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Claim, ClaimLimit, Group, Limits, Message, RelayOptions, Route, Rule, SendError, Settlement, Sink, Source,

@@ -1,5 +1,4 @@
 //! Details of the relay loop that the simulator does not check, such as shutdown and its result. Runs in paused time.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Claim, ClaimLimit, Claimed, Counters, Event, EventParts, Limits, Message, Relay, RelayOptions, Retry, Route, Rule,

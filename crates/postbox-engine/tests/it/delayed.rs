@@ -1,5 +1,4 @@
 //! Delayed events that become due before the cursor passes their page.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Backlog, ClaimLimit, DeadPolicy, Event, EventParts, HeldEvent, HeldPage, HeldState, Loaded, LogPage, Settlement,

@@ -1,6 +1,5 @@
 //! Guarantees of `LogSource` under a slow or failing log: it never overstates the remaining lease time and never
 //! forgets a query for held events. Runs in paused time.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::{
     Changes, ClaimLimit, Claimed, Crashes, DeadPolicy, Event, EventParts, Hands, HeldEvent, HeldId, HeldPage,

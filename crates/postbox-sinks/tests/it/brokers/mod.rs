@@ -1,5 +1,4 @@
 //! The sinks beyond Kafka and webhooks, one module each, against their servers.
-#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod aws;
 mod aws_scripted;

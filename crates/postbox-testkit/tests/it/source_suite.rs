@@ -1,15 +1,11 @@
 //! Tests the source suite itself: a correct in-memory source passes, and each planted bug fails a rule.
-#![allow(clippy::unwrap_used)] // helpers of tests are tests
 
-mod memory;
-mod planted;
-
-use memory::{Bug, Memory};
+use crate::memory::{Bug, Memory};
 use postbox_testkit::source_suite;
 
 source_suite!(Memory(None));
 
-planted::planted! {
+crate::planted::planted! {
     source_suite, |bug| Memory(Some(bug));
     an_unfenced_settle: SettleUnfenced is caught by a_lost_lease_settles_nothing as "`settle` must fail without the lease"
     an_ignored_lease: LeaseIgnored is caught by a_lease_keeps_others_out_and_is_handed_over_at_once as "second relay got the lease"

@@ -1,9 +1,6 @@
 //! Tests that the fault-injection wrappers fail exactly as scripted.
-#![allow(clippy::unwrap_used)] // helpers of tests are tests
 
-mod memory;
-
-use memory::Memory;
+use crate::memory::Memory;
 use postbox_engine::{
     ClaimLimit, DeadPolicy, Event, EventParts, Limits, Message, SendError, SendErrorKind, Settlement, Sink, Source,
     SourceErrorKind, Verdict,

@@ -1,6 +1,6 @@
 //! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that are not fit for it.
 
-use crate::common::*;
+use super::common::*;
 use postbox_engine::SendErrorKind::{Behind, Failed, Rejected, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::postgres::{PostgresConfig, PostgresSink};

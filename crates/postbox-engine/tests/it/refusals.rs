@@ -1,5 +1,4 @@
 //! A `Refused` error from the log stops the relay at startup, but counts as an outage once the log has worked.
-#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 use postbox_engine::SourceErrorKind::{self, Refused, Unavailable};
 use postbox_engine::{

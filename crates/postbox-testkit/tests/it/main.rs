@@ -1,0 +1,10 @@
+//! Tests of the test kit itself.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+
+mod faulty;
+mod memory;
+mod planted;
+mod proxy;
+mod services;
+mod sink_suite;
+mod source_suite;
