@@ -1,10 +1,12 @@
 # The relay with all connectors. From the top of the repository:
-#   docker build --file deploy/Dockerfile --tag postbox:local .
+#   docker build --file deploy/Dockerfile --build-arg RELAY_BUILD_COMMIT="$(git rev-parse HEAD)" --tag postbox:local .
 
 # This image has the C and C++ compilers, make, pkg-config and the OpenSSL headers.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
+# The commit that `postbox --version` shows. It is optional, and passed in because the build context has no .git.
+ARG RELAY_BUILD_COMMIT
 RUN cargo build --release --locked --package postbox-relay --features full \
     && strip -o /postbox target/release/postbox
 

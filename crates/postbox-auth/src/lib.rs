@@ -1,6 +1,10 @@
 //! Cloud credentials and Kafka tokens, shared by the relay's sinks and the consumer.
+//!
+//! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
 #[cfg(feature = "aws")]
 pub mod aws;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "kafka")]
 pub mod kafka;

@@ -5,6 +5,8 @@
 //!
 //! The engine depends on no database, broker or wall clock. Time comes from tokio's timer and randomness from a seed,
 //! so the simulator runs the production code deterministically in virtual time.
+//!
+//! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
 mod backlog;
 mod dead_reason;
@@ -14,6 +16,8 @@ mod event;
 pub mod failpoint;
 mod held;
 mod histogram;
+#[doc(hidden)]
+pub mod internal;
 mod lanes;
 mod log;
 mod log_source;

@@ -1,8 +1,12 @@
 //! One parser for each kind of value that people type. The configuration, the command line and every connector use these
 //! parsers, so a spelling that works in one place works in all of them.
+//!
+//! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
 pub mod choice;
 pub mod de;
+#[doc(hidden)]
+pub mod internal;
 pub mod text;
 pub mod time;
 pub mod units;

@@ -36,6 +36,7 @@ Examples:
 /// Delivers committed events from your database to your broker
 #[derive(Debug, Parser)]
 #[command(name = "postbox", version, after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 120)]
+#[command(long_version = env!("RELAY_LONG_VERSION"))] // set by build.rs
 pub struct Cli {
     /// Configuration file
     #[arg(long, global = true, value_name = "FILE", display_order = 100)]

@@ -2,6 +2,8 @@
 //!
 //! A sink reports what the destination answered. Retries, ordering and leases are the engine's job.
 //! Each sink is one module that implements the traits in [`connector`], plus one line in [`registry`].
+//!
+//! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
 #[cfg(feature = "eventbridge")]
 pub mod eventbridge;
@@ -28,6 +30,8 @@ mod any;
 pub mod aws;
 pub mod connector;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 #[allow(dead_code, reason = "a build may contain no sink that needs it")]
 mod link;
 pub mod notify;

@@ -2,6 +2,8 @@
 //!
 //! [`Databases::open`] creates the source of a stream. [`open_admin`] creates the [`admin::Admin`] interface, which
 //! serves commands and monitoring. `table` describes a table that postbox did not define.
+//!
+//! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
 pub mod acts;
 pub mod admin;
@@ -15,6 +17,8 @@ pub mod debezium;
 #[cfg(feature = "dynamodb")]
 pub mod dynamodb;
 mod error;
+#[doc(hidden)]
+pub mod internal;
 mod ledger;
 mod location;
 pub mod memory;

@@ -144,7 +144,7 @@ fn tarball(file: &Path) -> Result<()> {
     shell::run(shell::command_in(&prefix, "tar", &unpack))?;
     shell_integration(&prefix, "site-functions")?;
     let command = unit(&prefix.join("lib/systemd/system/postbox.service"), root.path())?;
-    let version = shell::output(shell::command(&command[0], &["--version"]))?;
+    let version = shell::output(shell::command(&command[0], &["-V"]))?;
     ensure!(version.trim() == format!("postbox {VERSION}"), "the tarball's binary reports {version:?}");
     let config = prefix.join("share/postbox");
     Trial::new(Path::new(&command[0]), &config)?.with_kafka()?.migrate_and_relay()

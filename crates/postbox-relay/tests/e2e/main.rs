@@ -72,6 +72,7 @@ mod takeover;
 mod troubles;
 mod upgrade;
 mod verify;
+mod version;
 mod wal;
 mod watching;
 #[cfg(feature = "webhook")]
