@@ -1,8 +1,10 @@
 #!/bin/sh
-# One KRaft node in the foreground (exec: the child's pid is the broker's): node.sh ID, with
-# LIB (the jars), DIR (this node's own folder), PORT, and VOTERS "1@127.0.0.1:CPORT[,2@...]" (the same text for every node).
-# Optional: JVM (its options; quick to start by default), CLUSTER (22 characters, the same for every node), EXTRA (a file of properties that override), FORMAT (more
-# arguments to format, such as --add-scram). sasl.sh makes both for a node with TLS, SCRAM and ACLs.
+# Usage: node.sh ID. Runs one KRaft node in the foreground. It uses exec, so the script's pid is the broker's.
+# Required variables: LIB (the jars), DIR (this node's folder), PORT, and VOTERS ("1@127.0.0.1:CPORT[,2@...]", the same
+# on every node).
+# Optional variables: JVM (options; the default favours a fast start), CLUSTER (22 characters, the same on every node),
+# EXTRA (a file of overriding properties) and FORMAT (more arguments for formatting the storage, such as --add-scram).
+# sasl.sh sets EXTRA and FORMAT for a node with TLS, SCRAM and ACLs.
 set -euf
 id=$1
 cport=$(printf '%s' "$VOTERS" | tr ',' '\n' | sed -n "s/^$id@.*://p")

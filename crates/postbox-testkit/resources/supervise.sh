@@ -1,7 +1,7 @@
-# Runs one server and outlives its owner: supervise.sh FOLDER COMMAND.. The owner holds the other end of stdin. When
-# that closes, whatever became of the owner, the server is killed and its folder removed.
-# Verbs, one a line: "start" answers with the pid; "end SIGNAL" answers with the exit code; "kill" is "end KILL" with
-# the server's own children, and waits for them too: PostgreSQL does not start while one still has its shared memory.
+# Usage: supervise.sh FOLDER COMMAND.. Runs one server for a parent process, which holds the other end of stdin. When
+# stdin closes for any reason, the script kills the server and removes its folder.
+# It reads one command per line. "start" prints the pid, and "end SIGNAL" prints the exit code. "kill" is like
+# "end KILL", but also kills and awaits the server's children: PostgreSQL cannot start while one holds its shared memory.
 folder=$1
 shift
 pid=

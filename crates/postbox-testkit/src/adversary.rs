@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use tokio_postgres::{Client, NoTls};
 
 /// Number of writers that run short transactions. One more writer runs long transactions.
-const QUICK: u32 = 7;
+const SHORT_WRITERS: u32 = 7;
 
 /// Transactions per short-transaction writer: 100, or `POSTBOX_ADVERSARIAL_TRANSACTIONS` for a longer run.
 pub fn transactions() -> u32 {
@@ -83,15 +83,15 @@ impl Adversary {
     /// Runs all writers to completion, then sets `written`.
     pub async fn write(&self, transactions: u32, written: Arc<AtomicBool>) {
         let resizer = tokio::spawn(resize(client(&self.url).await, written.clone()));
-        let (quick_done, mut quick) = (Arc::new(AtomicBool::new(false)), Vec::new());
-        let long = tokio::spawn(Writer::new(0, &self.url).await.long_ones(quick_done.clone()));
-        for number in 1..=QUICK {
-            quick.push(tokio::spawn(Writer::new(number, &self.url).await.quick_ones(transactions)));
+        let (short_done, mut short) = (Arc::new(AtomicBool::new(false)), Vec::new());
+        let long = tokio::spawn(Writer::new(0, &self.url).await.run_long_transactions(short_done.clone()));
+        for number in 1..=SHORT_WRITERS {
+            short.push(tokio::spawn(Writer::new(number, &self.url).await.run_short_transactions(transactions)));
         }
-        for writer in quick {
+        for writer in short {
             writer.await.expect("a short-transaction writer panicked");
         }
-        quick_done.store(true, Relaxed);
+        short_done.store(true, Relaxed);
         long.await.expect("the long-transaction writer panicked");
         written.store(true, Relaxed);
         resizer.await.expect("the task that resizes partitions panicked");
@@ -143,18 +143,18 @@ impl Writer {
         Writer { number, client: client(url).await, rng: Rng::new(u64::from(number)) }
     }
 
-    async fn long_ones(mut self, quick_done: Arc<AtomicBool>) {
+    async fn run_long_transactions(mut self, short_done: Arc<AtomicBool>) {
         for n in 0.. {
-            self.long(n).await;
-            if quick_done.load(Relaxed) {
+            self.long_transaction(n).await;
+            if short_done.load(Relaxed) {
                 break;
             }
         }
     }
 
-    async fn quick_ones(mut self, transactions: u32) {
+    async fn run_short_transactions(mut self, transactions: u32) {
         for n in 0..transactions {
-            self.transaction(n).await;
+            self.short_transaction(n).await;
         }
     }
 
@@ -167,7 +167,7 @@ impl Writer {
         self.sql(&format!("SELECT pg_sleep({ms} / 1000.0)")).await;
     }
 
-    async fn long(&mut self, n: u32) {
+    async fn long_transaction(&mut self, n: u32) {
         self.sql(&format!("BEGIN; SELECT app.step({})", 1000 + n % 3)).await;
         for _ in 0..3 {
             self.sql("SELECT app.step(1003); SELECT app.bulk(1004, 30); SELECT pg_sleep(0.6)").await;
@@ -175,7 +175,7 @@ impl Writer {
         self.sql("COMMIT").await;
     }
 
-    async fn transaction(&mut self, n: u32) {
+    async fn short_transaction(&mut self, n: u32) {
         let mode = self.rng.below(100);
         self.sql("BEGIN").await;
         if self.rng.below(100) < 30 {
@@ -185,7 +185,7 @@ impl Writer {
         let mut keys: Vec<u64> = (0..=self.rng.below(3)).map(|_| self.rng.below(30)).collect();
         keys.sort_unstable();
         for key in keys {
-            self.writes(key).await;
+            self.write_events(key).await;
         }
         if self.rng.below(100) < 20 {
             self.pause(50).await;
@@ -205,7 +205,7 @@ impl Writer {
         }
     }
 
-    async fn writes(&mut self, key: u64) {
+    async fn write_events(&mut self, key: u64) {
         let step = format!("SELECT app.step({key})");
         match self.rng.below(100) {
             0..10 => self.sql(&format!("SAVEPOINT s; {step}; ROLLBACK TO SAVEPOINT s; {step}")).await,

@@ -85,9 +85,9 @@ impl<T: PartialEq> Script<T> {
                 Ok(work().await)
             }
             Fault::DoThenHold => {
-                let answer = work().await;
+                let result = work().await;
                 self.hold().await;
-                Ok(answer)
+                Ok(result)
             }
             Fault::Slow(pause) => {
                 tokio::time::sleep(pause).await;

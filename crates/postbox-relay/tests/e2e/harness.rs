@@ -1,4 +1,4 @@
-//! Runs the program in a folder of its own, with no variable of this machine, and waits for what it says.
+//! Runs the `postbox` binary in a temporary folder with a clean environment, and waits for its output.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// Long enough on a busy machine; a fact that comes is seen at once.
+/// The timeout of every wait. It is long enough for a busy machine, and a wait ends as soon as its condition holds.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
 /// A folder with a configuration, in which `postbox` runs.
@@ -49,12 +49,12 @@ impl Folder {
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command and waits for it to exit.
     pub(crate) fn run(&self, args: &[&str]) -> Ended {
         Ended::new(self.command(args).output().unwrap())
     }
 
-    /// Runs a line of a document, as a shell does.
+    /// Runs a shell command, such as one from the manual, with `postbox` on the `PATH`.
     pub(crate) fn shell(&self, line: &str) -> Ended {
         let programs = Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap().display();
         let mut command = Command::new("sh");
@@ -63,20 +63,20 @@ impl Folder {
         Ended::new(command.output().unwrap())
     }
 
-    /// As `run`, with a file of the folder to read.
+    /// Like `run`, with stdin read from a file in the folder.
     pub(crate) fn run_with_stdin(&self, args: &[&str], file: &str) -> Ended {
         let file = std::fs::File::open(self.file(file)).unwrap();
         Ended::new(self.command(args).stdin(file).output().unwrap())
     }
 
-    /// As `run`, and it must end with 0.
+    /// Like `run`, and asserts that the exit code is 0.
     pub(crate) fn ok(&self, args: &[&str]) -> Ended {
         let ended = self.run(args);
         assert_eq!(ended.code, Some(0), "postbox {}: {}{}", args.join(" "), ended.stdout, ended.stderr);
         ended
     }
 
-    /// The JSON that a command prints.
+    /// Like `ok`, and parses stdout as JSON.
     pub(crate) fn json(&self, args: &[&str]) -> serde_json::Value {
         serde_json::from_str(&self.ok(args).stdout).unwrap()
     }
@@ -99,14 +99,14 @@ impl Folder {
         Running::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Starts `postbox relay`, which ends by itself.
+    /// Runs `postbox relay`, and waits for it to exit without a signal.
     pub(crate) fn ended_relay(&self, args: &[&str]) -> Ended {
         let mut relay = self.relay(args);
         let code = Some(relay.wait());
         Ended { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
     }
 
-    /// Starts `postbox relay` on a terminal of its own, whose screen is `stdout`.
+    /// Starts `postbox relay` on a pseudo-terminal, whose output appears in `stdout`.
     pub(crate) fn relay_on_a_terminal(&self, args: &[&str]) -> Running {
         let relay = format!("exec {} relay {}", env!("CARGO_BIN_EXE_postbox"), args.join(" "));
         let mut command = Command::new("script");
@@ -115,24 +115,24 @@ impl Folder {
         Running::new(command.spawn().unwrap())
     }
 
-    /// Starts `postbox relay` with a full pipe for stdout that nobody reads.
+    /// Starts `postbox relay` without reading its stdout, so that the pipe fills up.
     pub(crate) fn relay_unread(&self) -> Running {
         Running::unread(self.command(&["relay"]).spawn().unwrap())
     }
 
-    /// Runs a command that may go on for ever (a relay that waits for its database): a signal ends it.
+    /// Like `run`, but stops `postbox relay` after its first error, because it would wait for its database forever.
     pub(crate) fn run_at_most(&self, args: &[&str]) -> Ended {
         if args != ["relay"] {
             return self.run(args);
         }
         let mut relay = self.relay(&[]);
-        relay.stderr.wait_until(relay_has_tried);
+        relay.stderr.wait_until(has_reported_error);
         relay.signal("TERM");
         let code = Some(relay.wait());
         Ended { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
     }
 
-    /// Runs a script as root of a namespace of its own, here; `$1` is the program. `say` gives it lines to read.
+    /// Starts a script as root of new user and mount namespaces. `$1` is the binary, and `say` writes to its stdin.
     pub(crate) fn in_a_namespace(&self, script: &str) -> Running {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, "sh"]);
@@ -149,11 +149,11 @@ impl Folder {
     }
 }
 
-fn relay_has_tried(lines: &[String]) -> bool {
+fn has_reported_error(lines: &[String]) -> bool {
     lines.iter().any(|line| line.contains("source unavailable") || line.contains("hint:") || line.contains("postbox: "))
 }
 
-/// How a command ended.
+/// The exit code and output of a command that has exited.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) code: Option<i32>,
@@ -167,7 +167,7 @@ impl Ended {
         Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
     }
 
-    /// It ended with this code, and said all of this on stderr.
+    /// Asserts the exit code, and that stderr contains each of `words`.
     pub(crate) fn failed_with(&self, code: i32, words: &[&str]) {
         assert_eq!(self.code, Some(code), "{self:?}");
         for word in words {
@@ -178,12 +178,12 @@ impl Ended {
 
 /// The lines that a process wrote so far.
 #[derive(Clone, Default)]
-pub(crate) struct Lines(Arc<Said>);
+pub(crate) struct Lines(Arc<Captured>);
 
 #[derive(Default)]
-struct Said {
+struct Captured {
     lines: Mutex<Vec<String>>,
-    ended: AtomicBool,
+    closed: AtomicBool,
     changed: Condvar,
 }
 
@@ -196,14 +196,14 @@ impl Lines {
                 writer.0.lines.lock().unwrap().push(line);
                 writer.0.changed.notify_all();
             }
-            writer.0.ended.store(true, SeqCst);
+            writer.0.closed.store(true, SeqCst);
             writer.0.changed.notify_all();
         });
         lines
     }
 
     pub(crate) fn all(&self) -> Vec<String> {
-        // Also where a wait for more of them has failed: they are the report.
+        // A failed wait poisons the lock, but the failure report still needs the lines.
         self.0.lines.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
@@ -211,30 +211,30 @@ impl Lines {
         self.all().join("\n")
     }
 
-    /// Waits until the lines so far are as wanted.
+    /// Waits until `wanted` accepts the lines so far, and returns them.
     pub(crate) fn wait_until(&self, wanted: impl Fn(&[String]) -> bool) -> Vec<String> {
         let deadline = Instant::now() + DEADLINE;
         let mut lines = self.0.lines.lock().unwrap();
         loop {
-            let ended = self.0.ended.load(SeqCst); // before the look: what it wrote last is seen
+            let closed = self.0.closed.load(SeqCst); // read before the check, so that the last lines are not missed
             if wanted(&lines) {
                 return lines.clone();
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            assert!(!left.is_zero() && !ended, "not seen; it said:\n{}", lines.join("\n"));
-            // Its end is not announced under the lock, so no wait is long.
+            assert!(!left.is_zero() && !closed, "the expected output did not appear in:\n{}", lines.join("\n"));
+            // `closed` is set without the lock, so its notification can be missed. A short timeout covers that.
             lines = self.0.changed.wait_timeout(lines, left.min(Duration::from_millis(100))).unwrap().0;
         }
     }
 
-    /// Waits for a line with this text in it.
+    /// Waits for a line that contains `text`, and returns it.
     pub(crate) fn wait_for(&self, text: &str) -> String {
         let lines = self.wait_until(|lines| lines.iter().any(|line| line.contains(text)));
         lines.into_iter().find(|line| line.contains(text)).unwrap()
     }
 }
 
-/// A running process; killed when dropped.
+/// A running process. Dropping it kills the process.
 pub(crate) struct Running {
     child: Child,
     pub(crate) stdout: Lines,
@@ -252,7 +252,7 @@ impl Running {
         Running { child, stdout: Lines::default(), stderr: Lines::read(stderr) }
     }
 
-    /// A line on its stdin.
+    /// Writes a line to the process's stdin.
     pub(crate) fn say(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
@@ -262,27 +262,27 @@ impl Running {
         self.signals(&[name]);
     }
 
-    /// Of a terminal: SIGTERM to what runs there, which must end cleanly.
+    /// For a relay on a terminal: sends SIGTERM to the relay, and asserts that it exits with 0.
     pub(crate) fn stop_child(mut self) {
         let sent = Command::new("pkill").args(["-TERM", "-P", &self.child.id().to_string()]).status();
         assert!(sent.unwrap().success());
         assert_eq!(self.wait(), 0, "{}", self.stdout.text());
     }
 
-    /// Sends several at once.
+    /// Sends several signals in quick succession.
     pub(crate) fn signals(&self, names: &[&str]) {
         let script: Vec<String> = names.iter().map(|name| format!("kill -{name} {}", self.child.id())).collect();
         let sent = Command::new("sh").args(["-c", &script.join(" && ")]).status();
         assert!(sent.unwrap().success());
     }
 
-    /// Of one that is unread: waits until it sends.
+    /// For a relay from `relay_unread`: waits until it writes to stdout.
     pub(crate) fn read_a_byte(&mut self) {
         self.child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
     }
 
-    /// Of one that is unread: reads so many lines of its stdout, then kills it; also what was in the pipe, but for the line
-    /// that it was writing.
+    /// For a relay from `relay_unread`: reads `lines` lines of stdout, then kills the relay. Returns every complete
+    /// line, including those that were still in the pipe.
     #[cfg(feature = "webhook")]
     pub(crate) fn read_and_kill(mut self, lines: usize) -> Vec<String> {
         let mut stdout = BufReader::new(self.child.stdout.take().unwrap());
@@ -299,27 +299,27 @@ impl Running {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Waits for its end; the exit code, or 128 + the signal that killed it.
+    /// Waits for the process to exit. Returns its exit code, or 128 plus the signal that killed it.
     pub(crate) fn wait(&mut self) -> i32 {
         use std::os::unix::process::ExitStatusExt;
         let deadline = Instant::now() + DEADLINE;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
-                until("its last words are read", || self.stderr.0.ended.load(SeqCst));
+                until("stderr is read to its end", || self.stderr.0.closed.load(SeqCst));
                 return status.code().unwrap_or_else(|| 128 + status.signal().unwrap());
             }
-            assert!(Instant::now() < deadline, "it does not end; it said:\n{}", self.stderr.text());
+            assert!(Instant::now() < deadline, "the process did not exit; its stderr:\n{}", self.stderr.text());
             std::thread::park_timeout(Duration::from_millis(5));
         }
     }
 
-    /// SIGTERM, and it must end cleanly.
+    /// Sends SIGTERM, and asserts that the process exits with 0.
     pub(crate) fn stop(mut self) {
         self.signal("TERM");
         assert_eq!(self.wait(), 0, "{}", self.stderr.text());
     }
 
-    /// What it has in memory now.
+    /// The process's current resident set size.
     #[cfg(feature = "kafka")]
     pub(crate) fn resident_bytes(&self) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
@@ -337,30 +337,31 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("a relay of the failed test said:\n{}", self.stderr.text());
+            eprintln!("stderr of a process of the failed test:\n{}", self.stderr.text());
         }
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Waits until a fact holds.
-pub(crate) fn until(what: &str, fact: impl FnMut() -> bool) {
-    assert!(comes(fact), "never came: {what}");
+/// Waits until `condition` holds, and panics at the deadline. `what` describes the condition.
+pub(crate) fn until(what: &str, condition: impl FnMut() -> bool) {
+    assert!(comes(condition), "timed out waiting until: {what}");
 }
 
-/// Whether a fact holds in time.
-pub(crate) fn comes(mut fact: impl FnMut() -> bool) -> bool {
+/// Polls `condition`, and returns whether it held before the deadline.
+pub(crate) fn comes(mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + DEADLINE;
     loop {
-        let looked = Instant::now();
-        if fact() {
+        let polled = Instant::now();
+        if condition() {
             return true;
         }
         if Instant::now() > deadline {
             return false;
         }
-        // Most looks start a process or a session: without a longer pause, tests that wait take the cores from those that work.
-        std::thread::park_timeout((8 * looked.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(250)));
+        // Most polls start a process or a database session. The pause grows with that cost, so that waiting tests leave
+        // the CPU to the others.
+        std::thread::park_timeout((8 * polled.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
 }

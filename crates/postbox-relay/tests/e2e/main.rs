@@ -1,6 +1,6 @@
-//! The built program against real servers, as a user runs it: its output, its exit codes, what arrives.
+//! End-to-end tests. They run the binary against real servers, and check its output, exit codes and deliveries.
 
-#![allow(clippy::unwrap_used)] // it is a test's report
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod adversarial;
 mod alarms;

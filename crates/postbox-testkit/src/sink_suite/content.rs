@@ -62,14 +62,14 @@ pub async fn headers_arrive_or_are_refused_with_their_message<H: Harness>(harnes
         with("b", &[]),
         with("c", &[("x-long", "v".repeat(4000).as_bytes())]),
     ];
-    let awkward = [
+    let unusual = [
         with("d", &[("x-same", b"one"), ("x-same", b"two"), ("x-same", b"one")]),
         with("e", &[("x-empty", b"")]),
         with("f", &[("x-binary", &[0x00, 0xff, 0xfe, 0x80])]),
         with("g", &[("x-break", b"a\r\nx-injected: b")]),
         with("h", &[("größe ☃", b"1")]),
     ];
-    let sent = [&plain[..2], &awkward[..], &plain[2..]].concat();
+    let sent = [&plain[..2], &unusual[..], &plain[2..]].concat();
     let outcomes = send(&sink, &sent).await;
     let accepted = outcomes.iter().filter(|o| o.is_ok()).count();
     let all = received(&destination, accepted).await;

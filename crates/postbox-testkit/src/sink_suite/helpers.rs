@@ -45,8 +45,8 @@ pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>>
     for message in messages {
         let fits = batches.last().is_some_and(|batch| {
             let bytes: usize = batch.iter().map(Message::bytes).sum();
-            let alone = limits.keeps_key_order || batch.iter().all(|m| m.event.key() != message.event.key());
-            batch.len() < limits.batch_max && bytes + message.bytes() <= limits.bytes_max && alone
+            let keeps_order = limits.keeps_key_order || batch.iter().all(|m| m.event.key() != message.event.key());
+            batch.len() < limits.batch_max && bytes + message.bytes() <= limits.bytes_max && keeps_order
         });
         match batches.last_mut() {
             Some(batch) if fits => batch.push(message.clone()),
@@ -60,9 +60,9 @@ pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>>
 pub(super) async fn send(sink: &impl Sink, messages: &[Message]) -> Outcomes {
     let mut outcomes = Vec::new();
     for batch in batches(sink.limits(), messages) {
-        let answered = timeout(wait_timeout(), sink.send(&batch)).await.expect("`send` timed out");
-        assert_eq!(answered.len(), batch.len(), "`send` must return one outcome per message");
-        outcomes.extend(answered);
+        let batch_outcomes = timeout(wait_timeout(), sink.send(&batch)).await.expect("`send` timed out");
+        assert_eq!(batch_outcomes.len(), batch.len(), "`send` must return one outcome per message");
+        outcomes.extend(batch_outcomes);
     }
     outcomes
 }
@@ -75,27 +75,27 @@ pub(super) async fn send_ok(sink: &impl Sink, messages: &[Message]) {
 
 /// Resends failed and unsent messages until the sink has acknowledged all of them.
 pub(super) async fn send_until_done(sink: &impl Sink, messages: &[Message]) {
-    let again = async {
-        let mut left = messages.to_vec();
-        while !left.is_empty() {
-            let outcomes = match timeout(SEND_TIMEOUT, send_once(sink, &left)).await {
+    let resend = async {
+        let mut remaining = messages.to_vec();
+        while !remaining.is_empty() {
+            let outcomes = match timeout(SEND_TIMEOUT, send_once(sink, &remaining)).await {
                 Ok(outcomes) => outcomes,
                 Err(_) => continue, // an abandoned send acknowledges nothing
             };
             let mut outcomes = outcomes.into_iter();
-            left.retain(|_| !matches!(outcomes.next(), Some(Ok(()))));
+            remaining.retain(|_| !matches!(outcomes.next(), Some(Ok(()))));
         }
     };
-    timeout(RECOVERY_TIMEOUT, again).await.expect("timed out retrying sends to an available destination");
+    timeout(RECOVERY_TIMEOUT, resend).await.expect("timed out retrying sends to an available destination");
 }
 
 /// Makes one attempt, stopping after the first batch that has an error.
 async fn send_once(sink: &impl Sink, messages: &[Message]) -> Outcomes {
     let mut outcomes = Vec::new();
     for batch in batches(sink.limits(), messages) {
-        let answered = sink.send(&batch).await;
-        assert_no_overtaking(&batch, &answered);
-        outcomes.extend(answered);
+        let batch_outcomes = sink.send(&batch).await;
+        assert_no_overtaking(&batch, &batch_outcomes);
+        outcomes.extend(batch_outcomes);
         if outcomes.iter().any(Result::is_err) {
             tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait with a deadline
             break;

@@ -49,9 +49,9 @@ pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &
             assert_eq!(outcomes.len(), batch.len());
             for outcome in outcomes {
                 let error = outcome.expect_err("`send` succeeded during an outage");
-                let blameless = matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
+                let is_outage = matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
                 assert!(
-                    blameless,
+                    is_outage,
                     "an outage must be reported as Unavailable or Unknown, got {:?}: {error}",
                     error.kind
                 );

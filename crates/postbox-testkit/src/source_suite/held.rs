@@ -22,16 +22,20 @@ pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Har
     let start = Instant::now();
     let first = [verdict(find(&taken, "a1"), retry(BACKOFF, 3)), verdict(find(&taken, "b1"), Verdict::Published)];
     settle(&source, &first).await;
-    let back = take(&source, 1).await;
+    let retried = take(&source, 1).await;
     assert!(start.elapsed() >= BACKOFF, "due after {BACKOFF:?}, but claimed after {:?}", start.elapsed());
-    assert_eq!((name(&back[0]), back[0].attempts, back[0].replay), ("a1".into(), 3, false));
-    assert_eq!(back[0].failing, BACKOFF, "the backoff must count as time spent failing");
-    let outage = [verdict(&back[0], retry(Duration::from_millis(50), 3))];
+    assert_eq!((name(&retried[0]), retried[0].attempts, retried[0].replay), ("a1".into(), 3, false));
+    assert_eq!(retried[0].failing, BACKOFF, "the backoff must count as time spent failing");
+    let outage = [verdict(&retried[0], retry(Duration::from_millis(50), 3))];
     settle(&source, &outage).await;
-    let back = take(&source, 1).await;
-    assert_eq!((back[0].attempts, back[0].failing), (3, BACKOFF), "a backoff without a new attempt must not count");
-    assert_eq!(back[0].event.event_id(), find(&taken, "a1").event.event_id(), "the event id must not change");
-    publish(&source, &back).await;
+    let retried = take(&source, 1).await;
+    assert_eq!(
+        (retried[0].attempts, retried[0].failing),
+        (3, BACKOFF),
+        "a backoff without a new attempt must not count"
+    );
+    assert_eq!(retried[0].event.event_id(), find(&taken, "a1").event.event_id(), "the event id must not change");
+    publish(&source, &retried).await;
     assert_remaining(&outbox, &source, &[]).await;
 }
 
@@ -140,12 +144,12 @@ pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 3).await;
-    let died = [
+    let verdicts = [
         verdict(find(&taken, "a1"), dead(12)),
         verdict(find(&taken, "a2"), Verdict::Release),
         verdict(find(&taken, "b1"), retry(Duration::ZERO, 1)),
     ];
-    settle(&source, &died).await;
+    settle(&source, &verdicts).await;
     write(&outbox, "a3").await;
     let mut seen = Vec::new();
     while seen.len() < 2 {
@@ -170,12 +174,12 @@ pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, Setup { policy: DeadPolicy::Block, ..ONE }).await;
     let taken = take(&source, 3).await;
-    let died = [
+    let verdicts = [
         verdict(find(&taken, "a1"), dead(1)),
         verdict(find(&taken, "a2"), Verdict::Release),
         verdict(find(&taken, "b1"), retry(Duration::ZERO, 1)),
     ];
-    settle(&source, &died).await;
+    settle(&source, &verdicts).await;
     write(&outbox, "a3 c1").await;
     let mut seen = names(&publish_next(&source, 2).await);
     seen.sort();

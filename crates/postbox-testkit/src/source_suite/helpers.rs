@@ -90,11 +90,11 @@ pub(super) fn verdict(claimed: &Claimed, verdict: Verdict) -> Settlement {
 }
 
 pub(super) fn retry(after: Duration, attempts: u32) -> Verdict {
-    Verdict::Retry { after, attempts, error: "refused by the suite".into() }
+    Verdict::Retry { after, attempts, error: "failure injected by the suite".into() }
 }
 
 pub(super) fn dead(attempts: u32) -> Verdict {
-    Verdict::Dead { attempts, error: "poison of the suite".into() }
+    Verdict::Dead { attempts, error: "poison event injected by the suite".into() }
 }
 
 pub(super) async fn try_settle(source: &impl Source, settlements: &[Settlement]) -> Result<(), SourceError> {

@@ -22,14 +22,14 @@ enum Step {
     /// Writes one event per element in a single transaction. Each element is an index into `KEYS`.
     Write(Vec<usize>, End),
     /// Claims once or twice, then settles. For each key, `published` events succeed and the next event gets `then`.
-    Serve { twice: bool, published: [usize; 3], then: Fate },
+    ClaimAndSettle { twice: bool, published: [usize; 3], then: NextVerdict },
     /// If `clean`, another relay takes over after a clean stop. Otherwise the relay reacquires its lease, as after an
     /// error.
     Acquire { clean: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
+enum NextVerdict {
     Retry,
     Dead,
     Release,
@@ -47,12 +47,12 @@ impl ReferenceStateMachine for Steps {
 
     fn transitions((): &()) -> BoxedStrategy<Step> {
         let keys = prop::collection::vec(0..KEYS.len(), 1..6);
-        let fate = prop_oneof![Just(Fate::Retry), Just(Fate::Dead), Just(Fate::Release)];
+        let next = prop_oneof![Just(NextVerdict::Retry), Just(NextVerdict::Dead), Just(NextVerdict::Release)];
         prop_oneof![
             4 => keys.clone().prop_map(|keys| Step::Write(keys, End::Commit)),
             1 => keys.prop_map(|keys| Step::Write(keys, End::Rollback)),
-            6 => (any::<bool>(), prop::array::uniform3(0..4usize), fate)
-                .prop_map(|(twice, published, then)| Step::Serve { twice, published, then }),
+            6 => (any::<bool>(), prop::array::uniform3(0..4usize), next)
+                .prop_map(|(twice, published, then)| Step::ClaimAndSettle { twice, published, then }),
             1 => any::<bool>().prop_map(|clean| Step::Acquire { clean }),
         ]
         .boxed()
@@ -82,7 +82,7 @@ pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: 
 struct Model(BTreeMap<String, Vec<bool>>);
 
 impl Model {
-    fn open(&self) -> bool {
+    fn has_pending(&self) -> bool {
         self.0.values().flatten().any(|decided| !decided)
     }
 
@@ -117,8 +117,8 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
                     });
                 }
             }
-            Step::Serve { .. } if !model.open() => {}
-            Step::Serve { twice, published, then } => {
+            Step::ClaimAndSettle { .. } if !model.has_pending() => {}
+            Step::ClaimAndSettle { twice, published, then } => {
                 let mut in_flight = claim(&source).await;
                 if *twice && let Ok(more) = timeout(Duration::from_millis(20), source.claim(LIMIT)).await {
                     in_flight.extend(more.expect("`claim` failed").events);
@@ -132,26 +132,31 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
             }
         }
     }
-    while model.open() {
+    while model.has_pending() {
         let in_flight = claim(&source).await;
-        settle(&source, &verdicts_for(&in_flight, &[usize::MAX; 3], Fate::Release, &mut model)).await;
+        settle(&source, &verdicts_for(&in_flight, &[usize::MAX; 3], NextVerdict::Release, &mut model)).await;
     }
 }
 
 /// Builds verdicts for the claimed events. For each key, the first `published` events succeed, the next event gets
 /// `then`, and the rest are released.
-fn verdicts_for(in_flight: &[Claimed], published: &[usize; 3], then: Fate, model: &mut Model) -> Vec<Settlement> {
+fn verdicts_for(
+    in_flight: &[Claimed],
+    published: &[usize; 3],
+    then: NextVerdict,
+    model: &mut Model,
+) -> Vec<Settlement> {
     let mut settled = Vec::new();
     for (key, published) in KEYS.iter().zip(published) {
         let events = in_flight.iter().filter(|claimed| claimed.event.aggregate_id() == *key);
         for (n, claimed) in events.enumerate() {
-            let fate = if n == *published { then } else { Fate::Release };
+            let next = if n == *published { then } else { NextVerdict::Release };
             let attempts = claimed.attempts + 1;
-            let outcome = match fate {
+            let outcome = match next {
                 _ if n < *published => Verdict::Published,
-                Fate::Retry => retry(Duration::from_millis(10), attempts),
-                Fate::Dead => dead(attempts),
-                Fate::Release => Verdict::Release,
+                NextVerdict::Retry => retry(Duration::from_millis(10), attempts),
+                NextVerdict::Dead => dead(attempts),
+                NextVerdict::Release => Verdict::Release,
             };
             if matches!(outcome, Verdict::Published | Verdict::Dead { .. }) {
                 model.decide(claimed);

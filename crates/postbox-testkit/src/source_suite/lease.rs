@@ -23,12 +23,12 @@ pub async fn a_lease_keeps_others_out_and_is_handed_over_at_once<H: Harness>(har
     );
     let second = outbox.source(TWO).await;
     {
-        let stands_by = second.acquire();
-        tokio::pin!(stands_by);
+        let standby = second.acquire();
+        tokio::pin!(standby);
         let until = Instant::now() + LEASE_SHORT * 2;
         while Instant::now() < until {
             // Poll the standby until the next renewal is due. It must not acquire the lease.
-            let early = timeout(LEASE_SHORT / 8, &mut stands_by).await;
+            let early = timeout(LEASE_SHORT / 8, &mut standby).await;
             assert!(early.is_err(), "the second relay got the lease while the first relay was renewing it");
             let granted = first.renew().await.expect("the owner cannot renew its lease");
             assert!(granted <= LEASE_SHORT, "{granted:?}");

@@ -135,7 +135,7 @@ pub async fn a_release_costs_no_attempt<H: Harness>(harness: &H) {
 /// Settles events a1..a10 through e1..e10 with a mix of all verdicts. The remaining events get `rest`, or stay
 /// unsettled if it is `None`.
 async fn settle_mixed(source: &impl Source, taken: &[Claimed], rest: Option<&Verdict>) {
-    let fate = |c: &Claimed| {
+    let verdict_for = |c: &Claimed| {
         let name = name(c);
         match (name.split_at(1), name.as_str()) {
             (("a", n), _) if n.parse::<u32>().expect("a number") <= 5 => Some(Verdict::Published),
@@ -146,7 +146,7 @@ async fn settle_mixed(source: &impl Source, taken: &[Claimed], rest: Option<&Ver
             _ => rest.cloned(),
         }
     };
-    let settled: Vec<_> = taken.iter().filter_map(|c| fate(c).map(|f| verdict(c, f))).collect();
+    let settled: Vec<_> = taken.iter().filter_map(|c| verdict_for(c).map(|v| verdict(c, v))).collect();
     settle(source, &settled).await;
 }
 

@@ -39,7 +39,7 @@ async fn a_refused_call_does_nothing_and_the_next_one_passes() {
 }
 
 #[tokio::test]
-async fn what_is_done_then_fails_is_done() {
+async fn a_call_whose_response_is_lost_takes_effect() {
     let source = source().await;
     let claimed = source.claim(LIMIT).await.unwrap().events;
     source.script(Call::Settle, &[Fault::DoThenFail]);
@@ -48,7 +48,7 @@ async fn what_is_done_then_fails_is_done() {
         source.settle(&release, tokio::time::Instant::now()).await.unwrap_err().kind,
         SourceErrorKind::Unavailable
     );
-    assert_eq!(source.claim(LIMIT).await.unwrap().events.len(), 1, "it was released");
+    assert_eq!(source.claim(LIMIT).await.unwrap().events.len(), 1, "the event must have been released");
 }
 
 /// A sink that counts its messages.
@@ -91,14 +91,14 @@ async fn a_sink_refuses_or_leaves_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn a_held_send_waits_until_it_is_let_go() {
+async fn a_held_send_waits_until_it_is_unblocked() {
     let sink = FaultySink::new(Counting::default());
     sink.script(&[Fault::Hold, Fault::DoThenHold]);
     let batch = batch();
     let mut both = Box::pin(async { tokio::join!(sink.send(&batch), sink.send(&batch)) });
     tokio::select! {
         biased;
-        _ = &mut both => panic!("they are held"),
+        _ = &mut both => panic!("the sends must be held"),
         () = sink.until_held(2) => {}
     }
     assert_eq!(sent(&sink), 2, "only the DoThenHold send must have run");
@@ -115,7 +115,7 @@ async fn a_held_call_can_be_dropped() {
     let mut held = Box::pin(sink.send(&batch));
     tokio::select! {
         biased;
-        _ = &mut held => panic!("it is held"),
+        _ = &mut held => panic!("the send must be held"),
         () = sink.until_held(1) => {}
     }
     drop(held);
@@ -125,7 +125,7 @@ async fn a_held_call_can_be_dropped() {
 }
 
 #[tokio::test]
-async fn a_slow_send_takes_its_time() {
+async fn a_slow_send_is_delayed() {
     let sink = FaultySink::new(Counting::default());
     sink.script(&[Fault::Slow(Duration::from_millis(100))]);
     let start = Instant::now();

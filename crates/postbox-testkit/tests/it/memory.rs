@@ -28,13 +28,13 @@ pub(crate) enum Bug {
     ReleaseKeepsLease,
 }
 
-/// Makes outboxes, each with the bug, if any.
+/// Creates outboxes that have the given bug, or none.
 pub(crate) struct Memory(pub(crate) Option<Bug>);
 
 impl Harness for Memory {
     type Outbox = MemoryOutbox;
     async fn outbox(&self) -> MemoryOutbox {
-        let db = Db { state: Mutex::default(), written: Notify::new(), began: Instant::now() };
+        let db = Db { state: Mutex::default(), written: Notify::new(), started: Instant::now() };
         MemoryOutbox { bug: self.0, db: Arc::new(db) }
     }
 }
@@ -48,7 +48,7 @@ struct Db {
     state: Mutex<State>,
     written: Notify,
     /// The zero point of the database clock.
-    began: Instant,
+    started: Instant,
 }
 
 #[derive(Default)]
@@ -63,14 +63,15 @@ struct Stream {
     epoch: u64,
     until: Option<Instant>,
     held: BTreeMap<HeldId, (HeldChange, Instant)>,
-    acts: i64,
+    /// The number of admin operations.
+    admin_operations: i64,
 }
 
 impl Outbox for MemoryOutbox {
     type Source = LogSource<MemoryLog>;
 
     async fn source(&self, setup: Setup) -> LogSource<MemoryLog> {
-        let log = MemoryLog { bug: self.bug, db: self.db.clone(), setup, tenure: Mutex::default() };
+        let log = MemoryLog { bug: self.bug, db: self.db.clone(), setup, lease_term: Mutex::default() };
         LogSource::new(log, setup.policy)
     }
 
@@ -115,7 +116,7 @@ pub(crate) struct MemoryLog {
     db: Arc<Db>,
     setup: Setup,
     /// The lease epoch and the read position.
-    tenure: Mutex<(u64, usize)>,
+    lease_term: Mutex<(u64, usize)>,
 }
 
 impl MemoryLog {
@@ -131,7 +132,7 @@ impl MemoryLog {
     fn fenced<T>(&self, then: impl FnOnce(&mut Stream) -> T) -> Result<T, SourceError> {
         let mut state = self.state();
         let stream = state.streams.entry(self.setup.stream).or_default();
-        let ours = stream.epoch == self.tenure.lock().unwrap().0;
+        let ours = stream.epoch == self.lease_term.lock().unwrap().0;
         if ours || self.has(Bug::SettleUnfenced) { Ok(then(stream)) } else { Err(SourceError::lease_lost()) }
     }
 
@@ -141,13 +142,13 @@ impl MemoryLog {
 
     /// Converts an instant to microseconds on the database clock.
     fn micros(&self, then: Instant) -> i64 {
-        then.duration_since(self.db.began).as_micros() as i64
+        then.duration_since(self.db.started).as_micros() as i64
     }
 
     fn page(&self, limit: ClaimLimit) -> Option<LogPage<usize>> {
-        let mut tenure = self.tenure.lock().unwrap();
+        let mut lease_term = self.lease_term.lock().unwrap();
         let state = self.state();
-        let rest = &state.events[tenure.1.min(state.events.len())..];
+        let rest = &state.events[lease_term.1.min(state.events.len())..];
         let mut bytes = 0;
         let fits = |(event, _): &&(Event, Option<Instant>)| {
             bytes += event.bytes();
@@ -162,8 +163,8 @@ impl MemoryLog {
             (!self.has(Bug::DelayIgnored)).then(|| (i as u32, self.micros(until)))
         });
         let (delays, events) = (delays.collect(), rest[..n].iter().map(|(e, _)| e.clone()).collect());
-        tenure.1 += n + usize::from(self.has(Bug::ReadSkipsOne));
-        Some(LogPage { events, delays, mark: tenure.1 })
+        lease_term.1 += n + usize::from(self.has(Bug::ReadSkipsOne));
+        Some(LogPage { events, delays, mark: lease_term.1 })
     }
 }
 
@@ -175,24 +176,24 @@ impl Log for MemoryLog {
         let stream = state.streams.entry(self.setup.stream).or_default();
         let now = Instant::now();
         let remaining = stream.until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
-        let ours = stream.epoch > 0 && stream.epoch == self.tenure.lock().unwrap().0;
+        let ours = stream.epoch > 0 && stream.epoch == self.lease_term.lock().unwrap().0;
         if !remaining.is_zero() && !ours && !self.has(Bug::LeaseIgnored) {
             return Ok(Err(remaining));
         }
         stream.epoch += 1;
         stream.until = Some(now + self.setup.lease);
-        let tenure = (stream.epoch, stream.cursor);
+        let lease_term = (stream.epoch, stream.cursor);
         drop(state);
-        *self.tenure.lock().unwrap() = tenure;
+        *self.lease_term.lock().unwrap() = lease_term;
         Ok(Ok(self.setup.lease))
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        let acts = self.fenced(|stream| {
+        let admin_operations = self.fenced(|stream| {
             stream.until = Some(Instant::now() + self.setup.lease);
-            stream.acts
+            stream.admin_operations
         })?;
-        Ok((self.setup.lease, acts))
+        Ok((self.setup.lease, admin_operations))
     }
 
     async fn release(&self) -> Result<(), SourceError> {
@@ -210,21 +211,21 @@ impl Log for MemoryLog {
             return Ok(loaded);
         }
         let stream = state.streams.entry(self.setup.stream).or_default();
-        loaded.acts = stream.acts;
+        loaded.acts = stream.admin_operations;
         for (id, (row, due)) in &stream.held {
             if timed(row.state) {
                 let wait = self.wait(*due, now);
                 loaded.next_due = Some(loaded.next_due.map_or(wait, |old| old.min(wait)));
             }
             let dead = row.state == HeldState::Dead && self.setup.policy == postbox_engine::DeadPolicy::Block;
-            let first = row.state == HeldState::Retry || dead;
-            if known.contains(id) || (!first && row.state != HeldState::Waiting) {
+            let blocks = row.state == HeldState::Retry || dead;
+            if known.contains(id) || (!blocks && row.state != HeldState::Waiting) {
                 continue;
             }
             let key = row.event.key();
             match loaded.keys.iter_mut().find(|(k, ..)| *k == key) {
-                Some((_, rows, blocked)) => (*rows, *blocked) = (*rows + 1, *blocked || first),
-                None => loaded.keys.push((key, 1, first)),
+                Some((_, rows, blocked)) => (*rows, *blocked) = (*rows + 1, *blocked || blocks),
+                None => loaded.keys.push((key, 1, blocks)),
             }
         }
         Ok(loaded)
@@ -254,10 +255,10 @@ impl Log for MemoryLog {
             }
             let wait = self.wait(*due, now);
             let open = row.state == HeldState::Waiting && query.open.contains(&row.event.key());
-            let may_go = open || (timed(row.state) && wait.is_zero());
-            bytes += if may_go { row.event.bytes() } else { 0 };
+            let is_ready = open || (timed(row.state) && wait.is_zero());
+            bytes += if is_ready { row.event.bytes() } else { 0 };
             let full = ready.len() >= query.limit.events_max || bytes > query.limit.bytes_max;
-            if may_go && (!full || ready.is_empty()) {
+            if is_ready && (!full || ready.is_empty()) {
                 let attempts = if self.has(Bug::AttemptsForgotten) { 0 } else { row.attempts };
                 let (event, failing, state, act) = (row.event.clone(), row.failing, row.state, row.act);
                 let held = HeldEvent { event, attempts, failing, letter: None, state, act };
@@ -284,8 +285,9 @@ impl Log for MemoryLog {
                 stream.cursor = mark;
             }
             for row in &changes.held {
-                let acted = stream.held.get(&row.event.held_id()).is_some_and(|(known, _)| known.act != row.act);
-                if !acted || row.state == HeldState::Done {
+                let changed_by_admin =
+                    stream.held.get(&row.event.held_id()).is_some_and(|(known, _)| known.act != row.act);
+                if !changed_by_admin || row.state == HeldState::Done {
                     stream.held.insert(row.event.held_id(), (row.clone(), due(row)));
                 }
             }

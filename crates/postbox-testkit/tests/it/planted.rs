@@ -18,8 +18,8 @@ macro_rules! planted {
     ($suite:ident, $harness:expr; $($test:ident: $bug:ident is caught by $rule:ident as $text:literal)*) => {
         $(#[test]
         fn $test() {
-            let said = $crate::planted::caught($harness(Bug::$bug), |harness| postbox_testkit::$suite::$rule(harness));
-            assert!(said.contains($text), "{said}");
+            let message = $crate::planted::caught($harness(Bug::$bug), |harness| postbox_testkit::$suite::$rule(harness));
+            assert!(message.contains($text), "{message}");
         })*
     };
 }

@@ -24,33 +24,33 @@ fn connect(proxy: &TcpProxy) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn says(stream: &mut TcpStream, text: &str) -> std::io::Result<String> {
+fn round_trip(stream: &mut TcpStream, text: &str) -> std::io::Result<String> {
     stream.write_all(text.as_bytes())?;
-    let mut answer = vec![0; text.len()];
-    stream.read_exact(&mut answer)?;
-    Ok(String::from_utf8(answer).unwrap())
+    let mut response = vec![0; text.len()];
+    stream.read_exact(&mut response)?;
+    Ok(String::from_utf8(response).unwrap())
 }
 
 #[test]
-fn it_passes_refuses_and_passes_again() {
+fn the_proxy_refuses_connections_and_recovers() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
-    assert_eq!(says(&mut stream, "hello").unwrap(), "hello");
+    assert_eq!(round_trip(&mut stream, "hello").unwrap(), "hello");
     proxy.set(Mode::Refuse);
-    assert!(says(&mut stream, "hello").is_err(), "open connections are cut");
+    assert!(round_trip(&mut stream, "hello").is_err(), "open connections are cut");
     assert_eq!(connect(&proxy).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     proxy.set(Mode::Pass);
-    assert_eq!(says(&mut connect(&proxy).unwrap(), "again").unwrap(), "again");
+    assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "again").unwrap(), "again");
 }
 
 #[test]
-fn silence_is_neither_answer_nor_close_and_ends() {
+fn a_silent_proxy_buffers_data_and_keeps_connections_open() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
-    assert_eq!(says(&mut stream, "a").unwrap(), "a");
+    assert_eq!(round_trip(&mut stream, "a").unwrap(), "a");
     proxy.set(Mode::Silent);
     stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    let kind = says(&mut stream, "b").unwrap_err().kind();
+    let kind = round_trip(&mut stream, "b").unwrap_err().kind();
     assert!(matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{kind}");
     proxy.set(Mode::Pass);
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -60,17 +60,17 @@ fn silence_is_neither_answer_nor_close_and_ends() {
 }
 
 #[test]
-fn a_delay_is_paid_in_both_directions() {
+fn a_delay_applies_in_both_directions() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     proxy.set(Mode::Delay(Duration::from_millis(100)));
     let start = Instant::now();
-    assert_eq!(says(&mut stream, "slow").unwrap(), "slow");
+    assert_eq!(round_trip(&mut stream, "slow").unwrap(), "slow");
     assert!(start.elapsed() >= Duration::from_millis(200));
 }
 
 #[test]
-fn a_cut_comes_after_so_many_bytes_and_once() {
+fn a_connection_is_cut_once_after_the_given_bytes() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     proxy.set(Mode::CutAfter { bytes: 3, of: Side::Server });
@@ -78,16 +78,16 @@ fn a_cut_comes_after_so_many_bytes_and_once() {
     let mut got = Vec::new();
     let _ = stream.read_to_end(&mut got); // the close may arrive as a reset
     assert_eq!(got, b"hel");
-    assert_eq!(says(&mut connect(&proxy).unwrap(), "hello").unwrap(), "hello");
+    assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "hello").unwrap(), "hello");
     assert_eq!(proxy.accepted(), 2);
 }
 
 #[test]
-fn a_cut_closes_what_is_open() {
+fn a_cut_closes_open_connections() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
-    assert_eq!(says(&mut stream, "x").unwrap(), "x");
+    assert_eq!(round_trip(&mut stream, "x").unwrap(), "x");
     proxy.cut();
-    assert!(says(&mut stream, "x").is_err());
-    assert_eq!(says(&mut connect(&proxy).unwrap(), "y").unwrap(), "y");
+    assert!(round_trip(&mut stream, "x").is_err());
+    assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "y").unwrap(), "y");
 }

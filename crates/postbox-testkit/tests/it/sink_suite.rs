@@ -15,10 +15,10 @@ enum Bug {
     TombstoneIsEmpty,
     BodyIsTrimmed,
     HeaderIsLost,
-    LargeBlamesAll,
-    GoesOnBehind,
+    OversizedFailsBatch,
+    OvertakesRejected,
     SuccessWhileDown,
-    BlamesWhileDown,
+    OutageFailsMessage,
     MissingIsOutage,
     CheckSends,
 }
@@ -29,7 +29,7 @@ struct Memory {
 }
 
 #[derive(Default)]
-struct Place {
+struct Store {
     received: Mutex<Vec<Received>>,
     arrived: Notify,
     down: AtomicBool,
@@ -38,14 +38,14 @@ struct Place {
 struct MemoryDestination {
     bug: Option<Bug>,
     keeps_key_order: bool,
-    place: Arc<Place>,
+    store: Arc<Store>,
 }
 
 struct MemorySink {
     bug: Option<Bug>,
     keeps_key_order: bool,
-    place: Arc<Place>,
-    turn: tokio::sync::Mutex<()>,
+    store: Arc<Store>,
+    send_lock: tokio::sync::Mutex<()>,
 }
 
 const BODY_MAX: usize = 3000;
@@ -53,7 +53,7 @@ const BODY_MAX: usize = 3000;
 impl Harness for Memory {
     type Destination = MemoryDestination;
     async fn destination(&self) -> MemoryDestination {
-        MemoryDestination { bug: self.bug, keeps_key_order: self.keeps_key_order, place: Arc::default() }
+        MemoryDestination { bug: self.bug, keeps_key_order: self.keeps_key_order, store: Arc::default() }
     }
 }
 
@@ -75,12 +75,12 @@ impl Destination for MemoryDestination {
     }
     async fn sink(&self) -> MemorySink {
         let (bug, keeps_key_order) = (self.bug, self.keeps_key_order);
-        MemorySink { bug, keeps_key_order, place: self.place.clone(), turn: tokio::sync::Mutex::default() }
+        MemorySink { bug, keeps_key_order, store: self.store.clone(), send_lock: tokio::sync::Mutex::default() }
     }
     async fn received(&self, at_least: usize) -> Vec<Received> {
         loop {
-            let arrived = self.place.arrived.notified();
-            let received = self.place.received.lock().unwrap().clone();
+            let arrived = self.store.arrived.notified();
+            let received = self.store.received.lock().unwrap().clone();
             if received.len() >= at_least {
                 return received;
             }
@@ -88,10 +88,10 @@ impl Destination for MemoryDestination {
         }
     }
     async fn down(&self) {
-        self.place.down.store(true, SeqCst);
+        self.store.down.store(true, SeqCst);
     }
     async fn up(&self) {
-        self.place.down.store(false, SeqCst);
+        self.store.down.store(false, SeqCst);
     }
     async fn complaints(&self, _: &MemorySink, name: &str) -> Option<Vec<String>> {
         Some(if name == "here" { Vec::new() } else { vec![format!("{name} is missing")] })
@@ -103,7 +103,7 @@ impl MemorySink {
         self.bug == Some(bug)
     }
 
-    fn take(&self, message: &Message) {
+    fn deliver(&self, message: &Message) {
         let mut body = message.body().map(<[u8]>::to_vec);
         if self.has(Bug::TombstoneIsEmpty) {
             body.get_or_insert_default();
@@ -115,7 +115,7 @@ impl MemorySink {
         let headers = message.headers.iter().skip(skipped).map(|(n, v)| (n.to_owned(), v.to_vec())).collect();
         let key = message.event.aggregate_id().to_owned();
         let received = Received { event_id: message.event.event_id(), key, body, headers };
-        let mut all = self.place.received.lock().unwrap();
+        let mut all = self.store.received.lock().unwrap();
         match self.bug {
             Some(Bug::LosesOne) if all.len() == 2 => {}
             Some(Bug::Reverses) => all.insert(0, received),
@@ -123,13 +123,14 @@ impl MemorySink {
             _ => all.push(received),
         }
         drop(all);
-        self.place.arrived.notify_waiters();
+        self.store.arrived.notify_waiters();
     }
 
     fn send_one(&self, message: &Message) -> Result<(), SendError> {
         let size = message.body().map_or(0, <[u8]>::len);
-        if self.place.down.load(SeqCst) && !self.has(Bug::SuccessWhileDown) {
-            let kind = if self.has(Bug::BlamesWhileDown) { SendErrorKind::Failed } else { SendErrorKind::Unavailable };
+        if self.store.down.load(SeqCst) && !self.has(Bug::SuccessWhileDown) {
+            let kind =
+                if self.has(Bug::OutageFailsMessage) { SendErrorKind::Failed } else { SendErrorKind::Unavailable };
             return Err(SendError::new(kind, "memory is down"));
         }
         if size > BODY_MAX {
@@ -140,7 +141,7 @@ impl MemorySink {
             let kind = if outage { SendErrorKind::Unavailable } else { SendErrorKind::Failed };
             return Err(SendError::new(kind, format!("there is no {}", message.destination)));
         }
-        self.take(message);
+        self.deliver(message);
         Ok(())
     }
 }
@@ -151,11 +152,11 @@ impl Sink for MemorySink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
-        let _turn = self.turn.lock().await; // fair, so that calls keep their order
+        let _guard = self.send_lock.lock().await; // fair, so that calls keep their order
         let (mut outcomes, mut refused) = (Vec::new(), std::collections::HashSet::new());
         for message in batch {
             let key = message.event.key();
-            let outcome = if self.keeps_key_order && refused.contains(&key) && !self.has(Bug::GoesOnBehind) {
+            let outcome = if self.keeps_key_order && refused.contains(&key) && !self.has(Bug::OvertakesRejected) {
                 Err(SendError::new(SendErrorKind::Behind, "behind a refused message"))
             } else {
                 self.send_one(message)
@@ -169,18 +170,18 @@ impl Sink for MemorySink {
         if self.has(Bug::ForgetsAnOutcome) {
             outcomes.pop();
         }
-        if self.has(Bug::LargeBlamesAll) && outcomes.iter().any(Result::is_err) {
+        if self.has(Bug::OversizedFailsBatch) && outcomes.iter().any(Result::is_err) {
             outcomes.fill(Err(SendError::new(SendErrorKind::Rejected, "one of 4 is too large")));
         }
         outcomes
     }
 
     async fn check(&self) -> Result<(), SendError> {
-        if self.place.down.load(SeqCst) {
+        if self.store.down.load(SeqCst) {
             return Err(SendError::new(SendErrorKind::Unavailable, "memory is down"));
         }
         if self.has(Bug::CheckSends) {
-            self.take(&Message {
+            self.deliver(&Message {
                 event: postbox_engine::Event::new(&Default::default()),
                 destination: "here".into(),
                 headers: Default::default(),
@@ -194,7 +195,7 @@ impl Sink for MemorySink {
 mod in_key_order {
     postbox_testkit::sink_suite!(super::Memory { bug: None, keeps_key_order: true });
 }
-mod one_of_a_key_at_a_time {
+mod one_message_per_key {
     postbox_testkit::sink_suite!(super::Memory { bug: None, keeps_key_order: false });
 }
 
@@ -203,14 +204,14 @@ crate::planted::planted! {
     a_lost_message: LosesOne is caught by each_message_has_its_outcome_and_arrives_once_in_order as "acknowledged message did not arrive"
     a_missing_outcome: ForgetsAnOutcome is caught by each_message_has_its_outcome_and_arrives_once_in_order as "one outcome per message"
     a_wrong_order: Reverses is caught by calls_keep_the_order_of_a_key as "order of first deliveries"
-    a_double: SendsTwice is caught by each_message_has_its_outcome_and_arrives_once_in_order as "arrived 2 times"
+    a_duplicate: SendsTwice is caught by each_message_has_its_outcome_and_arrives_once_in_order as "arrived 2 times"
     an_emptied_tombstone: TombstoneIsEmpty is caught by a_tombstone_is_not_an_empty_body as "left"
     a_trimmed_body: BodyIsTrimmed is caught by bodies_arrive_byte_for_byte as "left"
     a_lost_header: HeaderIsLost is caught by headers_arrive_or_are_refused_with_their_message as "tenant_id"
-    a_blamed_neighbour: LargeBlamesAll is caught by too_large_a_message_is_rejected_alone as "despite the oversized message"
-    a_message_sent_behind_a_refused_one: GoesOnBehind is caught by too_large_a_message_is_rejected_alone as "must not overtake"
+    a_whole_batch_rejected: OversizedFailsBatch is caught by too_large_a_message_is_rejected_alone as "despite the oversized message"
+    a_rejected_message_overtaken: OvertakesRejected is caught by too_large_a_message_is_rejected_alone as "must not overtake"
     success_while_down: SuccessWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "succeeded during an outage"
-    blame_while_down: BlamesWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
+    an_outage_reported_as_failure: OutageFailsMessage is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
     a_missing_topic_taken_for_an_outage: MissingIsOutage is caught by a_missing_destination_concerns_its_messages_only as "Unavailable"
     a_check_that_sends: CheckSends is caught by a_check_sends_no_message as "a check sent a message"
 }
