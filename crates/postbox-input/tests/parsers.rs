@@ -11,7 +11,7 @@ fn berlin() -> TimeZone {
     TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("a valid rule")
 }
 
-/// C10.
+/// Accepts the usual spellings of a duration.
 #[test]
 fn durations() {
     for (text, ms) in [
@@ -39,7 +39,7 @@ fn durations() {
     assert_eq!(shown, ["0ms", "90500ms", "5m", "7d"]);
 }
 
-/// C10.
+/// Accepts the usual spellings of a size.
 #[test]
 fn sizes() {
     for text in ["16MB", "16MiB", "16 mb", "16Mi", "16m", "15MB1024KB", "0.015625GB", "16777216", "16_777_216"] {
@@ -51,7 +51,7 @@ fn sizes() {
     assert_eq!([show_size(8 << 20), show_size(1_500)], ["8MB", "1500B"]);
 }
 
-/// C10.
+/// Accepts the usual spellings of a time.
 #[test]
 fn times() {
     for (text, at, zone) in [

@@ -163,7 +163,7 @@ fn case_k10_own_headers_pass_in_order_and_may_repeat() {
     assert_eq!(pairs(&message)[3..], own);
 }
 
-/// C1.
+/// Header values that are not strings are sent as their JSON text, and null is left out.
 #[test]
 fn ordinary_headers_are_accepted() {
     let headers = r#"{"tenant_id":7,"test":true,"correlation_id":null,"price":1.50,"tags":["a"]}"#;

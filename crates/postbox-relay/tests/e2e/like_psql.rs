@@ -84,7 +84,6 @@ impl Server {
     }
 }
 
-/// C7 and C8.
 #[test]
 fn options_and_variables_mean_what_they_mean_to_psql() {
     let server = Server::start("self", &[]);
@@ -127,7 +126,6 @@ fn options_and_variables_mean_what_they_mean_to_psql() {
     server.assert_postbox(("jdbc:postgresql://localhost/shop?user=tls&ssl=true", "", Err("certificate")));
 }
 
-/// C8 and C9.
 #[test]
 fn a_self_signed_certificate_works_as_with_psql() {
     let tls = "postgres://tls@localhost/shop";
@@ -147,7 +145,6 @@ fn a_self_signed_certificate_works_as_with_psql() {
     ]);
 }
 
-/// C9.
 #[test]
 fn a_version_1_certificate_works_as_with_psql() {
     let tls = "postgres://tls@localhost/shop";
@@ -168,7 +165,7 @@ fn a_version_1_certificate_works_as_with_psql() {
     ]);
 }
 
-/// C8. The listener accepts the connection and never answers.
+/// The listener accepts the connection and never answers.
 #[test]
 fn connect_timeout_can_exceed_the_default() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

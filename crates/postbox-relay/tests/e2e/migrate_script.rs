@@ -14,7 +14,6 @@ fn value(database: &str, sql: &str) -> String {
     execute(database, sql).pop().unwrap().remove(0).unwrap()
 }
 
-/// Fault C6.
 #[test]
 fn the_dialect_is_stated_and_can_be_chosen() {
     let default = Folder::new().ok(&["migrate", "--print"]);
@@ -43,7 +42,6 @@ fn the_dialect_is_stated_and_can_be_chosen() {
     }
 }
 
-/// Fault C6.
 #[test]
 fn postgres_scripts_leave_the_tools_transaction_alone() {
     let (folder, database) = fresh();
@@ -58,7 +56,6 @@ fn postgres_scripts_leave_the_tools_transaction_alone() {
     assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("nothing to do").count(), 4);
 }
 
-/// Fault C6.
 #[test]
 fn sqlite_scripts_leave_the_tools_transaction_alone() {
     let folder = Folder::new().env("DATABASE_URL", "sqlite:shop.db");
@@ -69,7 +66,7 @@ fn sqlite_scripts_leave_the_tools_transaction_alone() {
     folder.ok(&["check"]);
 }
 
-/// Fault C4. The server is hardened, so the writer has only what the script grants.
+/// The server is hardened, so the writer has only what the script grants.
 #[test]
 fn the_writer_role_can_insert_with_returning() {
     let (folder, database) = fresh();
@@ -144,7 +141,7 @@ mod mysql {
         }
     }
 
-    /// Fault C4. Only MariaDB has `RETURNING`, which needs the same privilege as this `SELECT`.
+    /// Only MariaDB has `RETURNING`, which needs the same privilege as this `SELECT`.
     #[test]
     fn the_writer_can_read_generated_values() {
         let (server, (folder, database)) = (MariaDb::shared(), fresh());

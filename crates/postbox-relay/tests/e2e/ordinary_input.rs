@@ -7,7 +7,7 @@ use serde_json::json;
 
 const BOM: &str = "\u{feff}";
 
-/// C1. The repair is the one in the runbook.
+/// The repair is the one in the runbook.
 #[test]
 fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
     let (folder, database) = migrated();
@@ -38,7 +38,6 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
     relay.stop();
 }
 
-/// C7.
 #[test]
 fn the_schema_in_a_prisma_url_does_not_move_ours() {
     let (folder, database) = fresh();
@@ -47,7 +46,6 @@ fn the_schema_in_a_prisma_url_does_not_move_ours() {
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
 }
 
-/// C10.
 #[cfg(feature = "kafka")]
 #[test]
 fn a_configuration_may_use_the_usual_spellings() {
@@ -93,7 +91,6 @@ fn a_configuration_may_use_the_usual_spellings() {
     }
 }
 
-/// C10.
 #[test]
 fn a_time_without_a_zone_names_the_zone_that_was_used() {
     let (folder, database) = migrated();
@@ -105,7 +102,6 @@ fn a_time_without_a_zone_names_the_zone_that_was_used() {
     assert!(listed.stderr.contains("using UTC+09, which gives 2026-12-24T15:00:00Z"), "{listed:?}");
 }
 
-/// C11.
 #[cfg(feature = "schemas")]
 #[test]
 fn a_byte_order_mark_is_ignored() {
@@ -128,7 +124,6 @@ fn a_byte_order_mark_is_ignored() {
     relay.stop();
 }
 
-/// C11.
 #[test]
 fn variables_that_have_no_effect_cause_a_warning() {
     let folder =
@@ -145,7 +140,6 @@ fn variables_that_have_no_effect_cause_a_warning() {
     mistyped.run(&["status"]).failed_with(2, &["did you mean POSTBOX__SOURCE__URL"]);
 }
 
-/// C13.
 #[test]
 fn the_relay_exits_when_its_reader_does() {
     let folder = Folder::new();

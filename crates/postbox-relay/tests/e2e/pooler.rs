@@ -95,7 +95,6 @@ fn commands_on_a_table_work_in_transaction_mode() {
     );
 }
 
-/// C11 and C13.
 #[test]
 fn a_wrong_password_through_a_pooler_stops_the_relay() {
     let (_, database) = migrated();

@@ -17,7 +17,6 @@ async fn column(client: &Client, sql: &str) -> Vec<String> {
     client.query(sql, &[]).await.expect(sql).iter().map(|row| row.get(0)).collect()
 }
 
-/// Fault C2.
 #[tokio::test]
 async fn ids_of_any_type_need_no_cast() {
     let uuid = format!("'{UUID}'::uuid");
@@ -44,7 +43,6 @@ async fn ids_of_any_type_need_no_cast() {
     }
 }
 
-/// Fault C2.
 #[tokio::test]
 async fn jsonb_needs_no_cast() {
     for version in PgVersion::tested() {
@@ -106,7 +104,7 @@ fn declarations(parameters: &[(&str, Type)]) -> Vec<Vec<Type>> {
     })
 }
 
-/// Fault C2. A view records the function that a call resolves to, and a prepared statement the inferred types.
+/// A view records the function that a call resolves to, and a prepared statement the inferred types.
 #[tokio::test]
 async fn calls_of_version_1_resolve_as_before() {
     for version in PgVersion::tested() {
@@ -138,7 +136,6 @@ async fn calls_of_version_1_resolve_as_before() {
     }
 }
 
-/// Fault C13.
 #[tokio::test]
 async fn an_overlong_id_is_reported_with_the_limit() {
     let calls = [
@@ -194,7 +191,6 @@ async fn an_existing_role_loses_nothing_in_the_upgrade() {
     assert_eq!(column(&client, &calls).await, ["1", UUID, "true", "apply", ""].repeat(2));
 }
 
-/// Fault C1.
 #[tokio::test]
 async fn published_reads_headers_that_are_not_strings() {
     let mut client = Db::fresh(PgVersion::V15).await.client().await;

@@ -1,4 +1,4 @@
-//! Fault C3: the inbox takes event ids that are not UUIDs, and PostgreSQL, MySQL and Rust map them to the same UUID.
+//! The inbox takes event ids that are not UUIDs, and PostgreSQL, MySQL and Rust map them to the same UUID.
 
 use crate::db::Db;
 use postbox::schema::{MYSQL, SQLITE};

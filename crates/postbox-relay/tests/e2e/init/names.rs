@@ -3,7 +3,6 @@
 use super::{AWKWARD, Project};
 use crate::harness::Folder;
 
-/// C12: names are kept, and the code's identifiers adapt.
 #[test]
 fn c12_names_are_kept_and_identifiers_adapt() {
     for (name, aggregate, table, constant, pascal) in [

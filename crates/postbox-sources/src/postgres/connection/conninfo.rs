@@ -146,7 +146,7 @@ mod tests {
             ("postgres://h/d?port=2&dbname=e&user=a@b", "dbname='e' host='h' port='2' user='a@b'"),
             ("postgresql://[::1]:1,b", "host='::1,b' port='1,'"),
             ("postgres://u:a/b?c@%2Frun", "host='/run' password='a/b?c' user='u'"),
-            // C7
+            // URLs as other drivers and frameworks write them.
             ("postgresql+asyncpg://u@h/d?ssl=require", "dbname='d' host='h' sslmode='require' user='u'"),
             ("\"postgres://h/d?schema=public&connection_limit=5\"", "dbname='d' host='h'"),
             ("postgres://h?sslmode=require&sslaccept=strict", "host='h' sslmode='verify-full'"),
