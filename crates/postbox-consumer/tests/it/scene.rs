@@ -8,7 +8,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use sqlx::PgPool;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -59,8 +59,7 @@ impl Scene {
 
     /// A scene on another broker. `bootstrap` is a listener that needs no authentication.
     pub(crate) async fn on(kafka: &Kafka, bootstrap: String, settings: &[(&str, &str)]) -> Scene {
-        static NEXT: AtomicU32 = AtomicU32::new(1);
-        let name = format!("consumer-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
+        let name = postbox_testkit::unique_name("consumer");
         kafka.create_topic(&name, 6, settings).unwrap();
         let url = Postgres::shared(PgVersion::V18).create_database();
         let pool = PgPool::connect(&url).await.unwrap();

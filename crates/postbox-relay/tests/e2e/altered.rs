@@ -38,8 +38,10 @@ fn assert_delivered(relay: &Running, first: usize, last: usize) {
 }
 
 /// `change` also writes events 101 to `last`. The relay stops and names `cause`; after a repair, all arrive in order.
-fn stops_until_repaired(outbox: &Outbox, change: &str, last: usize, cause: &str) {
-    let relay = relay_after_100(outbox);
+fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) {
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = outbox.with_short_lease();
+    let relay = relay_after_100(&outbox);
     // The lock keeps polls from seeing the transaction in progress. The relay would then read all its rows by txid,
     // whatever their ids, and have no reason to stop.
     outbox.sql(&format!("LOCK TABLE postbox.outbox; {change}"));
@@ -81,7 +83,7 @@ fn row_level_security() {
 fn restarted_sequence() {
     // A poll reads up to 1,000 events, and a larger window is paged by id.
     for last in [105, 600, 1_101] {
-        stops_until_repaired(&Outbox::postgres(), &format!("{RESTART}; {}", insert(101, last)), last, "outbox_id_seq");
+        stops_until_repaired(Outbox::postgres(), &format!("{RESTART}; {}", insert(101, last)), last, "outbox_id_seq");
     }
 }
 
@@ -89,12 +91,13 @@ fn restarted_sequence() {
 fn sequence_set_back() {
     let change =
         format!("DELETE FROM postbox.outbox; SELECT setval('postbox.outbox_id_seq', 1); {}", insert(101, 1_101));
-    stops_until_repaired(&Outbox::postgres(), &change, 1_101, "outbox_id_seq");
+    stops_until_repaired(Outbox::postgres(), &change, 1_101, "outbox_id_seq");
 }
 
 #[test]
 fn sequence_restarted_behind_a_backlog_keeps_order() {
-    let outbox = Outbox::postgres();
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = Outbox::postgres().with_short_lease();
     outbox.configure("[stream.main]\nshards = 2\n");
     let relay = relay_after_100(&outbox);
     assert_delivered(&relay, 1, 100);
@@ -113,7 +116,7 @@ fn sequence_restarted_behind_a_backlog_keeps_order() {
 #[test]
 fn sequence_cache() {
     let change = format!("ALTER SEQUENCE postbox.outbox_id_seq CACHE 50; {}", insert(101, 110));
-    stops_until_repaired(&Outbox::postgres(), &change, 110, "CACHE 50");
+    stops_until_repaired(Outbox::postgres(), &change, 110, "CACHE 50");
 }
 
 #[test]
@@ -128,12 +131,13 @@ fn gaps_and_high_ids_are_harmless() {
 #[test]
 fn explicit_low_id_in_a_large_window() {
     let change = format!("DELETE FROM postbox.outbox; {}; {}", insert_with("id", "7", 101), insert(102, 1_200));
-    stops_until_repaired(&Outbox::postgres(), &change, 1_200, "set the column id");
+    stops_until_repaired(Outbox::postgres(), &change, 1_200, "set the column id");
 }
 
 #[test]
 fn explicit_id_never_overwrites_a_held_event() {
-    let outbox = Outbox::postgres();
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = Outbox::postgres().with_short_lease();
     outbox.configure("[stream.main]\nroutes = [{ event_type = \"none\", topic = \"t\" }]\n");
     let relay = outbox.folder.leading_relay();
     outbox.sql(&insert_with("bin", "0", 1));
@@ -152,7 +156,7 @@ fn explicit_id_never_overwrites_a_held_event() {
 fn detached_partition() {
     let change =
         format!("{}; ALTER TABLE postbox.outbox DETACH PARTITION postbox.outbox_3", insert_with("bin", "3", 101));
-    stops_until_repaired(&Outbox::postgres(), &change, 101, "outbox_3");
+    stops_until_repaired(Outbox::postgres(), &change, 101, "outbox_3");
 }
 
 #[test]
@@ -172,9 +176,9 @@ fn changed_defaults_on_version_1() {
     for default in ["txid SET DEFAULT '5'", "bin SET DEFAULT -1"] {
         let (folder, database) = fresh();
         install_version_1(&database);
-        let outbox = Outbox { folder: folder.env("POSTBOX__RELAY__LEASE", "3s"), database: Some(database) };
+        let outbox = Outbox { folder, database: Some(database) };
         let change = format!("ALTER TABLE postbox.outbox ALTER {default}; {}", insert(101, 110));
-        stops_until_repaired(&outbox, &change, 110, "default of outbox.txid or outbox.bin");
+        stops_until_repaired(outbox, &change, 110, "default of outbox.txid or outbox.bin");
     }
 }
 

@@ -7,7 +7,8 @@ use postbox_testkit::services::Certificates;
 
 fn delivers_and_replays(sink: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (target, mut outbox) = (runtime.block_on(brokers::target(sink)).unwrap(), Outbox::sqlite());
+    // The running relay notices a replay at its next renewal.
+    let (target, mut outbox) = (runtime.block_on(brokers::target(sink)).unwrap(), Outbox::sqlite().with_short_lease());
     let (topic, options) = (target.topic(), target.options());
     outbox.configure(&format!(
         "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{options}"

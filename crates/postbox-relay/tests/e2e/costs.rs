@@ -3,6 +3,7 @@
 use crate::harness::{DEADLINE, Folder, until};
 use crate::watching::{address, get};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+use std::collections::HashSet;
 use std::time::Instant;
 
 /// A server where nothing but the clients' work is written: no vacuum, no checkpoint by itself. It logs each statement with
@@ -125,17 +126,34 @@ fn draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows(version: 
 const AFTER_MS: u64 = 4_000;
 const WINDOW_MS: u64 = 20_000;
 
-/// When the relay's statements came, as the server's log has them: one line for each that was executed.
-fn statements(server: &Postgres, database: &str) -> Vec<u64> {
+/// A statement of the relay, from the server's log.
+struct Statement {
+    at_ms: u64,
+    /// The start of its text without digits, which is the same for each execution.
+    kind: String,
+}
+
+fn statements(server: &Postgres, database: &str) -> Vec<Statement> {
     let log = std::fs::read(server.folder().join("log")).unwrap();
     let log = String::from_utf8_lossy(&log);
-    let time = |line: &str| {
+    let parse = |line: &str| {
         let [time, name, of, text] = line.splitn(4, '|').collect::<Vec<_>>()[..] else { return None };
-        let statement = text.starts_with("LOG:  statement:") || text.starts_with("LOG:  execute ");
-        let ours = name.starts_with("postbox ") && of == database && statement;
-        ours.then(|| time.replace('.', "").parse().unwrap())
+        let is_statement = text.starts_with("LOG:  statement:") || text.starts_with("LOG:  execute ");
+        (name.starts_with("postbox ") && of == database && is_statement).then(|| Statement {
+            at_ms: time.replace('.', "").parse().unwrap(),
+            kind: text.chars().filter(|c| !c.is_ascii_digit()).take(80).collect(),
+        })
     };
-    log.lines().filter_map(time).collect()
+    log.lines().filter_map(parse).collect()
+}
+
+/// Counts the statements in the window, except for the first of each kind. A statement that runs `n` times spans only
+/// `n - 1` periods, so the count never exceeds the steady rate: not for any phase of the timers, and not if a slow machine
+/// runs its startup statements late.
+fn repetitions(statements: &[Statement], start_ms: u64) -> usize {
+    let window = start_ms..start_ms + WINDOW_MS;
+    let mut kinds = HashSet::new();
+    statements.iter().filter(|statement| window.contains(&statement.at_ms) && !kinds.insert(&statement.kind)).count()
 }
 
 /// Where writers may notify it sleeps, elsewhere it polls: both at once, on one server. Their metrics are read all the time:
@@ -146,21 +164,22 @@ fn case_d3_an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersi
     server.execute("postgres", &format!("ALTER DATABASE {} SET postbox.wake = on", sleeps.1)).unwrap();
     let relays = [&polls, &sleeps].map(|(folder, _)| folder.leading_relay());
     let addresses = [0, 1].map(|n| address(&relays[n]));
-    let began = [&polls, &sleeps].map(|(_, database)| *statements(&server, database).last().unwrap());
+    let began = [&polls, &sleeps].map(|(_, database)| statements(&server, database).last().unwrap().at_ms);
     let began = began[0].max(began[1]) + AFTER_MS;
     let deadline = Instant::now() + DEADLINE;
     let counts = [&polls, &sleeps].map(|(_, database)| {
         loop {
-            let times = statements(&server, database);
-            if times.iter().any(|at| *at >= began + WINDOW_MS) {
-                break times.iter().filter(|at| (began..began + WINDOW_MS).contains(at)).count();
+            let logged = statements(&server, database);
+            if logged.iter().any(|statement| statement.at_ms >= began + WINDOW_MS) {
+                break repetitions(&logged, began);
             }
-            assert!(Instant::now() < deadline, "it has fallen silent: {} statements", times.len());
+            assert!(Instant::now() < deadline, "it has fallen silent: {} statements", logged.len());
             addresses.iter().for_each(|address| assert_eq!(get(address, "/metrics").0, 200));
             std::thread::park_timeout(std::time::Duration::from_millis(100));
         }
     });
     println!("{WINDOW_MS} ms: {} statements polling, {} asleep", counts[0], counts[1]);
+    assert!(counts.iter().all(|count| *count > 0), "the polls were not counted: {counts:?}");
     let most = 5 * WINDOW_MS as usize / 1000;
     assert!(counts[0] <= most && counts[1] <= most / 2, "{counts:?} statements in {WINDOW_MS} ms");
     relays.into_iter().for_each(|relay| relay.stop());

@@ -3,8 +3,8 @@
 use crate::outbox::{Outbox, on_both_databases};
 
 on_both_databases! {
-    a_deleted_held_event_frees_its_aggregate
-    a_dropped_outbox_is_repaired
+    a_deleted_held_event_frees_its_aggregate.with_short_lease() // the relay reloads held rows at a renewal
+    a_dropped_outbox_is_repaired.with_short_lease() // a repair fences the relay until its lease expires
     every_dropped_table_is_recreated
     held_events_are_sent_after_the_cursor_is_recreated
     pending_events_are_sent_after_the_lease_is_recreated

@@ -1,6 +1,7 @@
 //! The DynamoDB source on DynamoDB Local, through the command line.
 
 use crate::harness::{Folder, Running, until};
+use crate::lease;
 use crate::watching::{address, metrics, not_ready};
 use postbox::Event;
 use postbox::dynamodb::Outbox;
@@ -20,7 +21,9 @@ impl Shop {
     /// The source must ignore `DATABASE_URL`, which names a server that does not exist.
     fn new(stream: &str) -> Shop {
         let port = postbox_testkit::services::free_port().unwrap();
-        let folder = Folder::new().env("DATABASE_URL", &format!("mysql://127.0.0.1:{port}/other"));
+        let folder = Folder::new()
+            .env("DATABASE_URL", &format!("mysql://127.0.0.1:{port}/other"))
+            .env(lease::VARIABLE, lease::LONG);
         let folder = aws::environment().iter().fold(folder, |folder, (name, value)| folder.env(name, value));
         let shop = Shop { folder, table: format!("outbox-{}", uuid::Uuid::now_v7()) };
         shop.configure("main", stream);
@@ -33,10 +36,15 @@ impl Shop {
         shop
     }
 
+    /// See [`lease::SHORT`].
+    fn with_short_lease(self) -> Shop {
+        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
+    }
+
     fn configure(&self, name: &str, stream: &str) {
         let source = DynamoDbLocal::shared().unwrap().source_config(&self.table);
         let sink = if stream.contains("sink =") { "" } else { "sink = 'stdout'" };
-        let config = format!("{source}[relay]\nlease = \"3s\"\n[stream.{name}]\n{sink}\n{stream}");
+        let config = format!("{source}[stream.{name}]\n{sink}\n{stream}");
         std::fs::write(self.folder.file("postbox.toml"), config).unwrap();
     }
 
@@ -94,7 +102,8 @@ fn the_example_is_delivered_in_order() {
 
 #[test]
 fn a_standby_takes_over_and_status_follows() {
-    let shop = Shop::migrated("");
+    // The standby waits for the killed relay's lease to expire.
+    let shop = Shop::migrated("").with_short_lease();
     let first = shop.folder.leading_relay();
     let standby = shop.folder.relay(&[]);
     standby.stderr.wait_for("standing by");
@@ -115,7 +124,8 @@ fn a_standby_takes_over_and_status_follows() {
 
 #[test]
 fn dead_events_can_be_inspected_retried_and_discarded() {
-    let shop = Shop::migrated(&format!("dead = \"block\"\ndead_topic = \"letters\"\n{ONLY_ORDERS}"));
+    // The running relay notices a discard at its next renewal.
+    let shop = Shop::migrated(&format!("dead = \"block\"\ndead_topic = \"letters\"\n{ONLY_ORDERS}")).with_short_lease();
     let (folder, relay) = (&shop.folder, shop.folder.leading_relay());
     let [dead, behind] = ["invoice.sent", "order.paid"].map(|kind| shop.publish("1", kind));
     let [unwanted, freed] = ["invoice.void", "order.paid"].map(|kind| shop.publish("2", kind));
@@ -181,7 +191,8 @@ fn unsupported_settings_are_refused() {
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::on_call::Receiver::start();
-    let shop = Shop::migrated(&receiver.stream_keys());
+    // A pause takes effect at the next renewal.
+    let shop = Shop::migrated(&receiver.stream_keys()).with_short_lease();
     crate::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let event =
             Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id);

@@ -5,13 +5,13 @@ use crate::guide::listings;
 use crate::harness::{Folder, until};
 use crate::kafka::{to_topic, topic_name};
 use crate::postgres::execute;
+use crate::toolchains;
 use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -313,7 +313,6 @@ impl Example {
         let door = Door { port, url: url.clone() };
         let environment = vec![
             ("PATH", path()),
-            ("MAVEN_OPTS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC".into()), // starts sooner, and nobody waits for its speed
             ("DATABASE_URL", url),
             ("JDBC_URL", jdbc),
             ("KAFKA", brokers),
@@ -412,31 +411,30 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// Started: what it runs, in which folder; with what beside the machine's own environment.
+    /// Installs the dependencies, and starts the service. `example` is its folder and the README's command, and
+    /// `environment` adds to this machine's variables.
     pub(crate) fn new(
         example: (&'static str, &'static str),
         environment: Vec<(&'static str, String)>,
         door: Door,
     ) -> Service {
-        let mut service =
-            Service { example, environment, door, process: None, log: tempfile::NamedTempFile::new().unwrap() };
-        // The first start installs dependencies. These tools share a folder between examples and do not lock it.
-        static INSTALLERS: [(&str, Mutex<()>); 2] = [("pip ", Mutex::new(())), ("mvn ", Mutex::new(()))];
-        let installer = INSTALLERS.iter().find(|(tool, _)| example.1.contains(tool));
-        let _turn = installer.map(|(_, lock)| lock.lock().unwrap_or_else(PoisonError::into_inner));
+        let (folder, (install, start)) = (example.0, toolchains::split(example.1));
+        // The Python examples share one virtual environment, which pip does not lock.
+        let turn = (folder == "python").then(|| postbox_testkit::lock("examples-python"));
+        let mut shell = toolchains::shell(&install);
+        toolchains::run(shell.current_dir(examples().join(folder)).envs(environment.iter().cloned()));
+        drop(turn);
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut service = Service { example: (folder, start), environment, door, process: None, log };
         service.start();
-        service.example.1 = example.1.rsplit(" && ").next().unwrap();
         service
     }
 
     fn start(&mut self) {
         let (folder, command) = self.example;
-        let mut shell = Command::new("sh");
         let built = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples").display().to_string();
-        shell
-            .args(["-c", &command.replace(RUST, &(built + "/"))])
-            .current_dir(examples().join(folder))
-            .envs(self.environment.iter().cloned());
+        let mut shell = toolchains::shell(&command.replace(RUST, &(built + "/")));
+        shell.current_dir(examples().join(folder)).envs(self.environment.iter().cloned());
         let log = || self.log.as_file().try_clone().unwrap();
         self.process = Some(shell.stdout(log()).stderr(log()).process_group(0).spawn().unwrap());
         until("the service listens", || folder == "psql" || self.listens());

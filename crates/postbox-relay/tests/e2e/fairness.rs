@@ -55,10 +55,7 @@ fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
     ));
 }
 
-fn a_hot_aggregate_holds_up_no_other(mut outbox: Outbox) {
-    // On a busy machine, a short lease can expire. The event in flight would then arrive twice.
-    outbox.folder = outbox.folder.env("POSTBOX__RELAY__LEASE", "2m");
-    let outbox = &outbox;
+fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let requests = receiver(outbox, "");
     insert(outbox, 20_000, "'hot'");
     outbox.publish("order.placed");
@@ -77,12 +74,12 @@ fn a_hot_aggregate_holds_up_no_other(mut outbox: Outbox) {
 
 #[test]
 fn a_hot_aggregate_on_postgres() {
-    a_hot_aggregate_holds_up_no_other(Outbox::postgres());
+    a_hot_aggregate_holds_up_no_other(&Outbox::postgres());
 }
 
 #[test]
 fn a_hot_aggregate_on_sqlite() {
-    a_hot_aggregate_holds_up_no_other(Outbox::sqlite());
+    a_hot_aggregate_holds_up_no_other(&Outbox::sqlite());
 }
 
 #[test]

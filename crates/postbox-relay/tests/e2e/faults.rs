@@ -29,7 +29,7 @@ fn carried(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
         location: Location { url: url.into(), listen_url: None, password: None, schema: "postbox".into() },
         stream: "main".into(),
         relay: "faulty".into(),
-        lease: Duration::from_secs(2),
+        lease: Duration::from_secs(2), // renewals must meet their faults; the bound below allows for an expiry
         retention: Duration::from_secs(3_600),
         archive: None,
         dead_retention: None,

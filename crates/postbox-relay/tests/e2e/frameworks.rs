@@ -3,6 +3,7 @@
 use crate::guide::listings;
 use crate::harness::{Folder, comes};
 use crate::postgres::execute;
+use crate::toolchains;
 use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::{self, RabbitMq};
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -50,17 +51,14 @@ impl Recipe {
         let commands = commands
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));
-        let mut shell = Command::new("sh");
-        shell.args(["-ec", &format!("PATH=\"$PWD/.bin:$PATH\"\n{commands}")]).current_dir(self.folder.path());
+        let mut shell = toolchains::shell(&format!("PATH=\"$PWD/.bin:$PATH\"\n{commands}"));
+        shell.current_dir(self.folder.path());
         shell
     }
 
     /// Returns everything that the commands printed.
     fn run(&self, commands: &str) -> String {
-        let output = self.shell(commands).output().unwrap();
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success(), "{commands}\n{printed}");
-        printed
+        toolchains::run(&mut self.shell(commands))
     }
 
     /// Runs a section's commands. Their output must show that the framework's tests ran.
@@ -90,7 +88,7 @@ fn the_pages_code_is_that_of_the_recipes() {
     assert!(compared >= 8, "each recipe shows its code and its test");
 }
 
-/// Faults C4, C5 and C6.
+/// Django's migration runs the printed script, and its ORM inserts an event with only the writer role's privileges.
 #[test]
 fn full_tier_django_recipe() {
     let recipe = Recipe::check("django", "Django", "Ran 3 tests");
@@ -124,13 +122,16 @@ fn full_tier_spring_recipe() {
 fn full_tier_django_delivers_to_rabbitmq() {
     let (recipe, broker) = (Recipe::new("django"), RabbitMq::shared().unwrap());
     let [prepare, relay] = commands("Deliver the events")[..] else { panic!("unexpected number of shell blocks") };
+    // The downloads run first and without a deadline, so the session finds its packages installed.
+    let lines = commands("Django")[0].lines().chain(prepare.lines());
+    recipe.run(&Vec::from_iter(lines.filter(|line| line.contains("pip install"))).join("\n"));
     // One shell runs all blocks, as a reader's terminal does.
     let session = [commands("Django")[0], prepare, "touch prepared\n", relay].concat();
     let mut shell = recipe.shell(&session.replace("amqp://guest:guest@localhost", &rabbitmq::url(broker.port)));
     let log = std::fs::File::create(recipe.folder.file("session.log")).unwrap();
     let mut shell = shell.stdout(log.try_clone().unwrap()).stderr(log).process_group(0).spawn().unwrap();
-    // The downloads get several deadlines. The shell exits at the first error, which the log then shows.
-    (0..5).find(|_| comes(|| recipe.folder.file("prepared").exists() || shell.try_wait().unwrap().is_some()));
+    // The shell exits at the first error, which the log then shows.
+    comes(|| recipe.folder.file("prepared").exists() || shell.try_wait().unwrap().is_some());
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let queue = runtime.block_on(broker.queue("order", "quorum", Default::default())).unwrap();

@@ -1,7 +1,7 @@
 //! Runs the manual's code blocks as written, and checks the documented limits against the source.
 //! The runbook has its own tests, which first reproduce each failure.
 
-use crate::harness::{Folder, comes, until};
+use crate::harness::{Folder, Running, comes, until};
 use crate::postgres::{execute, fresh};
 use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
 use std::os::unix::process::CommandExt;
@@ -21,6 +21,20 @@ fn psql(folder: &Folder, url: &str, sql: &str) -> String {
     let ended = folder.shell(&format!("psql -v ON_ERROR_STOP=1 '{url}' -f listing.sql"));
     assert_eq!(ended.code, Some(0), "{sql}: {}", ended.stderr);
     ended.stdout
+}
+
+/// Runs a script whose last line starts a relay. Once the relay holds its lease, Ctrl-C must stop it cleanly.
+fn run_until_interrupted(folder: &Folder, script: &str) {
+    let (setup, relay) = script.trim_end().rsplit_once('\n').unwrap_or(("", script));
+    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("{setup}\nexec env {relay}")]).current_dir(folder.path());
+    shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
+    shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut relay = Running::new(shell.spawn().unwrap());
+    relay.stderr.wait_for("lease acquired");
+    relay.signal("INT");
+    assert_eq!(relay.wait(), 0, "{script}: {}", relay.stderr.text());
 }
 
 #[test]
@@ -193,8 +207,7 @@ fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration()
     let page = include_str!("../../../../docs/guide/relay.md");
     let folder = Folder::new();
     for line in listings(page, "sh")[0].lines() {
-        let ended = folder.shell(&format!("timeout --preserve-status -s INT 10 {line}"));
-        assert_eq!(ended.code, Some(0), "{line}: {}", ended.stderr);
+        run_until_interrupted(&folder, line);
         assert!(folder.file("postbox.db").exists());
     }
     let monitoring = include_str!("../../../../docs/guide/monitoring.md");
@@ -213,10 +226,8 @@ fn the_examples_tables_and_relay_are_made_as_their_page_says() {
     Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
     let commands = listings(page, "sh")[0]
         .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::V15).url(&database))
-        .replace("localhost:9092", &Kafka::shared().bootstrap())
-        .replace("postbox relay", "timeout --preserve-status -s INT 10 postbox relay");
-    let ended = folder.shell(&format!("set -e\n{commands}"));
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        .replace("localhost:9092", &Kafka::shared().bootstrap());
+    run_until_interrupted(&folder, &commands);
 }
 
 #[test]

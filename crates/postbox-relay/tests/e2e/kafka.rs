@@ -5,6 +5,7 @@
 mod oauth;
 
 use crate::harness::{DEADLINE, Folder, until};
+use crate::lease;
 use crate::outbox::{Outbox, on_both_databases};
 use crate::postgres::{execute, migrated};
 use postbox_testkit::services::{Kafka, free_port};
@@ -13,13 +14,11 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::{Headers, Message};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// A topic name of this test's own.
 pub(crate) fn topic_name() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
-    format!("e2e-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed))
+    postbox_testkit::unique_name("e2e")
 }
 
 /// A migrated database, a stream to one topic of a broker, with more keys for [stream.main.kafka] and [stream.main].
@@ -264,8 +263,9 @@ fn a_broker_address_where_nobody_listens_is_named() {
 #[test]
 fn case_l1_a_relay_killed_in_mid_batch_loses_nothing() {
     let (folder, database, topic) = ready("", "");
+    // After repeated crashes, the next relay waits for the lease to expire.
     // So few in hand that the backlog lasts, however late the test looks.
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
+    let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
     write(&database, 50, 1, 60_000);
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
     for round in 1..=3 {
@@ -286,7 +286,7 @@ fn case_l1_a_relay_killed_in_mid_batch_loses_nothing() {
 fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards() {
     let (folder, database, topic) = ready("", "");
     // So few in hand that it is paused with some of them sent, however late the test looks.
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
+    let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
     write(&database, 20, 1, 40_000);

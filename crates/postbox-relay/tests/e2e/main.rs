@@ -38,6 +38,7 @@ mod init;
 mod kafka;
 #[cfg(feature = "kafka")]
 mod kafka_trouble;
+mod lease;
 #[cfg(feature = "webhook")]
 mod letters;
 mod like_psql;
@@ -68,6 +69,8 @@ mod shards;
 mod streams;
 mod tables;
 mod takeover;
+#[cfg(all(feature = "kafka", feature = "webhook"))]
+mod toolchains;
 #[cfg(feature = "webhook")]
 mod troubles;
 mod upgrade;

@@ -60,6 +60,7 @@ impl Receiver {
 }
 
 /// `publish` writes an event with an aggregate id, a payload and a correlation id. The stream sends to `receiver`.
+/// The relay needs a short lease, because it notices a pause or a retry only at a renewal.
 pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, &str, &str)) {
     let status = || folder.json(&["status", "--json"])[0].take();
     let list =
@@ -133,7 +134,9 @@ pub(crate) fn row(aggregate: &str, payload: &str, correlation_id: &str) -> Strin
     )
 }
 
-on_both_databases!(an_operator_finds_and_repairs_an_event);
+on_both_databases! {
+    an_operator_finds_and_repairs_an_event.with_short_lease() // a pause takes effect at the next renewal
+}
 
 fn an_operator_finds_and_repairs_an_event(outbox: &Outbox) {
     let receiver = Receiver::start();

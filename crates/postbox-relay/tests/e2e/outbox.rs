@@ -1,6 +1,7 @@
 //! A migrated outbox on PostgreSQL or SQLite, for tests that run the same steps on both.
 
 use crate::harness::{Folder, Lines, until};
+use crate::lease;
 use crate::postgres::{execute, migrated};
 use serde_json::Value;
 use std::collections::HashSet;
@@ -14,13 +15,18 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn postgres() -> Outbox {
         let (folder, database) = migrated();
-        Outbox { folder: folder.env("POSTBOX__RELAY__LEASE", "3s"), database: Some(database) }
+        Outbox { folder: folder.env(lease::VARIABLE, lease::LONG), database: Some(database) }
     }
 
     pub(crate) fn sqlite() -> Outbox {
-        let folder = Folder::new().env("DATABASE_URL", "sqlite:postbox.db").env("POSTBOX__RELAY__LEASE", "3s");
+        let folder = Folder::new().env("DATABASE_URL", "sqlite:postbox.db").env(lease::VARIABLE, lease::LONG);
         folder.ok(&["migrate"]);
         Outbox { folder, database: None }
+    }
+
+    /// See [`lease::SHORT`].
+    pub(crate) fn with_short_lease(self) -> Outbox {
+        Outbox { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
 
     pub(crate) fn configure(&self, text: &str) {
@@ -74,13 +80,14 @@ pub(crate) fn payloads(stdout: &Lines, count: usize) -> Vec<Value> {
 }
 
 /// Defines the tests `NAME::postgres` and `NAME::sqlite` for functions that take an [`Outbox`].
+/// `NAME.with_short_lease()` calls that method on the outbox first.
 macro_rules! on_both_databases {
-    ($($name:ident)*) => { $(
+    ($($name:ident $(.$adjust:ident())?)*) => { $(
         mod $name {
             #[test]
-            fn postgres() { super::$name(&crate::outbox::Outbox::postgres()) }
+            fn postgres() { super::$name(&crate::outbox::Outbox::postgres()$(.$adjust())?) }
             #[test]
-            fn sqlite() { super::$name(&crate::outbox::Outbox::sqlite()) }
+            fn sqlite() { super::$name(&crate::outbox::Outbox::sqlite()$(.$adjust())?) }
         }
     )* };
 }

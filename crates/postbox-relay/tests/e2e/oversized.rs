@@ -6,7 +6,7 @@ use crate::outbox::{Outbox, on_both_databases};
 on_both_databases! {
     a_300_mb_event_does_not_crash_a_256_mb_relay
     every_column_counts_and_the_limit_can_be_raised
-    a_dead_event_is_sent_after_its_aggregate_is_corrected
+    a_dead_event_is_sent_after_its_aggregate_is_corrected.with_short_lease() // a retry is noticed at a renewal
     a_large_event_is_archived_whole
 }
 

@@ -101,6 +101,7 @@ fn is_put_aside(folder: &Folder, database: Option<&str>) {
     };
     let all = "{ topic = \"t\" }";
     let config = [
+        // Each killed relay's lease must expire before the next relay can start.
         "[relay]\nlease = \"1s\"\n[http]\nlisten = \"off\"\n".to_owned(),
         stream("main", all),
         stream("audit", &format!("{{ event_type = \"order.poison\", ignore = true }}, {all}")),

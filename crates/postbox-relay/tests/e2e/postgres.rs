@@ -1,6 +1,7 @@
 //! What a PostgreSQL server can have against us: each ends with its name and the remedy, or is waited out.
 
 use crate::harness::{DEADLINE, Folder, until};
+use crate::lease;
 use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -283,7 +284,7 @@ fn a_server_that_is_not_there_yet_is_waited_for() {
 #[test]
 fn a_clean_stop_hands_over_at_once() {
     let (folder, _) = migrated();
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "10m"); // so the second one never gets it by waiting
+    let folder = folder.env(lease::VARIABLE, lease::LONG); // so the second one never gets it by waiting
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
     second.stderr.wait_for("standing by: another relay holds the lease");
@@ -301,7 +302,8 @@ fn a_clean_stop_hands_over_at_once() {
 #[test]
 fn a_relay_that_hangs_holds_neither_vacuum_back_nor_fills_the_disk() {
     let (folder, database) = migrated();
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "1s");
+    // The loop below may kill several relays. After repeated crashes, the next one waits for the lease to expire.
+    let folder = folder.env(lease::VARIABLE, "1s");
     let one = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
     let large = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
                  SELECT 'order', n::text, 'order.placed', to_json(repeat('x', 100000)) FROM generate_series(1, 600) n";

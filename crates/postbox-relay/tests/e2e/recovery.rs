@@ -2,6 +2,7 @@
 
 use crate::guide::listings;
 use crate::harness::{Folder, until};
+use crate::lease;
 use crate::postgres::{execute, migrated};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -48,7 +49,8 @@ fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn
         receiver()
     );
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "2s");
+    // The relay should react to each command, and notices it at a renewal.
+    let folder = folder.env(lease::VARIABLE, "2s");
     let relay = folder.leading_relay();
     let mut n = 0;
     assert!(commands.len() > 20, "{commands:?}");

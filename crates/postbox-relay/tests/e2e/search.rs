@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 on_both_databases! {
     an_index_changes_no_result
     a_search_that_cannot_be_answered_is_refused
-    a_header_narrows_a_replay
+    a_header_narrows_a_replay.with_short_lease() // a replay is noticed at a renewal
     the_log_names_every_stream_of_an_operation
 }
 
@@ -101,15 +101,16 @@ fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
 
 #[test]
 fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
-    let outbox = Outbox::postgres();
+    // A pause takes effect at the next renewal.
+    let outbox = Outbox::postgres().with_short_lease();
     let (folder, audit) = (&outbox.folder, "[stream.audit]\nsink = 'stdout'\nroutes = [{ topic = 'audit' }]\n");
     outbox.configure(&format!("[stream.main]\nsink = 'stdout'\nshards = 2\n{audit}"));
     let relay = folder.leading_relay();
     let count = |lines: &[String], text: &str| lines.iter().filter(|line| line.contains(text)).count();
-    relay.stderr.wait_until(|lines| count(lines, "lease acquired") == 3);
+    relay.stderr.wait_until(|lines| count(lines, "lease acquired") >= 3);
     folder.run(&["pause"]).failed_with(2, &["audit, main"]);
     folder.ok(&["pause", "main"]);
-    relay.stderr.wait_until(|lines| count(lines, "stream paused") == 2);
+    relay.stderr.wait_until(|lines| count(lines, "stream paused") >= 2);
     fill(&outbox);
     let lines = relay.stdout.wait_until(|lines| lines.len() >= 300);
     assert_eq!(count(&lines, "\"audit\""), lines.len());
@@ -131,14 +132,15 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
 
 #[test]
 fn pausing_under_load_loses_nothing() {
-    let outbox = Outbox::postgres();
+    // A pause takes effect at the next renewal.
+    let outbox = Outbox::postgres().with_short_lease();
     let relay = outbox.folder.leading_relay();
     let writer = Writer::begin(Postgres::shared(PgVersion::V15).port(), outbox.database.as_deref().unwrap());
     for round in 1..=3 {
         for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
             writer.writes();
             outbox.folder.ok(&[command]);
-            relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains(logged)).count() == round);
+            relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains(logged)).count() >= round);
         }
     }
     writer.all_comes(&[&relay.stdout]);

@@ -2,6 +2,7 @@
 
 use crate::harness::{Folder, until};
 use crate::kafka::{Reader, to_topic, topic_name, write};
+use crate::lease;
 use crate::postgres::{execute, migrated, refused};
 use postbox_testkit::services::Kafka;
 use std::collections::BTreeSet;
@@ -47,7 +48,8 @@ fn a_stream_is_shared_and_divided_anew_under_writers_without_losing_or_overtakin
     let (topic, broker) = (topic_name(), Kafka::shared());
     broker.create_topic(&topic, 3, &[]).unwrap();
     let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
-    let folder = folder.env("POSTBOX__RELAY__LEASE", "2s");
+    // With a short lease, a single relay polls more often for other relays and for a reshard.
+    let folder = folder.env(lease::VARIABLE, "2s");
     let (written, done) = (AtomicU32::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let ends = Ends(&done);

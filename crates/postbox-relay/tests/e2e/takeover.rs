@@ -1,11 +1,11 @@
 //! Early takeover on PostgreSQL. The lease lasts much longer than any wait here, so every takeover is an early one.
 
 use crate::harness::{Folder, Running, until};
+use crate::lease;
 use crate::postgres::{execute, fresh};
 use crate::tables::{messages, names};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres, TcpProxy};
 
-const LEASE: &str = "10m";
 const TABLE: &str =
     "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
     payload jsonb, published_at timestamptz)";
@@ -41,7 +41,8 @@ impl Shop {
             Source::Table => "type = 'table'\n[source.table]\nname = 'outbox'",
             Source::Wal => "type = 'wal'\n[source.wal]\ntable = 'outbox'\nallow_unbounded_wal = true",
         };
-        let config = format!("[source]\n{keys}\n[relay]\nlease = '{LEASE}'\n[stream.main]\nsink = 'stdout'\n{stream}");
+        let config =
+            format!("[source]\n{keys}\n[relay]\nlease = '{}'\n[stream.main]\nsink = 'stdout'\n{stream}", lease::LONG);
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
         let shop = Shop { source, folder, server, database };
         shop.sql(TABLE);
@@ -254,7 +255,7 @@ fn a_lease_without_a_takeover_column_still_relays() {
 #[test]
 fn pausing_a_table_beside_a_standby_counts_no_crash() {
     let mut shop = Shop::new(Source::Table, "");
-    shop.folder = shop.folder.env("POSTBOX__RELAY__LEASE", "6s"); // a pause takes effect at the next renewal
+    shop.folder = shop.folder.env(lease::VARIABLE, "6s"); // a pause takes effect at the next renewal
     let (leader, _standby) = (shop.leader(), shop.folder.relay(&[]));
     shop.wait_for_attempt();
     for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {

@@ -1,6 +1,7 @@
 //! Relays that are killed, slow, on a wrong clock, and what `status` says of those that cannot send.
 
 use crate::harness::{DEADLINE, Folder, until};
+use crate::lease;
 use crate::postgres::{execute, migrated};
 use crate::watching::{address, get};
 use postbox_testkit::services::{PgVersion, Postgres, free_port};
@@ -19,7 +20,7 @@ fn case_w4_ten_thousand_events_in_one_statement_and_the_relay_killed_among_them(
     for (version, write) in [(PgVersion::V15, INSERT), (PgVersion::V15, COPY), (PgVersion::V18, INSERT)] {
         let server = Postgres::shared(version);
         let url = server.create_database();
-        let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__RELAY__LEASE", "2s");
+        let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, lease::LONG);
         folder.ok(&["migrate"]);
         server.execute(url.rsplit('/').next().unwrap(), write).unwrap();
         // Its pipe is read by nobody else, so it cannot be far beyond what is read here.
@@ -90,14 +91,14 @@ fn to_hook(folder: Folder, port: u16) -> Folder {
          url = \"http://127.0.0.1:{port}/hook\"\nallow_private = true\ntimeout = \"9m\"\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n"
     );
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    folder.env("POSTBOX__RELAY__LEASE", "2s").env("POSTBOX__RELAY__SEND_TIMEOUT", "10m")
+    folder.env(lease::VARIABLE, lease::LONG).env("POSTBOX__RELAY__SEND_TIMEOUT", "10m")
 }
 
 #[test]
 fn case_l3_a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
     let hook = Hook::on(0);
     let (folder, database) = migrated();
-    let folder = to_hook(folder, hook.port);
+    let folder = to_hook(folder, hook.port).env(lease::VARIABLE, "2s");
     let relay = folder.leading_relay();
     let second = folder.relay(&[]);
     second.stderr.wait_for("standing by");
@@ -124,7 +125,8 @@ fn case_l3_a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
 fn case_o2_dead_events_of_an_aggregate_are_sent_again_in_their_order() {
     let hook = Hook::on(0);
     let folder = migrated().0;
-    let folder = to_hook(folder, hook.port);
+    // The running relay notices a retry at its next renewal.
+    let folder = to_hook(folder, hook.port).env(lease::VARIABLE, lease::SHORT);
     let relay = folder.leading_relay();
     let ids = ["1", "2", "3"].map(|n| {
         hook.answers.send("413 Payload Too Large").unwrap();
@@ -176,7 +178,8 @@ fn case_v3_status_tells_why_nothing_is_sent_and_which_event_failed() {
 
 fn status_tells_why(folder: Folder) {
     let port = free_port().unwrap();
-    let folder = to_hook(folder, port);
+    // The relay stores its error at a renewal. On SQLite, the killed relay's lease must also expire.
+    let folder = to_hook(folder, port).env(lease::VARIABLE, "2s");
     let status = || folder.json(&["status", "--json"])[0].clone();
     let says = |word: &str| status()["last_error"].as_str().is_some_and(|error| error.contains(word));
     folder.ok(&["publish", "order", "1", "order.placed", "1"]);
@@ -263,7 +266,8 @@ fn case_l7_a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
     assert!(cc.status().unwrap().success());
     let shifted = |seconds: &str| {
         let url = Postgres::shared(PgVersion::V15).url(&database);
-        let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__RELAY__LEASE", "2s");
+        // The test observes the renewals of this lease by the database's clock.
+        let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, "2s");
         folder.env("LD_PRELOAD", &path("shift.so")).env("SHIFT", seconds)
     };
     let (fast, slow) = (shifted("3600"), shifted("-3600"));

@@ -8,7 +8,6 @@ use postbox_sinks::connector::{Connector, Destinations};
 use postbox_sinks::kafka::{KafkaConfig, KafkaSink};
 use postbox_testkit::services::{Kafka, KafkaOptions, free_port};
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 fn sink_with(bootstrap: &str, more: &str) -> KafkaSink {
@@ -22,8 +21,7 @@ pub(crate) fn sink(bootstrap: &str) -> KafkaSink {
 
 /// A fresh topic on the shared broker.
 pub(crate) fn topic(partitions: u32, settings: &[(&str, &str)]) -> String {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    let name = format!("t{}", NEXT.fetch_add(1, SeqCst));
+    let name = postbox_testkit::unique_name("sink");
     Kafka::shared().create_topic(&name, partitions, settings).unwrap();
     wait_for_topic(&plaintext(&Kafka::shared().bootstrap()), &name);
     name
@@ -235,7 +233,7 @@ async fn case_o6_a_missing_topic_is_its_events_fault_only() {
     let deadline = Instant::now() + DEADLINE;
     while within(sink.send(&batch[1..2])).await[0].is_err() {
         assert!(Instant::now() < deadline, "the topic is there now");
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
     }
     assert_eq!(seen(&missing, 1).len(), 1);
 }
@@ -299,7 +297,7 @@ async fn without_a_leader(topic: &str, partition: i32) {
     let deadline = Instant::now() + DEADLINE;
     while kinds(&within(sink.send(&batch(50))).await) != [None, None, None] {
         assert!(Instant::now() < deadline, "it has a leader again");
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
     }
 }
 
@@ -480,7 +478,7 @@ fn halt(kafka: &Kafka) {
     let threads = || std::fs::read_dir(format!("/proc/{}/task", kafka.pid())).unwrap();
     while !threads().all(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).is_ok_and(still)) {
         assert!(Instant::now() < deadline, "the broker does not stop");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(5)); // the step of a wait
     }
 }
 

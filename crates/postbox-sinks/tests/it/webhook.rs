@@ -107,7 +107,12 @@ impl Receiver {
     /// Refuses connections and cuts those that are open.
     pub(crate) fn down(&self) {
         self.shared.down.store(true, SeqCst);
-        while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_ok() {} // wakes the listener, which then ends
+        // A connection wakes the listener, which then ends.
+        let deadline = std::time::Instant::now() + DEADLINE;
+        while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_ok() {
+            assert!(std::time::Instant::now() < deadline, "the listener does not end");
+            std::thread::sleep(Duration::from_millis(1)); // the step of a wait
+        }
         for stream in self.shared.open.lock().unwrap().drain(..) {
             let _ = stream.shutdown(std::net::Shutdown::Both); // it may be gone already
         }
@@ -469,10 +474,13 @@ async fn a_request_that_is_given_up_is_not_sent_again() {
     let sink = sink(&receiver.url());
     let batch = [message("orders", 1, "k", b"1")];
     let mut send = Box::pin(sink.send(&batch));
-    while receiver.count() == 0 {
-        assert!(futures_util::poll!(&mut send).is_pending());
-        tokio::task::yield_now().await;
-    }
+    within(async {
+        while receiver.count() == 0 {
+            assert!(futures_util::poll!(&mut send).is_pending());
+            tokio::time::sleep(Duration::from_millis(5)).await; // the step of a wait
+        }
+    })
+    .await;
     drop(send);
     post(&sink).await.unwrap();
     let ids: Vec<_> = receiver.requests().iter().map(|r| r.header("webhook-id").to_owned()).collect();

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 const DEADLINE: Duration = Duration::from_secs(180);
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 100_000, bytes_max: 64 << 20 };
-const SETUP: Setup = Setup { relay: "one", stream: "main", lease: Duration::from_secs(600), policy: DeadPolicy::Block };
+const SETUP: Setup = Setup { relay: "one", stream: "main", lease: crate::LONG_LEASE, policy: DeadPolicy::Block };
 
 pub(crate) fn admin_of(url: &str) -> AnyAdmin {
     let location = Location { url: url.into(), listen_url: None, password: None, schema: "postbox".into() };

@@ -6,6 +6,7 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use std::io::{Read, Write};
+use std::time::Duration;
 
 mod acts;
 mod crashes;
@@ -17,6 +18,9 @@ mod postgres;
 mod sqlite;
 #[cfg(feature = "postgres")]
 mod table;
+
+/// Outlasts every deadline, so that it never expires by accident on a busy machine.
+const LONG_LEASE: Duration = Duration::from_secs(600);
 
 /// All that is in an archive: each event beside its file's name.
 fn archived(folder: &std::path::Path) -> Vec<(String, serde_json::Value)> {

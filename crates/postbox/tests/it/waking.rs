@@ -3,8 +3,16 @@
 use crate::db::Db;
 use postbox::schema::POSTGRES;
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+use std::time::Duration;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio_postgres::Notification;
 
 const PUBLISH: &str = "SELECT postbox.publish('a', '1', 'x')";
+
+/// Waits for the next notification.
+async fn next(heard: &mut UnboundedReceiver<Notification>) -> Notification {
+    tokio::time::timeout(Duration::from_secs(180), heard.recv()).await.expect("no notification arrived").unwrap()
+}
 
 /// Notifications arrive in the order of commits, so a marker shows that none came before it.
 #[tokio::test]
@@ -14,7 +22,7 @@ async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed(
         let (client, mut heard) = db.listener().await;
         client.batch_execute("LISTEN postbox; SET postbox.wake = on").await.unwrap();
         client.batch_execute(PUBLISH).await.unwrap();
-        assert_eq!(heard.recv().await.unwrap().channel(), "postbox");
+        assert_eq!(next(&mut heard).await.channel(), "postbox");
         let ahead =
             "SELECT last_value > extract(epoch FROM clock_timestamp() - interval '1 h') * 1000 FROM postbox.wake";
         assert!(client.query_one(ahead, &[]).await.unwrap().get::<_, bool>(0), "the lease moved on");
@@ -23,16 +31,16 @@ async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed(
         for sql in [PUBLISH, "NOTIFY postbox, 'the relay is awake'", "SELECT setval('postbox.wake', 1)", PUBLISH] {
             client.batch_execute(sql).await.unwrap();
         }
-        assert_eq!(heard.recv().await.unwrap().payload(), "the relay is awake");
-        assert_eq!(heard.recv().await.unwrap().payload(), "");
+        assert_eq!(next(&mut heard).await.payload(), "the relay is awake");
+        assert_eq!(next(&mut heard).await.payload(), "");
 
         // One statement, one notification; COPY and INSERT .. SELECT are statements.
         let many =
             "SELECT setval('postbox.wake', 1); INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
             SELECT 'a', g::text, 'x' FROM generate_series(1, 1000) g; NOTIFY postbox, 'end'";
         client.batch_execute(many).await.unwrap();
-        assert_eq!(heard.recv().await.unwrap().payload(), "");
-        assert_eq!(heard.recv().await.unwrap().payload(), "end");
+        assert_eq!(next(&mut heard).await.payload(), "");
+        assert_eq!(next(&mut heard).await.payload(), "end");
     }
 }
 
@@ -64,10 +72,10 @@ async fn case_d4_without_prepared_transactions_waking_is_on_by_itself() {
     let (client, mut heard) = db.listener().await;
     client.batch_execute("LISTEN postbox").await.unwrap();
     client.batch_execute(PUBLISH).await.unwrap();
-    assert_eq!(heard.recv().await.unwrap().payload(), "");
+    assert_eq!(next(&mut heard).await.payload(), "");
     let off = format!("SET postbox.wake = off; SELECT setval('postbox.wake', 1); {PUBLISH}; NOTIFY postbox, 'off'");
     client.batch_execute(&off).await.unwrap();
-    assert_eq!(heard.recv().await.unwrap().payload(), "off");
+    assert_eq!(next(&mut heard).await.payload(), "off");
 }
 
 /// The writer has no right on the sequence, nor even on the schema: it writes through a view. And the channel is named
@@ -92,7 +100,7 @@ async fn a_writer_without_rights_wakes_the_relay_of_any_schema() {
              LISTEN {s}; SET postbox.wake = on; SET ROLE {role}; {write}"
         );
         client.batch_execute(&setup).await.unwrap();
-        assert_eq!(heard.recv().await.unwrap().channel(), name);
+        assert_eq!(next(&mut heard).await.channel(), name);
         let tidy = format!("RESET ROLE; DROP VIEW app.events; DROP OWNED BY {role}; DROP ROLE {role}");
         client.batch_execute(&tidy).await.unwrap();
     }

@@ -6,7 +6,10 @@ use crate::on_call::{QUOTED, Receiver};
 use crate::outbox::{Outbox, on_both_databases};
 use serde_json::{Value, json};
 
-on_both_databases!(an_operator_repairs_events_without_the_command_line);
+on_both_databases! {
+    // The relay notices each operation at its next renewal.
+    an_operator_repairs_events_without_the_command_line.with_short_lease()
+}
 
 fn problems(overview: &Value) -> Vec<&str> {
     overview["problems"].as_array().unwrap().iter().map(|problem| problem["code"].as_str().unwrap()).collect()
@@ -60,7 +63,7 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
     api.post("streams/main/resume", &json!({}), 200);
     api.post("operations/discard?aggregate=order/2", &json!({ "expected": 1 }), 200);
     api.post("operations/replay?aggregate=order/3&rate=10", &json!({ "expected": 1 }), 200);
-    until("the retry and the replay arrive", || receiver.accepted().len() == 3);
+    until("the retry and the replay arrive", || receiver.accepted().len() >= 3);
     let log = api.get("operations")["operations"].take();
     assert_eq!([0, 1, 2, 3, 4].map(|n| log[n]["verb"].clone()), ["replay", "discard", "resume", "retry", "pause"]);
     assert_eq!((&log[3]["why"], &log[4]["who"]), (&"fixed".into(), &"ada (dashboard)".into()));

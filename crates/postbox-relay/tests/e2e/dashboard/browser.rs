@@ -23,7 +23,8 @@ fn the_on_call_story_in_chromium() {
     }
     run(Command::new("npm").args(["install", "--no-audit", "--no-fund"]).current_dir(&work));
 
-    let (outbox, receiver) = (Outbox::postgres(), Receiver::start());
+    // The relay notices each operation at its next renewal.
+    let (outbox, receiver) = (Outbox::postgres().with_short_lease(), Receiver::start());
     outbox.configure(&format!(
         "[dashboard]\nlisten = '127.0.0.1:0'\npayloads = true\n{}\n[stream.main]\n{}",
         tokens(),

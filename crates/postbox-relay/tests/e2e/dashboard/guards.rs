@@ -69,9 +69,10 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
 fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
     let outbox = Outbox::postgres();
     let database = outbox.database.as_deref().unwrap();
+    // The test waits for renewals, so it uses the default lease.
     outbox.configure("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
     let mut command = outbox.folder.command(&["relay"]);
-    let relay = crate::harness::Running::new(command.env_remove("POSTBOX__RELAY__LEASE").spawn().unwrap());
+    let relay = crate::harness::Running::new(command.env_remove(crate::lease::VARIABLE).spawn().unwrap());
     let client = Client::of(&relay);
     relay.stdout.wait_for(&outbox.publish("before"));
     // Searches wait for this lock, and lease renewals do not.
@@ -84,6 +85,8 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
                 while !is_renewed.load(std::sync::atomic::Ordering::SeqCst) {
                     let response = client.send("GET /api/v1/events?aggregate=order/1", &[], "");
                     assert!([503, 504].contains(&response.status), "{}", response.body);
+                    // A 503 comes at once, and 80 clients without a pause would starve the relay.
+                    std::thread::sleep(std::time::Duration::from_millis(50)); // the schedule
                 }
             });
         }

@@ -5,14 +5,14 @@
 
 use super::{AWKWARD, Project};
 use crate::examples::{Door, Example, Service};
-use crate::harness::Folder;
+use crate::harness::{DEADLINE, Folder, comes};
 use crate::postgres::execute;
+use crate::toolchains;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
 use postbox_testkit::brokers::rabbitmq::{self, RabbitMq};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
-use std::collections::BTreeSet;
-use std::process::Command;
-use std::sync::Mutex;
+use rdkafka::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
 
 type Environment = Vec<(&'static str, String)>;
 
@@ -52,16 +52,10 @@ fn test_language(language: &str, sinks: &[&str]) {
         };
         let name = format!("init_{language}_{sink}");
         regenerate(&project, &["--language", language, "--broker", sink, "--domain", &name], &event);
-        // Maven does not lock its downloads, so `Service`, which takes turns with other tests, must run it first.
-        if language != "java" {
-            lint(&project, language);
-        }
+        lint(&project, language);
         run(&project, sink, &name, &table);
         let published = execute(&name, "SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
         assert_eq!(published, [[Some(event)]]);
-        if language == "java" {
-            lint(&project, language);
-        }
     }
     regenerate(&project, &["--language", language, "--broker", "nats", "--existing", "debezium"], "no.consumer");
     lint(&project, language);
@@ -79,11 +73,7 @@ fn regenerate(project: &Project, options: &[&str], first_event: &str) {
 /// Speeds up the toolchains. All Rust projects share one target directory.
 fn tool_environment() -> Environment {
     let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("starter");
-    vec![
-        ("CARGO_TARGET_DIR", target.display().to_string()),
-        ("CARGO_PROFILE_DEV_DEBUG", "0".into()),
-        ("MAVEN_OPTS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC".into()),
-    ]
+    vec![("CARGO_TARGET_DIR", target.display().to_string()), ("CARGO_PROFILE_DEV_DEBUG", "0".into())]
 }
 
 /// Runs the README's linter and type checker, which also installs the dependencies.
@@ -92,13 +82,9 @@ fn lint(project: &Project, language: &str) {
     if language == "rust" {
         let lock = include_str!("../../../../../Cargo.lock"); // pins the versions
         std::fs::write(project.home.file("project/Cargo.lock"), lock).unwrap();
-        script += "cargo build"; // takes longer than the deadline for the service's start
+        script += "cargo build"; // also for the project whose service no test starts
     }
-    let mut shell = Command::new("sh");
-    let shell = shell.args(["-ec", &script]).current_dir(project.home.file("project")).envs(tool_environment());
-    let output = shell.output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}\n{text}");
+    toolchains::run(toolchains::shell(&script).current_dir(project.home.file("project")).envs(tool_environment()));
 }
 
 /// Does what the README asks for the sink. Returns the addresses for the relay and the service, and in `TOPIC` the
@@ -149,13 +135,13 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
     }
 }
 
-/// The projects share all topics but their first, to which alone they publish.
+/// The projects share all topics but their first, to which alone they publish. So another test may have created this one.
 fn create_topic_once(topic: &str) {
-    static CREATED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut created = CREATED.lock().unwrap();
-    if created.insert(topic.into()) {
-        Kafka::shared().create_topic(topic, 1, &[]).unwrap();
-    }
+    let Err(error) = Kafka::shared().create_topic(topic, 1, &[]) else { return };
+    let client: BaseConsumer =
+        ClientConfig::new().set("bootstrap.servers", Kafka::shared().bootstrap()).create().unwrap();
+    let exists = || client.fetch_metadata(None, DEADLINE).unwrap().topics().iter().any(|known| known.name() == topic);
+    assert!(comes(exists), "cannot create {topic}: {error:#}");
 }
 
 fn run(project: &Project, sink: &str, name: &str, table: &str) {

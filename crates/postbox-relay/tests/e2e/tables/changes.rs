@@ -7,9 +7,9 @@ use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 on_both_servers! {
     lost_connections_cost_no_event
     a_dropped_column_stops_the_stream
-    a_row_that_cannot_be_read_is_dead_alone
+    a_row_that_cannot_be_read_is_dead_alone.with_short_lease() // a retry is noticed at a renewal
     a_marker_without_effect_stops_the_stream
-    a_held_row_can_be_removed_by_hand
+    a_held_row_can_be_removed_by_hand.with_short_lease() // the relay reloads held rows at a renewal
     progress_is_never_applied_to_another_table_or_stream
 }
 

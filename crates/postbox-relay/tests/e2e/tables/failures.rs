@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 on_both_servers! {
     failures_are_written_back_and_end_in_a_dead_letter
-    an_event_that_crashes_the_relay_becomes_dead
-    an_operator_finds_and_repairs_an_event
+    an_event_that_crashes_the_relay_becomes_dead.with_short_lease() // each killed relay's lease must expire
+    an_operator_finds_and_repairs_an_event.with_short_lease() // a pause takes effect at the next renewal
 }
 
 /// Rejects the body 13 except at `/dead`: first for now, and then for good. Never answers the body 666. Returns the keys of

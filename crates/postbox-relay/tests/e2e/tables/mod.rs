@@ -1,18 +1,19 @@
 //! Existing outbox tables, event stores and the MySQL outbox, through the command line.
 
 /// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`Shop`].
+/// `NAME.with_short_lease()` calls that method on the shop first.
 macro_rules! on_both_servers {
-    ($($name:ident)*) => { $(
+    ($($name:ident $(.$adjust:ident())?)*) => { $(
         mod $name {
             #[test]
             fn postgres() {
-                super::$name(&crate::tables::Shop::postgres());
+                super::$name(&crate::tables::Shop::postgres()$(.$adjust())?);
             }
 
             #[cfg(feature = "mysql")]
             #[test]
             fn mysql() {
-                super::$name(&crate::tables::Shop::mysql());
+                super::$name(&crate::tables::Shop::mysql()$(.$adjust())?);
             }
         }
     )* };
@@ -25,6 +26,7 @@ mod mapping;
 mod operations;
 
 use crate::harness::{Folder, Running, until};
+use crate::lease;
 use crate::postgres::{execute, fresh};
 use postbox_testkit::services::MariaDb;
 use serde_json::Value;
@@ -45,7 +47,7 @@ struct Shop {
 impl Shop {
     fn postgres() -> Shop {
         let (folder, database) = fresh();
-        Shop { folder: folder.env("POSTBOX__RELAY__LEASE", "3s"), database, is_mysql: false }
+        Shop { folder: folder.env(lease::VARIABLE, lease::LONG), database, is_mysql: false }
     }
 
     /// The server is shared, so postbox's tables go into the service's database.
@@ -54,10 +56,15 @@ impl Shop {
         let database = MariaDb::shared().create_database();
         let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
         Shop {
-            folder: folder.env("POSTBOX__SOURCE__SCHEMA", &database).env("POSTBOX__RELAY__LEASE", "3s"),
+            folder: folder.env("POSTBOX__SOURCE__SCHEMA", &database).env(lease::VARIABLE, lease::LONG),
             database,
             is_mysql: true,
         }
+    }
+
+    /// See [`lease::SHORT`].
+    fn with_short_lease(self) -> Shop {
+        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
 
     /// Runs SQL that is written for PostgreSQL, and returns the first cell.

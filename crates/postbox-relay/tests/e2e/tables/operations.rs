@@ -6,8 +6,8 @@ use crate::watching::{address, metrics, ready};
 use serde_json::json;
 
 on_both_servers! {
-    a_standby_takes_over
-    events_are_listed_discarded_and_replayed
+    a_standby_takes_over.with_short_lease() // on MySQL, the killed relay's lease must expire
+    events_are_listed_discarded_and_replayed.with_short_lease() // each operation is noticed at a renewal
     deleted_rows_cannot_be_replayed
     retention_is_off_until_it_is_configured
     a_dead_event_halts_the_stream
@@ -143,7 +143,8 @@ fn a_dead_event_halts_the_stream(shop: &Shop) {
 
 #[test]
 fn an_event_store_is_never_written_and_serves_several_streams() {
-    let shop = Shop::postgres();
+    // The running relay notices a replay at its next renewal.
+    let shop = Shop::postgres().with_short_lease();
     shop.sql(OUTBOX);
     shop.insert("a1 a2 b1");
     shop.sql("UPDATE outbox SET headers = '1' WHERE id = 3");

@@ -26,7 +26,8 @@ fn fail_over(mut shop: Shop, standby: Postgres) -> Shop {
 #[test]
 fn full_tier_a_failover_slot_survives_a_promotion() {
     for version in [PgVersion::V17, PgVersion::V18] {
-        let mut shop = Shop::on(version, LIMIT);
+        // The running relay notices a retry at its next renewal.
+        let mut shop = Shop::on(version, LIMIT).with_short_lease();
         shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
         let settings = format!("{LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on");
         let standby = shop.server.standby_from_copy(version, &options(&settings)).unwrap();

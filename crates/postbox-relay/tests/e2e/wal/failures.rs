@@ -105,7 +105,8 @@ fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
 
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
-    let (shop, receiver) = (Shop::new(), on_call::Receiver::start());
+    // A pause takes effect at the next renewal.
+    let (shop, receiver) = (Shop::new().with_short_lease(), on_call::Receiver::start());
     shop.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));
     shop.configure("", &receiver.stream_keys());
     shop.folder.ok(&["migrate"]);

@@ -221,7 +221,8 @@ fn an_oversized_event_is_stored_and_sent_once_the_limit_is_raised() {
 
 #[test]
 fn retained_rows_are_replayed() {
-    let shop = Shop::new();
+    // The running relay notices a replay at its next renewal.
+    let shop = Shop::new().with_short_lease();
     shop.install("", "");
     let relay = shop.folder.leading_relay();
     shop.sql(&insert("a1 b1 a2"));

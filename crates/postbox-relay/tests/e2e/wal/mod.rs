@@ -9,6 +9,7 @@ mod recovery;
 mod slot;
 
 use crate::harness::{Folder, Running, until};
+use crate::lease;
 use crate::tables::{messages, names};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 
@@ -43,8 +44,13 @@ impl Shop {
 
     fn on(version: PgVersion, settings: &str) -> Shop {
         let server = Postgres::start_with(version, &options(settings)).unwrap();
-        let folder = Folder::new().env("DATABASE_URL", &server.admin_url()).env("POSTBOX__RELAY__LEASE", "3s");
+        let folder = Folder::new().env("DATABASE_URL", &server.admin_url()).env(lease::VARIABLE, lease::LONG);
         Shop { server, folder }
+    }
+
+    /// See [`lease::SHORT`].
+    fn with_short_lease(self) -> Shop {
+        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
 
     /// Returns the first cell.

@@ -58,7 +58,8 @@ fn the_printed_grants_suffice_with_a_password() {
 
 #[test]
 fn a_standby_takes_the_slot_from_a_frozen_relay() {
-    let shop = Shop::new();
+    // The frozen relay stays connected, so the standby waits for its lease to expire.
+    let shop = Shop::new().with_short_lease();
     shop.install("", "");
     let (first, second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
     shop.publish("a1");

@@ -24,12 +24,13 @@ fn start_with_tls(ca: &Path, certificate: &Path, key: &Path) -> MariaDb {
 #[tokio::test]
 async fn a_password_comes_from_the_url_the_location_or_a_file() {
     let port = MariaDb::shared().port();
-    sql("CREATE USER login@'127.0.0.1' IDENTIFIED BY 'secret@/ +'");
+    let user = postbox_testkit::unique_name("login");
+    sql(&format!("CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'secret@/ +'"));
     // On MySQL, the first login without TLS needs the RSA exchange of caching_sha2_password.
     for mode in ["DISABLED", "PREFERRED"] {
-        target(&format!("mysql://login:secret%40%2F%20+@127.0.0.1:{port}?ssl-mode={mode}")).connect().await.unwrap();
+        target(&format!("mysql://{user}:secret%40%2F%20+@127.0.0.1:{port}?ssl-mode={mode}")).connect().await.unwrap();
     }
-    let wrong = format!("mysql://login:old-secret@127.0.0.1:{port}");
+    let wrong = format!("mysql://{user}:old-secret@127.0.0.1:{port}");
     assert_refused(target(&wrong).connect().await, "(error 1045)");
     let with = |password| Target::new(&location(&wrong, Some(password))).unwrap();
     with(Password::Text("secret@/ +".into())).connect().await.unwrap();
@@ -40,7 +41,7 @@ async fn a_password_comes_from_the_url_the_location_or_a_file() {
     assert_refused(rotating.connect().await, "cannot read the password file");
     std::fs::write(&file, "secret@/ +\n").unwrap();
     rotating.connect().await.unwrap();
-    sql("ALTER USER login@'127.0.0.1' IDENTIFIED BY 'new-secret'");
+    sql(&format!("ALTER USER {user}@'127.0.0.1' IDENTIFIED BY 'new-secret'"));
     std::fs::write(&file, "new-secret").unwrap();
     rotating.connect().await.unwrap();
 }

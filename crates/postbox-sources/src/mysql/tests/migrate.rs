@@ -107,9 +107,10 @@ async fn an_interrupted_migration_finishes_on_the_next_run() {
 #[tokio::test]
 async fn a_migration_resumes_after_a_missing_privilege_is_granted() {
     let database = MariaDb::shared().create_database();
-    let user = "owner@'127.0.0.1'";
+    let name = postbox_testkit::unique_name("owner");
+    let user = format!("{name}@'127.0.0.1'");
     sql(&format!("CREATE USER {user}; GRANT CREATE, SELECT, INSERT, UPDATE, DELETE ON {database}.* TO {user}"));
-    let owner = target(&format!("{}?user=owner", MariaDb::shared().url(&database)));
+    let owner = target(&format!("{}?user={name}", MariaDb::shared().url(&database)));
     assert_refused(migrate(&owner, &database, CUSTOM).await, "grant the missing privilege");
     sql(&format!("GRANT ALL ON {database}.* TO {user}"));
     assert_eq!(versions(&owner, &database, CUSTOM).await, (1, 2));

@@ -117,6 +117,7 @@ async fn crashes_are_blamed_on_the_only_event_in_flight() {
     tables.write("a1 b1").await;
     let mut blamed = Vec::new();
     for _ in 0..6 {
+        // Each source is dropped as in a crash, and the next one waits for its lease to expire.
         let source = tables.acquired(&SourceConfig { lease: Duration::from_millis(50), ..config() }).await;
         let claimed = take(&source, 1).await.remove(0);
         blamed.push((name(&claimed), claimed.crashes));

@@ -29,7 +29,7 @@ fn config() -> SourceConfig {
         location: Location { url: String::new(), listen_url: None, password: None, schema: String::new() },
         stream: "main".into(),
         relay: "one".into(),
-        lease: Duration::from_secs(600),
+        lease: crate::LONG_LEASE,
         retention: Duration::from_secs(3_600),
         archive: None,
         dead_retention: None,

@@ -5,7 +5,7 @@ use crate::crashes::only_who_was_alone_in_hand_is_blamed;
 use postbox_engine::{Log, SourceErrorKind};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog, PostgresOptions};
 use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 on_15_and_18! {
@@ -50,6 +50,7 @@ async fn a_killed_connection_ends_the_tenure_and_loses_nothing(version: PgVersio
 
 async fn only_an_event_alone_in_hand_is_blamed_for_an_end(version: PgVersion) {
     let db = Db::new(version).await;
+    // Each log is dropped as in a crash, and the next one waits for its lease to expire.
     let relay = || PostgresLog::new(PostgresOptions { ttl: SECOND, ..db.options() });
     let say = async |error: &str| db.sql(&format!("UPDATE postbox.lease SET error = '{error}'")).await;
     only_who_was_alone_in_hand_is_blamed(relay, say).await;
@@ -70,7 +71,7 @@ async fn a_renewal_tells_whether_to_try_again(version: PgVersion) {
         loop {
             match log.renew().await {
                 Err(error) if error.kind == SourceErrorKind::Disconnected => break error,
-                _ => tokio::task::yield_now().await, // the server's word is on its way
+                _ => tokio::time::sleep(Duration::from_millis(20)).await, // the step of a wait
             }
         }
     });
@@ -165,7 +166,7 @@ async fn case_l5_a_half_open_connection_hangs_nothing(version: PgVersion) {
     let proxy = TcpProxy::start(Postgres::shared(version).port()).unwrap();
     let mut options = db.options();
     options.url = db.url.replace(&Postgres::shared(version).port().to_string(), &proxy.port().to_string());
-    options.ttl = Duration::from_secs(2);
+    options.ttl = Duration::from_secs(2); // also the timeout of each call that gets no answer
     let (log, group) = (PostgresLog::new(options.clone()), PostgresGroup::new(options, None));
     acquire(&log).await;
     group.look().await.unwrap();
@@ -278,6 +279,7 @@ async fn the_relays_role_is_enough() {
         while db.one::<i64>("SELECT count(*) FROM postbox.outbox").await > 1_000 {
             db.insert(1, 1).await; // a later settle shows that the earlier ones are a retention old
             drain(&log, 1).await;
+            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
         }
     })
     .await;
@@ -324,7 +326,6 @@ async fn case_t2_no_error_shows_the_password() {
         options.schema = "elsewhere".into();
         options
     };
-    let begun = Instant::now();
     let nowhere = PostgresOptions::new(format!("postgres://u:hunter2@127.0.0.1:{port}/d"));
     let unknown = PostgresOptions::new(format!(
         "postgres://postgres:hunter2@127.0.0.1:{}/nowhere",
@@ -336,7 +337,7 @@ async fn case_t2_no_error_shows_the_password() {
         (schema, SourceErrorKind::Refused, "postbox migrate"),
     ] {
         assert!(!format!("{options:?}").contains("hunter2"));
-        let error = PostgresLog::new(options).acquire().await.unwrap_err();
+        let error = in_time("an error", PostgresLog::new(options).acquire()).await.unwrap_err();
         assert_eq!(error.kind, kind, "{error}");
         assert!(error.message.contains(words), "{words}: {error}");
         let mut whole = format!("{error:?}");
@@ -347,6 +348,5 @@ async fn case_t2_no_error_shows_the_password() {
         }
         assert!(!whole.contains("hunter2"), "{whole}");
     }
-    assert!(begun.elapsed() < super::DEADLINE);
     drop(client(&missing.url).await);
 }

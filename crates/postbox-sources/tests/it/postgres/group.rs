@@ -16,12 +16,14 @@ on_15_and_18! {
 }
 
 fn group(db: &Db, relay: &str, shards: Option<u16>) -> PostgresGroup {
-    PostgresGroup::new(PostgresOptions { relay: relay.into(), ttl: 3 * SECOND, ..db.options() }, shards)
+    PostgresGroup::new(PostgresOptions { relay: relay.into(), ttl: crate::LONG_LEASE, ..db.options() }, shards)
 }
 
 async fn relays_see_each_other_and_who_owns_what(version: PgVersion) {
     let db = Db::new(version).await;
-    let (one, two) = (group(&db, "one", Some(3)), group(&db, "two", None));
+    let one = group(&db, "one", Some(3));
+    // The last step may wait for this relay's heartbeat to expire. An earlier expiry changes none of the views.
+    let two = PostgresGroup::new(PostgresOptions { relay: "two".into(), ttl: 3 * SECOND, ..db.options() }, None);
     let view = one.look().await.unwrap();
     assert_eq!((view.owners, view.relays, view.me), (vec![None; 3], 1, 0));
     assert_eq!(two.look().await.unwrap().relays, 2);

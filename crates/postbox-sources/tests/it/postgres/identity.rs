@@ -107,7 +107,7 @@ async fn case_r5_a_copy_of_the_database_is_refused_and_mended(version: PgVersion
     let copy = format!("{original}_copy");
     in_time("nobody is connected to the original", async {
         while server.execute("postgres", &format!("CREATE DATABASE {copy} TEMPLATE {original}")).is_err() {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
         }
     })
     .await;

@@ -4,6 +4,7 @@ use super::{Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, page, publ
 use postbox_engine::{Changes, HeldChange, HeldQuery, HeldState, Log, SourceErrorKind};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
 use postbox_testkit::services::PgVersion;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -330,17 +331,22 @@ async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute(version: PgVers
             SELECT 'order', '1', 'placed', to_json((SELECT string_agg(md5((g * r)::text), '') FROM generate_series(1, 3000) r)) FROM generate_series(1, 500) g").await;
     let log = PostgresLog::new(PostgresOptions { page_bytes_max: 300_000, ..db.options() });
     acquire(&log).await;
-    let (begun, mut ids, mut longest) = (Instant::now(), Vec::new(), 0.0);
-    let longer = "SELECT coalesce(max(extract(epoch FROM clock_timestamp() - query_start))::float8, 0) FROM pg_stat_activity \
+    // The pages take at least 38 s to read, and the limit equals 36 s. A slow machine reads fewer pages per statement.
+    const PAGES: usize = 110;
+    const PAGES_PER_STATEMENT_MAX: usize = 102;
+    let (mut ids, mut pages_by_statement) = (Vec::new(), HashMap::<String, usize>::new());
+    let running = "SELECT max(query_start)::text FROM pg_stat_activity \
                   WHERE datname = current_database() AND application_name = 'postbox reader' AND state = 'active'";
-    while begun.elapsed() < Duration::from_secs(40) {
+    for _ in 0..PAGES {
         let page = page(&log).await;
         log.record(&published(&page)).await.unwrap();
         ids.extend(page.events.iter().map(|event| event.id()));
         tokio::time::sleep(Duration::from_millis(350)).await; // the schedule
-        longest = db.one::<f64>(longer).await.max(longest);
+        if let Some(statement) = db.one::<Option<String>>(running).await {
+            *pages_by_statement.entry(statement).or_default() += 1;
+        }
     }
-    assert!(longest < 36.0, "{longest} s");
+    assert!(pages_by_statement.values().all(|pages| *pages <= PAGES_PER_STATEMENT_MAX), "{pages_by_statement:?}");
     ids.extend(drain(&log, 500 - ids.len()).await);
     assert!(ids.iter().copied().eq(1..=500), "each once, in order");
 }

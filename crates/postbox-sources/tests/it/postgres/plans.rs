@@ -29,12 +29,8 @@ async fn unvacuumed(version: PgVersion) -> Db {
 
 /// Sequential scans of the bins, and entries read from their indexes and those of held rows, by all whose connections have ended.
 async fn reads(db: &Db) -> (i64, i64) {
-    in_time("the relay's connections have ended", async {
-        while db.one::<i64>("SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'postbox %' AND datname = current_database()").await > 0 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    let open = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'postbox %' AND datname = current_database()";
+    until("the relay's connections have ended", async || db.one::<i64>(open).await == 0).await;
     db.sql("SELECT pg_stat_force_next_flush()").await; // what this connection did, too
     let scans = "SELECT coalesce(sum(seq_scan), 0)::bigint FROM pg_stat_user_tables WHERE relname LIKE 'outbox_%'";
     let entries = "SELECT coalesce(sum(idx_tup_read), 0)::bigint FROM pg_stat_user_indexes WHERE relname LIKE 'outbox_%' OR relname = 'held'";

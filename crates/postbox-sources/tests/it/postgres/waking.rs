@@ -1,16 +1,36 @@
 //! Sleep and what ends it. Counted in statements and facts of the database, not in time.
 
-use super::{Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, until};
+use super::{DEADLINE, Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, until};
 use postbox_engine::Log;
+use postbox_sources::postgres::PostgresLog;
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::time::{Duration, Instant};
 
 on_15_and_18! {
-    asleep_the_log_is_quiet_and_writers_wake_it
     sleep_waits_for_writers_that_may_stay_silent
     case_d4_a_lost_listener_is_survived
     case_d4_asleep_the_log_finds_what_nobody_told_it_of
     where_writers_do_not_notify_the_log_polls
+}
+
+/// These freeze tokio's clock, which needs a runtime with one thread.
+mod asleep_the_log_is_quiet_and_writers_wake_it {
+    use postbox_testkit::services::PgVersion;
+
+    #[tokio::test]
+    async fn on_15() {
+        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::V15).await;
+    }
+
+    #[tokio::test]
+    async fn on_18() {
+        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::V18).await;
+    }
+}
+
+/// How often the log's reader has polled.
+fn poll_count(log: &PostgresLog) -> u64 {
+    log.meter().polls.buckets().iter().map(|(_, polls)| polls).sum()
 }
 
 /// A database whose writers notify, although the server allows prepared transactions.
@@ -37,7 +57,7 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     let db = Db::on(&server, "postbox").await;
     let log = db.log();
     acquire(&log).await;
-    let polls = || log.meter().polls.buckets().iter().map(|(_, polls)| polls).sum::<u64>();
+    let polls = || poll_count(&log);
     let polled = async |count: u64| until("the reader polls", async || polls() >= count).await;
     until("the wake lease has ended", async || db.one("SELECT is_called AND last_value = 1 FROM postbox.wake").await)
         .await;
@@ -49,14 +69,23 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     assert!(polls() - before <= begun.elapsed().as_secs() + 2, "the reader is awake");
     assert_eq!(next_transaction().await, transaction, "an idle relay writes nothing");
 
-    // An INSERT without rows notifies too, and lets the reader sleep on.
-    let (begun, before) = (Instant::now(), polls());
+    // With the clock frozen, only a notification makes the reader poll. A running blocking task keeps tokio from
+    // advancing the clock.
+    let (_frozen, thaw) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || thaw.recv());
+    tokio::time::pause();
+    let (deadline, before) = (Instant::now() + DEADLINE, polls());
     for n in 1..=20 {
+        // An INSERT without rows notifies too, and lets the reader sleep on.
         db.sql("SELECT setval('postbox.wake', 1)").await;
         db.insert(0, 1).await;
-        polled(before + n).await;
+        while polls() < before + n {
+            assert!(Instant::now() < deadline, "notification {n} did not wake the reader");
+            let pause = || std::thread::sleep(Duration::from_millis(5)); // the step of a wait
+            tokio::task::spawn_blocking(pause).await.unwrap();
+        }
     }
-    assert!(polls() - before > begun.elapsed().as_secs() + 2, "the timer alone explains the polls");
+    tokio::time::resume();
 }
 
 /// A transaction that looked at the wake lease while it held will not notify; sleep has to wait for it.
@@ -73,21 +102,23 @@ async fn sleep_waits_for_writers_that_may_stay_silent(version: PgVersion) {
         .await
         .unwrap();
     until("the wake lease is ended", async || db.one::<i64>("SELECT last_value FROM postbox.wake").await == 1).await;
-    // Awake it polls four times a second, asleep once: eight polls of the next three seconds tell.
-    let sql = "SELECT state_change::text FROM pg_stat_activity WHERE application_name = 'postbox reader' AND datname = current_database()";
-    let (mut polls, mut last, begun) =
-        (0, String::new(), db.one::<f64>("SELECT extract(epoch FROM clock_timestamp())::float8").await);
-    in_time("eight polls", async {
-        while polls < 8 {
-            let now: String = db.one(sql).await;
-            polls += u32::from(now != last);
-            last = now;
+    // A reader that ignored the open writer would be asleep after these polls.
+    let before = poll_count(&log);
+    until("the reader polls", async || poll_count(&log) >= before + 3).await;
+    // Asleep, it starts one poll a second, so three can never end within a second. Load can only delay this fact.
+    in_time("the reader stays awake while a silent writer is open", async {
+        let mut samples = Vec::new();
+        loop {
+            samples.push((Instant::now(), poll_count(&log)));
+            let polls = poll_count(&log);
+            samples.retain(|(at, _)| at.elapsed() < Duration::from_millis(950));
+            if samples.first().is_some_and(|(_, earlier)| polls >= earlier + 3) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
         }
     })
     .await;
-    let took = db.one::<f64>("SELECT extract(epoch FROM clock_timestamp())::float8").await - begun;
-    println!("eight polls in {took} s");
-    assert!(took < 6.0, "it sleeps, although a silent writer is open: eight polls took {took} s");
     silent.batch_execute("COMMIT").await.unwrap();
     drain(&log, 1).await;
     rests(&db).await;

@@ -1,6 +1,7 @@
 //! Leases, cursors, held rows and retention on SQLite.
 
 use super::{File, LIMIT, insert, publish, settle, soon, texts, until};
+use crate::LONG_LEASE;
 use crate::crashes::only_who_was_alone_in_hand_is_blamed;
 use postbox_engine::{
     Changes, ClaimLimit, DeadPolicy, HeldChange, HeldQuery, HeldState, Log, LogSource, Settlement, Source,
@@ -73,15 +74,17 @@ async fn a_relay_goes_on_where_the_last_one_stopped() {
 async fn case_l2_takeover_when_the_lease_ends_and_the_fence_holds() {
     let file = File::new();
     insert(&file.connect(), "a", 1);
-    let short = |relay: &str| Options { lease: Duration::from_secs(2), ..file.options(relay) };
-    let (old, new) = (SqliteLog::new(short("old")), SqliteLog::new(short("new")));
-    assert_eq!(old.acquire().await.unwrap().unwrap(), Duration::from_secs(2));
+    let log = |relay: &str| SqliteLog::new(Options { lease: LONG_LEASE, ..file.options(relay) });
+    let (old, new) = (log("old"), log("new"));
+    assert_eq!(old.acquire().await.unwrap().unwrap(), LONG_LEASE);
     let page = soon(old.read(LIMIT)).await.unwrap();
     let held_for = new.acquire().await.unwrap().unwrap_err();
-    assert!(held_for <= Duration::from_secs(2));
+    assert!(held_for <= LONG_LEASE);
     // The same relay, its process started anew: it must wait as well.
-    assert!(SqliteLog::new(short("old")).acquire().await.unwrap().is_err());
-    soon(async { while new.acquire().await.unwrap().is_err() {} }).await;
+    assert!(log("old").acquire().await.unwrap().is_err());
+    // Once the lease's duration has passed, the first attempt succeeds.
+    file.connect().execute("UPDATE postbox_lease SET until = until - lasts", []).unwrap();
+    new.acquire().await.unwrap().expect("the lease has expired");
 
     let changes = Changes { mark: Some(page.mark), events: 1, max_id: 1, sent: None, held: Vec::new() };
     assert_eq!(old.record(&changes).await.unwrap_err().kind, SourceErrorKind::LeaseLost);
@@ -98,12 +101,12 @@ async fn case_l2_takeover_when_the_lease_ends_and_the_fence_holds() {
 #[tokio::test]
 async fn a_clean_stop_hands_over_at_once_and_our_own_lease_is_prolonged() {
     let file = File::new();
-    let (a, b) = (file.log("a"), file.log("b"));
+    let [a, b] = ["a", "b"].map(|relay| SqliteLog::new(Options { lease: LONG_LEASE, ..file.options(relay) }));
     a.acquire().await.unwrap().unwrap();
     a.acquire().await.unwrap().unwrap(); // after an error, say
     assert_eq!(file.count("SELECT epoch FROM postbox_lease"), 2);
     let held_for = b.acquire().await.unwrap().unwrap_err();
-    assert!(held_for > Duration::from_secs(5) && held_for <= Duration::from_secs(10), "{held_for:?}");
+    assert!(held_for > LONG_LEASE / 2 && held_for <= LONG_LEASE, "{held_for:?}");
     a.release().await.unwrap();
     b.acquire().await.unwrap().unwrap();
     a.release().await.unwrap();
@@ -474,6 +477,7 @@ async fn cursor_rows_are_thinned_to_one_a_second_after_five_minutes() {
 #[tokio::test]
 async fn only_an_event_alone_in_hand_is_blamed_for_an_end() {
     let file = File::new();
+    // Each log is dropped as in a crash, and the next one waits for its lease to expire.
     let relay = || SqliteLog::new(Options { lease: Duration::from_secs(1), ..file.options("r") });
     let say = async |error: &str| {
         file.connect().execute("UPDATE postbox_lease SET error = ?1", [error]).unwrap();

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel, sync_channel};
-use std::time::{Duration, Instant};
+use std::time::UNIX_EPOCH;
 
 /// The example `sqlite_process`, which `cargo test` builds beside this test.
 pub(crate) fn program() -> PathBuf {
@@ -146,7 +146,7 @@ fn case_w1_a_killed_writer_leaves_orders_with_events_or_nothing() {
     assert_eq!(sent.len(), sent.iter().collect::<BTreeSet<_>>().len(), "none twice: no relay was killed");
 }
 
-/// A killed relay is replaced within its lease.
+/// A killed relay is replaced when its lease expires. The tests of the log show that the first attempt then succeeds.
 #[test]
 fn a_standing_by_relay_takes_over_within_the_lease() {
     let file = File::new();
@@ -158,14 +158,16 @@ fn a_standing_by_relay_takes_over_within_the_lease() {
     let mut writer = Process::start(&file, &["write", "a", "2"]);
     writer.child.wait().unwrap();
     sent.push(first.line().unwrap());
-    let killed = Instant::now();
     assert_eq!(first.kill(), [""; 0]);
+    let expiry_ms = file.count("SELECT until FROM postbox_lease");
+    let remaining_ms = expiry_ms - UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+    assert!(remaining_ms <= 2_000, "a lease of two seconds lasts for another {remaining_ms} ms");
     let mut writer = Process::start(&file, &["write", "a", "3"]);
     writer.child.wait().unwrap();
     while sent.last().unwrap() != "a3 3" {
         sent.push(second.line().unwrap());
     }
-    assert!(killed.elapsed() < Duration::from_secs(10), "lease of two seconds: {:?}", killed.elapsed());
+    assert_eq!(file.count("SELECT count(*) FROM postbox_lease WHERE owner = 'second'"), 1);
     assert_complete(&file, &sent);
 }
 

@@ -87,7 +87,7 @@ impl Db {
             location: self.location.clone(),
             stream: "main".into(),
             relay: "one".into(),
-            lease: Duration::from_secs(600),
+            lease: crate::LONG_LEASE,
             retention: Duration::from_secs(86_400),
             archive: None,
             dead_retention: None,
