@@ -1,6 +1,6 @@
 //! The state that the monitoring tasks write, and that the HTTP routes and the live line read.
 
-use super::diagnosis::History;
+use super::diagnosis::{History, Problem};
 use super::reason::Reason;
 use super::recipient::Recipient;
 use crate::config::{Database, StreamSettings};
@@ -105,15 +105,20 @@ impl Monitor {
                 recipients: Recipient::all(service.settings.notify.as_ref(), database, settings),
             })
         });
+        let served: Vec<MonitoredStream> = served.collect();
+        // `/readyz` can be read before the first readiness check.
+        let starting =
+            |served: &MonitoredStream| Reason::new(&served.stream, Vec::new(), Problem::Starting, None, None);
+        let reasons = served.iter().map(starting).collect();
         let admin = service.admin(database).ok();
         let polled_at = admin.as_ref().map(|_| Instant::now());
         Monitor {
             source: database.name.map(str::to_owned),
             admin,
-            served: served.collect(),
+            served,
             retention: database.section.retention,
             heartbeat_interval: service.settings.heartbeat.every,
-            observations: Mutex::new(Observations { polled_at, ..Observations::default() }),
+            observations: Mutex::new(Observations { polled_at, reasons, ..Observations::default() }),
         }
     }
 
@@ -162,4 +167,20 @@ impl HeartbeatState {
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Settings;
+
+    #[tokio::test]
+    async fn no_stream_is_ready_before_the_first_check() {
+        let config = "source.url = 'sqlite:unopened.db'\nstream.main.sink = 'stdout'\nstream.audit.sink = 'stdout'";
+        let settings: Settings = toml::from_str(config).unwrap();
+        let monitors = Monitor::all(&Service::new(&settings), &crate::streams::build_all(&settings).unwrap());
+        let reasons = monitors[0].observations().reasons;
+        let reasons = Vec::from_iter(reasons.iter().map(|reason| (reason.stream.as_str(), reason.reason)));
+        assert_eq!(reasons, [("audit", "starting"), ("main", "starting")]);
+    }
 }
