@@ -2,6 +2,7 @@
 //!
 //! - [`mod@sink_suite`] and [`mod@source_suite`]: conformance tests ("rules") that every sink and source must pass.
 //! - [`services`]: real servers that start on free ports and stop when the test ends.
+//! - [`host`]: shares the slow servers between the test processes of a run.
 //! - [`faulty`]: wrappers that inject faults into a source or a sink.
 //! - [`adversary`]: concurrent PostgreSQL writers that exercise difficult transaction patterns.
 //!
@@ -14,9 +15,13 @@ pub mod adversary;
 #[cfg(feature = "brokers")]
 pub mod brokers;
 pub mod faulty;
+pub mod host;
+mod isolation;
 pub mod services;
 pub mod sink_suite;
 pub mod source_suite;
+
+pub use isolation::{lock, unique_name};
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

@@ -4,23 +4,12 @@
 use crate::harness::{Folder, Running, until};
 use crate::kafka::{Reader, main_status, to_topic, topic_name, write};
 use crate::postgres::execute;
-use postbox_testkit::services::{Api, Kafka, KafkaOptions, Mode, Side, TcpProxy};
+use postbox_testkit::services::{Api, Kafka, Mode, Side, TcpProxy};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// A broker behind a proxy. One test has it at a time: what the proxy does, it does to all. There are two, in turn.
-fn proxied() -> MutexGuard<'static, Kafka> {
-    static BROKERS: [OnceLock<Mutex<Kafka>>; 2] = [OnceLock::new(), OnceLock::new()];
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    let start = || Mutex::new(Kafka::start_with(&KafkaOptions { proxied: true, ..Default::default() }).unwrap());
-    let turn = NEXT.fetch_add(1, Relaxed);
-    let in_turn = |n: usize| BROKERS[(turn + n) % BROKERS.len()].get_or_init(start);
-    let free = (0..BROKERS.len()).find_map(|n| in_turn(n).try_lock().ok());
-    let broker = free.unwrap_or_else(|| in_turn(0).lock().unwrap_or_else(PoisonError::into_inner));
-    broker.proxy().unwrap().set(Mode::Pass);
-    broker
+fn proxied() -> Kafka {
+    Kafka::behind_proxy().unwrap()
 }
 
 /// Lets everything pass again, also when a test fails: no consumer ends without its broker.

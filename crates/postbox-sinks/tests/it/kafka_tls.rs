@@ -7,18 +7,16 @@ mod oauth;
 use crate::{message, within};
 use postbox_engine::{SendError, SendErrorKind, Sink};
 use postbox_sinks::kafka::{KafkaConfig, KafkaSink};
-use postbox_testkit::services::{Kafka, KafkaOptions};
+use postbox_testkit::services::Kafka;
 use rdkafka::ClientConfig;
 use serde_json::json;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 fn broker() -> &'static Kafka {
-    static BROKER: OnceLock<Kafka> = OnceLock::new();
-    BROKER.get_or_init(|| Kafka::start_with(&KafkaOptions { sasl: true, ..KafkaOptions::default() }).unwrap())
+    Kafka::shared_with_sasl()
 }
 
 fn ca() -> PathBuf {
@@ -52,17 +50,7 @@ fn our_sink(user: &str, password: &str) -> KafkaSink {
 
 async fn outcome(sink: &KafkaSink, topic: &str, number: u32) -> Result<(), SendError> {
     let batch = [message(topic, number, "k", number.to_string().as_bytes())];
-    // On a busy machine, a handshake can outlast the sink's first timeout. The sink then raises it, and a relay resends.
-    let is_slow = |error: &SendError| error.kind == SendErrorKind::Unavailable && error.message.contains("Timed out");
-    let answered = async {
-        loop {
-            match sink.send(&batch).await.remove(0) {
-                Err(error) if is_slow(&error) => {}
-                outcome => return outcome,
-            }
-        }
-    };
-    within(answered).await
+    within(sink.send(&batch)).await.remove(0)
 }
 
 /// A certificate and its key that nobody else has signed.
@@ -85,14 +73,20 @@ async fn case_t1_every_mechanism_with_and_without_tls() {
         let mechanisms = [("SCRAM-SHA-512", ""), ("SCRAM-SHA-256", "-256"), ("PLAIN", "-plain")];
         mechanisms.map(|(mechanism, password)| (way.clone(), mechanism, format!("admin-secret{password}")))
     });
-    let tried = ways.zip(1..).map(async |(((security, bootstrap), mechanism, password), number)| {
-        let sink = |password: &str| {
-            let ca = (security == "sasl_ssl").then(ca);
-            sink_of(json!({"brokers": bootstrap, "security": security, "ca_file": ca, "mechanism": mechanism,
-                "user": "admin", "password": password}))
-        };
-        outcome(&sink(&password), "ways", number).await.unwrap();
-        let error = outcome(&sink("hunter2"), "ways", 100).await.unwrap_err();
+    let login = |security: &str, bootstrap: &str, mechanism: &str, password: &str| {
+        let ca = (security == "sasl_ssl").then(ca);
+        sink_of(json!({"brokers": bootstrap, "security": security, "ca_file": ca, "mechanism": mechanism,
+            "user": "admin", "password": password}))
+    };
+    let mut refusals = Vec::new();
+    for (((security, bootstrap), mechanism, password), number) in ways.zip(1..) {
+        // One at a time: a new JVM is slow at its first handshakes, and the sink allows each five seconds.
+        outcome(&login(security, &bootstrap, mechanism, &password), "ways", number).await.unwrap();
+        refusals.push((mechanism, security, bootstrap));
+    }
+    // Each wrong password takes those five seconds, so they run together.
+    let tried = refusals.into_iter().map(async |(mechanism, security, bootstrap)| {
+        let error = outcome(&login(security, &bootstrap, mechanism, "hunter2"), "ways", 100).await.unwrap_err();
         assert_eq!(error.kind, SendErrorKind::Unavailable, "{mechanism}: {error}");
         assert!(error.message.contains("uthentication") && !error.message.contains("hunter2"), "{error}");
     });

@@ -4,30 +4,41 @@ use crate::kafka::sink;
 use crate::{kinds, message, within};
 use postbox_engine::Sink;
 use postbox_sinks::kafka::KafkaSink;
-use postbox_testkit::services::{Api, Kafka, KafkaOptions, TcpProxy};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use postbox_testkit::services::{Api, Kafka, TcpProxy};
+use postbox_testkit::unique_name;
+use std::time::Duration;
 
-/// A broker behind a proxy. One test has it at a time: all that is sent is counted.
-struct Counted(MutexGuard<'static, Kafka>);
+/// A topic on a broker behind a proxy, which counts the requests of one test.
+struct Counted {
+    kafka: Kafka,
+    topic: String,
+}
 
 impl Counted {
     fn broker() -> Counted {
-        static BROKER: OnceLock<Mutex<Kafka>> = OnceLock::new();
-        let start = || {
-            let kafka = Kafka::start_with(&KafkaOptions { proxied: true, ..KafkaOptions::default() }).unwrap();
-            kafka.create_topic("t", 1, &[]).unwrap();
-            Mutex::new(kafka)
-        };
-        Counted(BROKER.get_or_init(start).lock().unwrap_or_else(PoisonError::into_inner))
+        let counted = Counted { kafka: Kafka::behind_proxy().unwrap(), topic: unique_name("counted") };
+        counted.kafka.create_topic(&counted.topic, 1, &[]).unwrap();
+        counted
     }
     fn proxy(&self) -> &TcpProxy {
-        self.0.proxy().unwrap()
+        self.kafka.proxy().unwrap()
     }
     fn asked(&self, api: Api) -> usize {
         self.proxy().asked(api)
     }
     fn sink(&self) -> KafkaSink {
-        sink(&self.0.bootstrap())
+        sink(&self.kafka.bootstrap())
+    }
+    async fn send_one(&self, sink: &KafkaSink, number: u32) {
+        assert_eq!(kinds(&within(sink.send(&[message(&self.topic, number, "k", b"1")])).await), [None]);
+    }
+    async fn wait_for_requests(&self, api: Api, count: usize) {
+        within(async {
+            while self.asked(api) < count {
+                tokio::time::sleep(Duration::from_millis(10)).await; // the step of a wait with a deadline
+            }
+        })
+        .await;
     }
 }
 
@@ -35,16 +46,11 @@ impl Counted {
 async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
     let counted = Counted::broker();
     // A new broker has no ids to give yet.
-    assert_eq!(kinds(&within(counted.sink().send(&[message("t", 0, "k", b"1")])).await), [None]);
+    counted.send_one(&counted.sink(), 0).await;
     let (sink, ids) = (counted.sink(), counted.asked(Api::InitProducerId));
     sink.prepare();
-    let asked = async {
-        while counted.asked(Api::InitProducerId) == ids {
-            tokio::task::yield_now().await;
-        }
-    };
-    within(asked).await;
-    assert_eq!(kinds(&within(sink.send(&[message("t", 1, "k", b"1")])).await), [None]);
+    counted.wait_for_requests(Api::InitProducerId, ids + 1).await;
+    counted.send_one(&sink, 1).await;
     assert_eq!(counted.asked(Api::InitProducerId), ids + 1);
 }
 
@@ -52,25 +58,21 @@ async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prepared_sink_requests_metadata_without_waiting_for_a_timer() {
     let counted = Counted::broker();
-    assert_eq!(kinds(&within(counted.sink().send(&[message("t", 0, "k", b"1")])).await), [None]);
+    counted.send_one(&counted.sink(), 0).await;
     let (sink, before) = (counted.sink(), counted.asked(Api::Metadata));
     sink.prepare();
     // librdkafka makes two requests by itself, and the sink adds two.
-    let requested = async {
-        while counted.asked(Api::Metadata) < before + 4 {
-            tokio::task::yield_now().await;
-        }
-    };
-    within(requested).await;
+    counted.wait_for_requests(Api::Metadata, before + 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn case_o6_the_topics_of_a_batch_are_looked_up_together() {
     let counted = Counted::broker();
     let sink = counted.sink();
-    assert_eq!(kinds(&within(sink.send(&[message("t", 0, "k", b"1")])).await), [None]);
+    counted.send_one(&sink, 0).await;
     let before = counted.asked(Api::Metadata);
-    let batch: Vec<_> = (1..=400).map(|n| message(&format!("missing-{n}"), n, &format!("k{n}"), b"1")).collect();
+    let batch: Vec<_> =
+        (1..=400).map(|n| message(&format!("{}-missing-{n}", counted.topic), n, &format!("k{n}"), b"1")).collect();
     assert!(within(sink.send(&batch)).await.iter().all(Result::is_err));
     let asked = counted.asked(Api::Metadata) - before;
     println!("{asked} requests for 400 missing topics");

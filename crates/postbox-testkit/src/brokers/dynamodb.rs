@@ -1,12 +1,14 @@
 //! DynamoDB Local on loopback, in memory and without telemetry. Each of its streams has one shard.
 
 use super::aws::{REGION, credentials, environment};
+use crate::services::shared::{Address, Shared, keep_running};
 use crate::services::supervisor::Supervisor;
 use crate::services::{cache, free_port};
 use anyhow::{Result, anyhow};
 use aws_config::{BehaviorVersion, Region, SdkConfig};
 use aws_sdk_dynamodb::config::{Credentials, SharedCredentialsProvider};
 use aws_sdk_dynamodb::types::TransactWriteItem;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -15,27 +17,23 @@ pub use aws_sdk_dynamodb::Client;
 const POM: &str = include_str!("../../resources/dynamodb.pom.xml");
 const LAUNCHER: &str = include_str!("../../resources/DynamoDbLocal.java");
 
-/// A running server. Dropping it kills it.
+pub(crate) static SHARED: Shared = Shared::new("DynamoDB Local", DynamoDbLocal::start);
+
+/// A running server.
 pub struct DynamoDbLocal {
-    _server: Supervisor,
     pub port: u16,
 }
 
 impl DynamoDbLocal {
-    /// The server that the process shares.
+    /// The server that all tests of the run share.
     pub fn shared() -> Result<&'static DynamoDbLocal> {
-        static SHARED: LazyLock<Result<DynamoDbLocal>> = LazyLock::new(DynamoDbLocal::start);
-        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+        static ATTACHED: LazyLock<Result<DynamoDbLocal>> =
+            LazyLock::new(|| Ok(DynamoDbLocal { port: SHARED.address()?.ports[0] }));
+        ATTACHED.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
-    fn start() -> Result<DynamoDbLocal> {
-        let home = cache::once("dynamodb-local-2.6.1", |folder| {
-            cache::maven(POM, "copy-dependencies", folder)?;
-            std::fs::write(folder.join("DynamoDbLocal.java"), LAUNCHER)?;
-            let mut javac = Command::new("javac");
-            javac.args(["-proc:none", "-cp", "*", "DynamoDbLocal.java"]).current_dir(folder);
-            cache::run(&mut javac, "run `apt-get install default-jdk-headless`")
-        })?;
+    fn start() -> Result<Address> {
+        let home = home()?;
         let (port, home) = (free_port()?, home.display());
         let own = [format!("-Dsqlite4java.library.path={home}"), "-cp".into(), format!("{home}:{home}/*")];
         let arguments = format!("DynamoDbLocal -inMemory -disableTelemetry -port {port}");
@@ -44,7 +42,9 @@ impl DynamoDbLocal {
         let variables = [environment(), vec![("DDB_LOCAL_TELEMETRY", "0".into())]].concat();
         let mut server = Supervisor::in_folder("DynamoDB Local", &command, variables)?;
         server.start_on(port)?;
-        Ok(DynamoDbLocal { _server: server, port })
+        let address = server.address(&[port]);
+        keep_running(server);
+        Ok(address)
     }
 
     pub fn endpoint(&self) -> String {
@@ -81,6 +81,17 @@ impl DynamoDbLocal {
             super::aws::options(self.port)
         )
     }
+}
+
+/// The folder with the jars and the compiled launcher.
+pub(super) fn home() -> Result<PathBuf> {
+    cache::once("dynamodb-local-2.6.1", |folder| {
+        cache::maven(POM, "copy-dependencies", folder)?;
+        std::fs::write(folder.join("DynamoDbLocal.java"), LAUNCHER)?;
+        let mut javac = Command::new("javac");
+        javac.args(["-proc:none", "-cp", "*", "DynamoDbLocal.java"]).current_dir(folder);
+        cache::run(&mut javac, "run `apt-get install default-jdk-headless`")
+    })
 }
 
 /// Runs a transaction. Returns false if it was cancelled, for example by a failed condition.

@@ -1,8 +1,10 @@
 //! Emulators of AWS on loopback: ElasticMQ with strict limits for SQS, and moto for SNS and EventBridge.
 
+use crate::services::shared::{Address, Shared, keep_running};
 use crate::services::supervisor::Supervisor;
 use crate::services::{Certificates, cache, free_port};
 use anyhow::{Result, anyhow};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
@@ -10,33 +12,51 @@ const ELASTICMQ_POM: &str = include_str!("../../resources/elasticmq.pom.xml");
 /// moto's `server` extra would install the dependencies of all its services.
 const MOTO_PACKAGES: [&str; 3] = ["moto[events]==5.2.5", "flask", "flask-cors"];
 
+pub(crate) static ELASTICMQ: Shared = Shared::new("ElasticMQ", || start_elasticmq().map(Emulator::share));
+pub(crate) static MOTO: Shared = Shared::new("moto", || start_moto(None).map(Emulator::share));
+
 /// A running emulator. Dropping it kills it and removes its folder.
 pub struct Emulator {
-    _server: Supervisor,
+    server: Supervisor,
     pub port: u16,
 }
 
 impl Emulator {
-    /// The ElasticMQ server that the process shares.
+    /// The ElasticMQ server that all tests of the run share.
     pub fn elasticmq() -> Result<&'static Emulator> {
-        static SHARED: LazyLock<Result<Emulator>> = LazyLock::new(start_elasticmq);
-        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+        static ATTACHED: LazyLock<Result<Emulator>> = LazyLock::new(|| Emulator::attach(&ELASTICMQ));
+        ATTACHED.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
-    /// The moto server that the process shares.
+    /// The moto server that all tests of the run share.
     pub fn moto() -> Result<&'static Emulator> {
-        static SHARED: LazyLock<Result<Emulator>> = LazyLock::new(|| start_moto(None));
-        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+        static ATTACHED: LazyLock<Result<Emulator>> = LazyLock::new(|| Emulator::attach(&MOTO));
+        ATTACHED.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
     /// Starts a separate moto server that speaks HTTPS.
     pub fn moto_with_tls() -> Result<Emulator> {
         start_moto(Some(Certificates::shared()?))
     }
+
+    fn share(self) -> Address {
+        let address = self.server.address(&[self.port]);
+        keep_running(self);
+        address
+    }
+
+    fn attach(shared: &Shared) -> Result<Emulator> {
+        let address = shared.address()?;
+        Ok(Emulator { server: Supervisor::attach(&address), port: address.ports[0] })
+    }
+}
+
+pub(super) fn elasticmq_jars() -> Result<PathBuf> {
+    cache::once("elasticmq-1.7.1", |folder| cache::maven(ELASTICMQ_POM, "copy-dependencies", folder))
 }
 
 fn start_elasticmq() -> Result<Emulator> {
-    let jars = cache::once("elasticmq-1.7.1", |folder| cache::maven(ELASTICMQ_POM, "copy-dependencies", folder))?;
+    let jars = elasticmq_jars()?;
     let (port, classes) = (free_port()?, format!("{}/*", jars.display()));
     let java = "java -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
                 -Dlogback.configurationFile={folder}/logback.xml -cp";
@@ -51,15 +71,19 @@ fn start_elasticmq() -> Result<Emulator> {
     std::fs::write(server.folder().join("server.conf"), config)?;
     std::fs::write(server.folder().join("logback.xml"), "<configuration><root level=\"OFF\"/></configuration>")?;
     server.start_on(port)?;
-    Ok(Emulator { _server: server, port })
+    Ok(Emulator { server, port })
 }
 
-fn start_moto(tls: Option<Certificates>) -> Result<Emulator> {
-    let home = cache::once("moto-5.2.5", |folder| {
+pub(super) fn moto_home() -> Result<PathBuf> {
+    cache::once("moto-5.2.5", |folder| {
         cache::run(Command::new("python3").args(["-m", "venv"]).arg(folder), "run `apt-get install python3-venv`")?;
         let mut pip = Command::new(folder.join("bin/python"));
         cache::run(pip.args(["-m", "pip", "install", "-q", "--no-compile"]).args(MOTO_PACKAGES), "check pip's index")
-    })?;
+    })
+}
+
+fn start_moto(tls: Option<Certificates>) -> Result<Emulator> {
+    let home = moto_home()?;
     let port = free_port()?;
     let mut command = vec![home.join("bin/python").display().to_string()];
     command.extend(format!("-m moto.server -H 127.0.0.1 -p {port}").split(' ').map(String::from));
@@ -69,5 +93,5 @@ fn start_moto(tls: Option<Certificates>) -> Result<Emulator> {
     let command = Vec::from_iter(command.iter().map(String::as_str));
     let mut server = Supervisor::in_folder("moto", &command, super::aws::environment())?;
     server.start_on(port)?;
-    Ok(Emulator { _server: server, port })
+    Ok(Emulator { server, port })
 }

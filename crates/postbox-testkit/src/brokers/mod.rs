@@ -15,7 +15,18 @@ use anyhow::{Result, bail};
 use aws::AwsTarget;
 use serde_json::json;
 
-/// Creates an empty destination for the sink with this name, on a server that the process shares.
+/// Downloads the emulators of AWS in advance, so that tests do not wait for them.
+pub fn ensure_all() -> Result<()> {
+    eprintln!("services: preparing the AWS emulators");
+    std::thread::scope(|scope| {
+        let moto = scope.spawn(emulators::moto_home);
+        emulators::elasticmq_jars()?;
+        dynamodb::home()?;
+        moto.join().expect("the download does not panic").map(drop)
+    })
+}
+
+/// Creates an empty destination for the sink with this name, on a server that tests share.
 pub async fn target(sink: &str) -> Result<Box<dyn Target>> {
     Ok(match sink {
         "eventbridge" => Box::new(Box::pin(AwsTarget::bus(json!({ "source": ["postbox"] }))).await?),

@@ -3,6 +3,7 @@
 //! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
 
 use super::target::{Target, bare_headers, decode, in_flight};
+use crate::services::shared::{Shared, keep_running};
 use crate::services::supervisor::{ServerSpec, Supervisor, listens};
 use crate::services::{Certificates, cache, free_ports};
 use crate::sink_suite::Received;
@@ -27,11 +28,18 @@ const INSTALL: &str = "run `apt-get install rabbitmq-server`";
 /// Keeps Erlang's own listener on loopback, and its idle schedulers from spinning on a busy machine.
 const ERLANG_ARGUMENTS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none";
 
+pub(crate) static SHARED: Shared = Shared::new("RabbitMQ", || {
+    let node = RabbitMq::start()?;
+    let address = node.server.address(&[node.port, node.tls_port]);
+    keep_running(node);
+    Ok(address)
+});
+
 /// A running node. Dropping it kills it and removes its folder.
 pub struct RabbitMq {
     server: Supervisor,
-    _port_mapper: Supervisor,
-    env: Vec<(&'static str, String)>,
+    /// Erlang's port mapper and the environment for `rabbitmqctl`. `None` for the shared node.
+    control: Option<(Supervisor, Vec<(&'static str, String)>)>,
     pub port: u16,
     /// Requires a client certificate.
     pub tls_port: u16,
@@ -48,10 +56,14 @@ pub fn url(port: u16) -> String {
 }
 
 impl RabbitMq {
-    /// The node that the process shares.
+    /// The node that all tests of the run share.
     pub fn shared() -> Result<&'static RabbitMq> {
-        static SHARED: LazyLock<Result<RabbitMq>> = LazyLock::new(RabbitMq::start);
-        SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
+        static ATTACHED: LazyLock<Result<RabbitMq>> = LazyLock::new(|| {
+            let address = SHARED.address()?;
+            let server = Supervisor::attach(&address);
+            Ok(RabbitMq { server, control: None, port: address.ports[0], tls_port: address.ports[1] })
+        });
+        ATTACHED.as_ref().map_err(|error| anyhow!("{error:#}"))
     }
 
     /// Starts a separate node, for a test that affects all clients.
@@ -86,7 +98,7 @@ impl RabbitMq {
         port_mapper.start(|| listens(mapper_port))?;
         configure(server.folder(), port, tls_port)?;
         server.start(|| listens(port) && listens(tls_port))?;
-        Ok(RabbitMq { server, _port_mapper: port_mapper, env, port, tls_port })
+        Ok(RabbitMq { server, control: Some((port_mapper, env)), port, tls_port })
     }
 
     /// Kills the node and starts it again on the same data.
@@ -95,9 +107,10 @@ impl RabbitMq {
         self.server.start(|| listens(self.port))
     }
 
-    /// Runs `rabbitmqctl` against this node.
+    /// Runs `rabbitmqctl` against a node from [`RabbitMq::start`].
     pub fn control(&self, arguments: &[&str]) -> Result<()> {
-        cache::run(Command::new(program("rabbitmqctl")).envs(self.env.clone()).args(arguments), INSTALL)
+        let (_, env) = self.control.as_ref().context("a test cannot control the shared node; hint: start its own")?;
+        cache::run(Command::new(program("rabbitmqctl")).envs(env.clone()).args(arguments), INSTALL)
     }
 
     /// Opens a channel in confirm mode, on a connection that closes with it.

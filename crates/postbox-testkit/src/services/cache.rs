@@ -14,8 +14,7 @@ pub(crate) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result
     if folder.exists() {
         return Ok(folder);
     }
-    let lock = File::create(root.join(format!("{name}.lock")))?;
-    lock.lock().with_context(|| format!("cannot lock {name}.lock in {}", root.display()))?;
+    let _lock = lock(name)?;
     if folder.exists() {
         return Ok(folder); // another process made it while we waited
     }
@@ -27,6 +26,13 @@ pub(crate) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result
     fill(&partial)?;
     fs::rename(&partial, &folder)?;
     Ok(folder)
+}
+
+/// Takes an exclusive lock, which ends when the file is dropped.
+pub(crate) fn lock(name: &str) -> Result<File> {
+    let path = root()?.join(format!("{name}.lock"));
+    let file = File::create(&path).and_then(|file| file.lock().map(|()| file));
+    file.with_context(|| format!("cannot lock {}", path.display()))
 }
 
 fn root() -> Result<PathBuf> {

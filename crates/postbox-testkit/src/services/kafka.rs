@@ -2,17 +2,48 @@
 //!
 //! Automatic topic creation is disabled, so each test creates its topics and can test a missing topic.
 
+use super::shared::{Address, Shared, keep_running};
 use super::supervisor::{ServerSpec, Supervisor};
 use super::wire::KafkaWire;
 use super::{TcpProxy, cache, free_ports};
 use anyhow::{Context, Result, ensure};
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 const POM: &str = include_str!("../../resources/kafka.pom.xml");
 const NODE: &str = include_str!("../../resources/node.sh");
 const SASL: &str = include_str!("../../resources/sasl.sh");
+
+/// How many tests can have a proxy in front of the shared broker at once. Each has a listener of its own, which
+/// advertises the port of its proxy.
+const PROXIES: usize = 8;
+
+/// The ports of its address are the ordinary listener, and then a listener and its proxy for each of [`PROXIES`].
+pub(crate) static PLAINTEXT: Shared = Shared::new("Kafka", || {
+    let own @ [port, _, _, controller] = free_ports()?;
+    let proxied: [u16; 2 * PROXIES] = free_ports()?;
+    let mut listeners = format!("PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}");
+    let mut advertised = format!("PLAINTEXT://127.0.0.1:{port}");
+    let mut protocols = String::from("PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT");
+    for (n, [listener, proxy]) in proxied.as_chunks().0.iter().enumerate() {
+        listeners += &format!(",PROXIED{n}://127.0.0.1:{listener}");
+        advertised += &format!(",PROXIED{n}://127.0.0.1:{proxy}");
+        protocols += &format!(",PROXIED{n}:PLAINTEXT");
+    }
+    let extra = vec![
+        ("listeners".into(), listeners),
+        ("advertised.listeners".into(), advertised),
+        ("listener.security.protocol.map".into(), protocols),
+        ("num.network.threads".into(), "1".into()), // for each listener
+    ];
+    Ok(Kafka::start_on(&KafkaOptions { extra, ..KafkaOptions::default() }, own)?.share(&proxied))
+});
+
+pub(crate) static WITH_SASL: Shared = Shared::new("Kafka with SASL", || {
+    Ok(Kafka::start_with(&KafkaOptions { sasl: true, ..KafkaOptions::default() })?.share(&[]))
+});
 
 /// Options for starting a broker.
 #[derive(Clone, Debug, Default)]
@@ -22,8 +53,6 @@ pub struct KafkaOptions {
     pub sasl: bool,
     /// Uses the full JIT and a 1 GB heap, for benchmarks. The default favours fast startup and low memory use.
     pub bench_jit: bool,
-    /// Puts a [`TcpProxy`] between clients and the broker. Cannot be combined with `sasl`.
-    pub proxied: bool,
     /// Broker properties that override the defaults.
     pub extra: Vec<(String, String)>,
 }
@@ -34,7 +63,8 @@ pub struct Kafka {
     port: u16,
     /// The SASL_PLAINTEXT and SSL ports, if SASL is enabled.
     more_ports: Option<[u16; 2]>,
-    proxy: Option<TcpProxy>,
+    /// The proxy, and the lock that reserves its listener.
+    proxy: Option<(TcpProxy, File)>,
     /// The number of brokers in the cluster, including this one.
     brokers: u16,
 }
@@ -94,13 +124,12 @@ impl Kafka {
             env: environment(&folder, &jars, ports, voters, options),
             folder,
         };
-        let proxy = options.proxied.then(|| TcpProxy::start(port)).transpose()?;
         let server = Supervisor::new(spec)?;
         fs::write(server.folder().join("node.sh"), NODE)?;
         fs::write(server.folder().join("sasl.sh"), SASL)?;
-        fs::write(server.folder().join("extra"), properties(options, proxy.as_ref()))?;
+        fs::write(server.folder().join("extra"), properties(options))?;
         let more_ports = options.sasl.then_some([sasl_plaintext, ssl]);
-        Ok(Kafka { server, port, more_ports, proxy, brokers })
+        Ok(Kafka { server, port, more_ports, proxy: None, brokers })
     }
 
     fn launch(&mut self) -> Result<()> {
@@ -108,13 +137,58 @@ impl Kafka {
         self.server.start(|| is_ready(port, login, brokers))
     }
 
-    /// Returns the broker that all tests in the process share. Each test should create its own topic.
+    /// Returns the broker that all tests of the run share. Each test should create its own topic.
     ///
     /// # Panics
     /// If the broker does not start.
     pub fn shared() -> &'static Kafka {
-        static SHARED: OnceLock<Kafka> = OnceLock::new();
-        SHARED.get_or_init(|| Kafka::start().expect("cannot start Kafka"))
+        static ATTACHED: OnceLock<Kafka> = OnceLock::new();
+        ATTACHED.get_or_init(|| Kafka::attach(&PLAINTEXT.address().expect("no shared broker"), false))
+    }
+
+    /// Like [`Kafka::shared`], for a second broker with [`KafkaOptions::sasl`].
+    ///
+    /// # Panics
+    /// If the broker does not start.
+    pub fn shared_with_sasl() -> &'static Kafka {
+        static ATTACHED: OnceLock<Kafka> = OnceLock::new();
+        ATTACHED.get_or_init(|| Kafka::attach(&WITH_SASL.address().expect("no shared broker"), true))
+    }
+
+    /// Returns the broker of [`Kafka::shared`] behind a [`TcpProxy`] that no other test uses. Clients stay behind the
+    /// proxy after they have read the metadata.
+    ///
+    /// # Errors
+    /// As [`Kafka::start`].
+    pub fn behind_proxy() -> Result<Kafka> {
+        let address = PLAINTEXT.address()?;
+        loop {
+            for &[port, proxy] in address.ports[1..].as_chunks().0 {
+                let lock = File::create(address.folder.join(format!("{port}.lock")))?;
+                match lock.try_lock() {
+                    Ok(()) => {
+                        let proxy = Some((TcpProxy::start_on(proxy, port)?, lock));
+                        return Ok(Kafka { port, proxy, ..Kafka::attach(&address, false) });
+                    }
+                    Err(fs::TryLockError::WouldBlock) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            std::thread::sleep(Duration::from_millis(100)); // each holder is a test, which has a deadline
+        }
+    }
+
+    /// Keeps the broker running. The ports of the address are its own, and then `more`.
+    pub(super) fn share(self, more: &[u16]) -> Address {
+        let sasl = self.more_ports.as_ref().map_or(&[][..], |ports| ports);
+        let address = self.server.address(&[&[self.port], sasl, more].concat());
+        keep_running(self);
+        address
+    }
+
+    pub(super) fn attach(address: &Address, has_sasl: bool) -> Kafka {
+        let more_ports = has_sasl.then(|| [address.ports[1], address.ports[2]]);
+        Kafka { server: Supervisor::attach(address), port: address.ports[0], more_ports, proxy: None, brokers: 1 }
     }
 
     /// The bootstrap address for clients: PLAINTEXT, or SASL_SSL if SASL is enabled.
@@ -123,11 +197,11 @@ impl Kafka {
     }
     /// The port of `bootstrap`.
     pub fn port(&self) -> u16 {
-        self.proxy.as_ref().map_or(self.port, TcpProxy::port)
+        self.proxy().map_or(self.port, TcpProxy::port)
     }
-    /// The proxy in front of the broker, if [`KafkaOptions::proxied`] is set.
+    /// The proxy in front of the broker, if it comes from [`Kafka::behind_proxy`].
     pub fn proxy(&self) -> Option<&TcpProxy> {
-        self.proxy.as_ref()
+        self.proxy.as_ref().map(|(proxy, _)| proxy)
     }
     /// The SASL_PLAINTEXT address, if SASL is enabled.
     pub fn sasl_plaintext_bootstrap(&self) -> Option<String> {
@@ -247,12 +321,8 @@ fn environment(
     env
 }
 
-fn properties(options: &KafkaOptions, proxy: Option<&TcpProxy>) -> String {
+fn properties(options: &KafkaOptions) -> String {
     let mut lines = String::from("auto.create.topics.enable=false\n");
-    if let Some(proxy) = proxy {
-        // Clients connect to the advertised address, so advertise the proxy.
-        lines.push_str(&format!("advertised.listeners=PLAINTEXT://127.0.0.1:{}\n", proxy.port()));
-    }
     for (name, value) in &options.extra {
         lines.push_str(&format!("{name}={value}\n"));
     }

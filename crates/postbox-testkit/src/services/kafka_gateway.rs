@@ -7,14 +7,18 @@ use super::kafka_token_endpoint::unsecured_jwt;
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
 
 const SASL_AUTHENTICATE: [u8; 2] = 36_u16.to_be_bytes();
+/// A file with one line of JSON per login, which test processes read.
+const LOGINS: &str = "logins.jsonl";
 
 /// What a client sent to authenticate.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Login {
     /// The decoded token: the claims of a JWT, or the presigned URL of an MSK token.
     pub token: String,
@@ -22,32 +26,28 @@ pub struct Login {
     pub extensions: Vec<String>,
 }
 
-pub(super) struct Gateway {
-    pub(super) port: u16,
-    logins: Arc<Mutex<Vec<Login>>>,
-}
-
-impl Gateway {
-    /// Serves until the process exits.
-    pub(super) fn start(broker_port: u16) -> Result<Gateway> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let gateway = Gateway { port: listener.local_addr()?.port(), logins: Arc::default() };
-        let logins = gateway.logins.clone();
-        std::thread::spawn(move || {
+/// Serves until the process exits, and records the logins in `folder`.
+pub(super) fn start(port: u16, broker_port: u16, folder: &Path) -> Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+    let logins = File::options().create(true).append(true).open(folder.join(LOGINS))?;
+    std::thread::spawn(move || {
+        std::thread::scope(|scope| {
             for client in listener.incoming().flatten() {
-                let logins = logins.clone();
-                std::thread::spawn(move || serve(client, broker_port, &logins));
+                scope.spawn(|| serve(client, broker_port, &logins));
             }
         });
-        Ok(gateway)
-    }
-
-    pub(super) fn logins(&self) -> Vec<Login> {
-        self.logins.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
+    });
+    Ok(())
 }
 
-fn serve(mut client: TcpStream, broker_port: u16, logins: &Mutex<Vec<Login>>) -> io::Result<()> {
+/// The logins that the gateway with this folder has recorded.
+pub(super) fn logins(folder: &Path) -> Vec<Login> {
+    let text = fs::read_to_string(folder.join(LOGINS)).expect("the gateway creates the file");
+    let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    complete.map(|line| serde_json::from_str(line).expect("each line is a login")).collect()
+}
+
+fn serve(mut client: TcpStream, broker_port: u16, mut logins: &File) -> io::Result<()> {
     let mut broker = TcpStream::connect((Ipv4Addr::LOCALHOST, broker_port))?;
     let (mut from_broker, mut to_client) = (broker.try_clone()?, client.try_clone()?);
     std::thread::spawn(move || {
@@ -56,7 +56,7 @@ fn serve(mut client: TcpStream, broker_port: u16, logins: &Mutex<Vec<Login>>) ->
     });
     while let Ok(mut request) = read_frame(&mut client) {
         if let Some((login, forwarded)) = intercept(&request) {
-            logins.lock().unwrap_or_else(PoisonError::into_inner).push(login);
+            logins.write_all((serde_json::to_string(&login)? + "\n").as_bytes())?;
             request = forwarded;
         }
         broker.write_all(&with_length(&request))?;

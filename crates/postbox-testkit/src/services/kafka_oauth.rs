@@ -1,33 +1,40 @@
 //! A Kafka broker that accepts SASL OAUTHBEARER, using Kafka's validator for unsecured JWTs.
 
-use super::kafka_gateway::{Gateway, Login};
-use super::{Kafka, KafkaOptions, free_port, free_ports};
+use super::kafka_gateway::{self, Login};
+use super::shared::{Address, Shared};
+use super::{Kafka, KafkaOptions, free_ports};
 use anyhow::Result;
 use std::sync::OnceLock;
+
+pub(crate) static SHARED: Shared = Shared::new("Kafka with OAUTHBEARER", OauthKafka::start);
 
 /// A broker with ACLs, on which a token's subject is its user. `admin` is a super user.
 pub struct OauthKafka {
     /// The broker. Its `bootstrap` is a SASL_SSL listener that accepts OAUTHBEARER. It has no SSL listener.
     pub kafka: Kafka,
     plaintext_port: u16,
-    gateway: Gateway,
+    gateway_port: u16,
 }
 
 impl OauthKafka {
-    /// Returns the broker that all tests in the process share.
+    /// Returns the broker that all tests of the run share.
     ///
     /// # Panics
     /// If the broker does not start.
     pub fn shared() -> &'static OauthKafka {
-        static SHARED: OnceLock<OauthKafka> = OnceLock::new();
-        SHARED.get_or_init(|| OauthKafka::start().expect("cannot start Kafka"))
+        static ATTACHED: OnceLock<OauthKafka> = OnceLock::new();
+        ATTACHED.get_or_init(|| {
+            let address = SHARED.address().expect("no shared broker");
+            let kafka = Kafka::attach(&address, true);
+            OauthKafka { kafka, plaintext_port: address.ports[3], gateway_port: address.ports[4] }
+        })
     }
 
-    fn start() -> Result<OauthKafka> {
+    fn start() -> Result<Address> {
         const JAAS: &str = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
                             unsecuredLoginStringClaim_sub=\"admin\";";
-        let (ports @ [tls, sasl, plaintext, controller], behind_gateway) = (free_ports()?, free_port()?);
-        let gateway = Gateway::start(behind_gateway)?;
+        let ports @ [tls, sasl, plaintext, controller] = free_ports()?;
+        let [gateway, behind_gateway] = free_ports()?;
         let listeners = |gateway: u16| {
             let ports = [("SASL_SSL", tls), ("SASL_PLAINTEXT", sasl), ("PLAINTEXT", plaintext), ("GATEWAY", gateway)];
             ports.map(|(name, port)| format!("{name}://127.0.0.1:{port}")).join(",")
@@ -36,7 +43,7 @@ impl OauthKafka {
                          GATEWAY:SASL_PLAINTEXT";
         let extra = [
             ("listeners", format!("{},CONTROLLER://127.0.0.1:{controller}", listeners(behind_gateway))),
-            ("advertised.listeners", listeners(gateway.port)),
+            ("advertised.listeners", listeners(gateway)),
             ("listener.security.protocol.map", protocols.into()),
             ("listener.name.sasl_ssl.sasl.enabled.mechanisms", "OAUTHBEARER".into()),
             ("listener.name.sasl_ssl.oauthbearer.sasl.jaas.config", JAAS.into()),
@@ -46,7 +53,8 @@ impl OauthKafka {
         ];
         let extra = extra.map(|(name, value)| (name.to_owned(), value)).into();
         let kafka = Kafka::start_on(&KafkaOptions { sasl: true, extra, ..KafkaOptions::default() }, ports)?;
-        Ok(OauthKafka { kafka, plaintext_port: plaintext, gateway })
+        kafka_gateway::start(gateway, behind_gateway, kafka.folder())?;
+        Ok(kafka.share(&[plaintext, gateway]))
     }
 
     /// A listener without authentication, whose clients may do everything.
@@ -57,11 +65,11 @@ impl OauthKafka {
     /// A SASL_PLAINTEXT listener that records logins, requires re-authentication every five seconds, and treats any
     /// Amazon MSK token as a login of `admin`.
     pub fn gateway_bootstrap(&self) -> String {
-        format!("127.0.0.1:{}", self.gateway.port)
+        format!("127.0.0.1:{}", self.gateway_port)
     }
 
     /// The logins so far through [`OauthKafka::gateway_bootstrap`] whose token contains `text`.
     pub fn logins(&self, text: &str) -> Vec<Login> {
-        self.gateway.logins().into_iter().filter(|login| login.token.contains(text)).collect()
+        kafka_gateway::logins(self.kafka.folder()).into_iter().filter(|login| login.token.contains(text)).collect()
     }
 }

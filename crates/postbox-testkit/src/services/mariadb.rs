@@ -1,5 +1,6 @@
 //! Runs MariaDB for tests on a free port of 127.0.0.1. SQL goes through the `mariadb` command-line client.
 
+use super::shared::{Shared, keep_running};
 use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port};
 use anyhow::{Result, anyhow, ensure};
@@ -7,9 +8,15 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 const INSTALL_HINT: &str = "if MariaDB is not installed, run `apt-get install mariadb-server`";
+
+pub(crate) static SHARED: Shared = Shared::new("MariaDB or MySQL", || {
+    let mariadb = MariaDb::start()?;
+    let address = mariadb.server.address(&[mariadb.port]);
+    keep_running(mariadb);
+    Ok(address)
+});
 
 /// A running server with the binary log enabled, as is usual in production. Dropping it kills the server and removes
 /// its directory.
@@ -58,14 +65,16 @@ impl MariaDb {
         Ok(MariaDb { server, port })
     }
 
-    /// Returns the server that all tests in the process share. Each test should create its own database. The
-    /// supervisor kills the server when the process exits.
+    /// Returns the server that all tests of the run share. Each test should create its own database.
     ///
     /// # Panics
     /// If the server does not start.
     pub fn shared() -> &'static MariaDb {
-        static SHARED: OnceLock<MariaDb> = OnceLock::new();
-        SHARED.get_or_init(|| MariaDb::start().expect("cannot start MariaDB or MySQL"))
+        static ATTACHED: OnceLock<MariaDb> = OnceLock::new();
+        ATTACHED.get_or_init(|| {
+            let address = SHARED.address().expect("no shared server");
+            MariaDb { server: Supervisor::attach(&address), port: address.ports[0] }
+        })
     }
 
     /// Creates an empty database with a unique name, and returns the name.
@@ -73,8 +82,7 @@ impl MariaDb {
     /// # Panics
     /// If the server refuses.
     pub fn create_database(&self) -> String {
-        static NEXT: AtomicU32 = AtomicU32::new(1);
-        let name = format!("test{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let name = crate::unique_name("test");
         self.run("root", &format!("CREATE DATABASE {name} CHARACTER SET utf8mb4")).expect("cannot create a database");
         name
     }

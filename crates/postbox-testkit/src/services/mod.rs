@@ -1,20 +1,21 @@
 //! Real servers for tests, without containers. Binaries come from ordinary package managers. Each server listens on a
-//! free port of 127.0.0.1 and is removed when the test process exits, even if that process is killed.
+//! free port of 127.0.0.1 and is removed when the process that started it exits, even if that process is killed.
 //!
 //! All calls block. PostgreSQL starts in under a second, and Kafka in a few seconds.
 
 pub(crate) mod cache;
 mod certificates;
 mod debezium;
-mod kafka;
+pub(crate) mod kafka;
 mod kafka_gateway;
-mod kafka_oauth;
+pub(crate) mod kafka_oauth;
 mod kafka_token_endpoint;
-mod mariadb;
+pub(crate) mod mariadb;
 mod pgbouncer;
 mod postgres;
 mod proxy;
 mod requests;
+pub(crate) mod shared;
 pub(crate) mod supervisor;
 mod wire;
 

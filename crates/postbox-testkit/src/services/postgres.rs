@@ -117,11 +117,11 @@ const NOBODY: &[&str] = &["setpriv", "--reuid=65534", "--regid=65534", "--clear-
 pub(super) fn as_ordinary_user() -> &'static [&'static str] {
     static PREFIX: OnceLock<&[&str]> = OnceLock::new();
     PREFIX.get_or_init(|| {
-        let says = |words: &[&str]| Command::new(words[0]).args(&words[1..]).output();
-        if !says(&["id", "-u"]).is_ok_and(|o| o.stdout == b"0\n") {
+        let run = |words: &[&str]| Command::new(words[0]).args(&words[1..]).output();
+        if !run(&["id", "-u"]).is_ok_and(|o| o.stdout == b"0\n") {
             return &[];
         }
-        let namespace = says(&[NAMESPACE, &["true"]].concat()).is_ok_and(|o| o.status.success());
+        let namespace = run(&[NAMESPACE, &["true"]].concat()).is_ok_and(|o| o.status.success());
         if namespace { NAMESPACE } else { NOBODY }
     })
 }
@@ -234,8 +234,8 @@ impl Postgres {
         })
     }
 
-    /// Returns the server of this version that all tests in the process share. Each test should create its own
-    /// database.
+    /// Returns this process's server of that version. Under `cargo test` other tests use it too, so each test should
+    /// create its own database.
     ///
     /// # Panics
     /// If the server does not start.

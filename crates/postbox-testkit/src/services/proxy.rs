@@ -42,6 +42,7 @@ pub enum Side {
 pub struct TcpProxy {
     port: u16,
     shared: Arc<Shared>,
+    listener: Option<thread::JoinHandle<()>>,
 }
 
 struct Shared {
@@ -70,7 +71,11 @@ impl TcpProxy {
     /// # Errors
     /// There is no free port.
     pub fn start(upstream: u16) -> Result<TcpProxy> {
-        let port = free_port()?;
+        TcpProxy::start_on(free_port()?, upstream)
+    }
+
+    /// Starts a proxy on a port that [`free_port`] has reserved.
+    pub(super) fn start_on(port: u16, upstream: u16) -> Result<TcpProxy> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).context("cannot bind the reserved proxy port")?;
         let state = State {
             mode: Mode::Pass,
@@ -85,8 +90,8 @@ impl TcpProxy {
         };
         let shared = Arc::new(Shared { upstream, state: Mutex::new(state), changed: Condvar::new() });
         let theirs = shared.clone();
-        thread::spawn(move || theirs.listen(listener, port));
-        Ok(TcpProxy { port, shared })
+        let listener = Some(thread::spawn(move || theirs.listen(listener, port)));
+        Ok(TcpProxy { port, shared, listener })
     }
 
     pub fn port(&self) -> u16 {
@@ -148,6 +153,7 @@ impl Drop for TcpProxy {
         self.shared.changed.notify_all();
         drop(state);
         let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wake the listener thread so that it exits
+        let _ = self.listener.take().map(thread::JoinHandle::join); // the next proxy may bind the same port
     }
 }
 

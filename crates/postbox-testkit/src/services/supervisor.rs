@@ -4,6 +4,7 @@
 //! and removes its directory. PR_SET_PDEATHSIG would not work: it fires when the spawning *thread* exits, and tests run
 //! on short-lived threads.
 
+use super::shared::Address;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -28,17 +29,23 @@ pub(crate) struct ServerSpec {
 
 /// A supervised server. Dropping it kills the server and waits until its folder is gone.
 pub(crate) struct Supervisor {
-    spec: ServerSpec,
-    shell: Child,
-    commands: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
+    name: String,
+    folder: PathBuf,
+    /// `None` for a shared server, which a test may use but not stop.
+    shell: Option<Shell>,
     pid: u32,
+}
+
+struct Shell {
+    process: Child,
+    commands: ChildStdin,
+    answers: BufReader<ChildStdout>,
 }
 
 impl Supervisor {
     /// Starts the supervising shell. Call `start` to launch the server.
     pub(crate) fn new(spec: ServerSpec) -> Result<Supervisor> {
-        let mut shell = Command::new("sh")
+        let mut process = Command::new("sh")
             .args(["-c", SCRIPT, "supervise"])
             .arg(&spec.folder)
             .args(&spec.command)
@@ -49,9 +56,20 @@ impl Supervisor {
             .process_group(0) // Ctrl-C must not kill the shell, which still has to clean up
             .spawn()
             .context("cannot start sh")?;
-        let commands = shell.stdin.take();
-        let answers = BufReader::new(shell.stdout.take().expect("stdout is piped"));
-        Ok(Supervisor { spec, shell, commands, answers, pid: 0 })
+        let commands = process.stdin.take().expect("stdin is piped");
+        let answers = BufReader::new(process.stdout.take().expect("stdout is piped"));
+        let shell = Some(Shell { process, commands, answers });
+        Ok(Supervisor { name: spec.name, folder: spec.folder, shell, pid: 0 })
+    }
+
+    /// Refers to a shared server. Dropping the result leaves the server running.
+    pub(crate) fn attach(address: &Address) -> Supervisor {
+        Supervisor { name: "a shared server".into(), folder: address.folder.clone(), shell: None, pid: address.pid }
+    }
+
+    /// Describes the running server for [`Supervisor::attach`].
+    pub(crate) fn address(&self, ports: &[u16]) -> Address {
+        Address { folder: self.folder.clone(), pid: self.pid, ports: ports.to_vec() }
     }
 
     /// Creates a folder and a supervisor for a command, in whose words `{folder}` stands for that folder.
@@ -82,7 +100,7 @@ impl Supervisor {
             let running = self.running();
             if !running || Instant::now() > deadline {
                 let what = if running { "timed out during startup" } else { "exited during startup" };
-                bail!("{} {what}; its log ends with:\n{}", self.spec.name, self.log_tail());
+                bail!("{} {what}; its log ends with:\n{}", self.name, self.log_tail());
             }
             std::thread::sleep(Duration::from_millis(20)); // the step of a wait with a deadline
         }
@@ -105,7 +123,7 @@ impl Supervisor {
     /// Fails if the directory still exists.
     pub(crate) fn finish(mut self) -> Result<()> {
         self.close();
-        ensure!(!self.spec.folder.exists(), "{} left {} behind", self.spec.name, self.spec.folder.display());
+        ensure!(!self.folder.exists(), "{} left {} behind", self.name, self.folder.display());
         Ok(())
     }
 
@@ -113,7 +131,7 @@ impl Supervisor {
         self.pid
     }
     pub(crate) fn folder(&self) -> &Path {
-        &self.spec.folder
+        &self.folder
     }
 
     /// Whether the server is running. A zombie process counts as stopped.
@@ -123,25 +141,26 @@ impl Supervisor {
 
     /// The last lines of the server's log.
     pub(crate) fn log_tail(&self) -> String {
-        let log = std::fs::read(self.spec.folder.join("log")).unwrap_or_default();
+        let log = std::fs::read(self.folder.join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(30)..].join("\n")
     }
 
     fn request(&mut self, verb: &str) -> Result<i64> {
-        let gone = || format!("the supervisor of {} has exited", self.spec.name);
-        let commands = self.commands.as_mut().with_context(gone)?;
-        writeln!(commands, "{verb}").with_context(gone)?;
+        let gone = || format!("the supervisor of {} has exited", self.name);
+        let shell = self.shell.as_mut().context("a test cannot control a shared server; hint: start its own")?;
+        writeln!(shell.commands, "{verb}").with_context(gone)?;
         let mut answer = String::new();
-        self.answers.read_line(&mut answer)?;
+        shell.answers.read_line(&mut answer)?;
         answer.trim().parse().with_context(gone)
     }
 
     fn close(&mut self) {
-        self.commands = None;
+        let Some(Shell { mut process, commands, .. }) = self.shell.take() else { return };
+        drop(commands);
         // Ignore errors: if the shell was killed, there is no cleanup to wait for.
-        let _ = self.shell.wait();
+        let _ = process.wait();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that the test servers start, restart after a crash, and are cleaned up however their parent process exits.
 
-use postbox_testkit::services::{self, Kafka, KafkaOptions, PgOptions, PgVersion, Postgres, free_port, is_running};
+use postbox_testkit::services::{self, Kafka, PgOptions, PgVersion, Postgres, free_port, is_running};
 use socket2::{Domain, Socket, Type};
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-fn wait_for(what: &str, fact: impl Fn() -> bool) {
+fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !fact() {
-        assert!(Instant::now() < deadline, "{what}: not within a minute");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
         std::thread::sleep(Duration::from_millis(10)); // the step of a wait with a deadline
     }
 }
 
-fn postgres_lives(version: PgVersion) {
+fn assert_postgres_restarts(version: PgVersion) {
     let mut server = Postgres::start(version).unwrap();
     let database = server.create_database();
     let name = database.rsplit_once('/').unwrap().1;
@@ -44,17 +44,17 @@ fn postgres_lives(version: PgVersion) {
 
 #[test]
 fn postgres_14_starts_crashes_and_comes_back() {
-    postgres_lives(PgVersion::V14);
+    assert_postgres_restarts(PgVersion::V14);
 }
 
 #[test]
 fn postgres_15_starts_crashes_and_comes_back() {
-    postgres_lives(PgVersion::V15);
+    assert_postgres_restarts(PgVersion::V15);
 }
 
 #[test]
 fn postgres_18_starts_crashes_and_comes_back() {
-    postgres_lives(PgVersion::V18);
+    assert_postgres_restarts(PgVersion::V18);
 }
 
 #[test]
@@ -67,8 +67,8 @@ fn postgres_takes_settings_and_encodings() {
     let extra = vec![("TimeZone".into(), "Asia/Kathmandu".into())];
     let server = Postgres::start_with(PgVersion::V15, &PgOptions { fsync: true, extra }).unwrap();
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'");
-    let look = "SELECT current_setting('server_encoding'), current_setting('fsync'), current_setting('TimeZone')";
-    let row = server.execute(url.rsplit_once('/').unwrap().1, look).unwrap().remove(0);
+    let sql = "SELECT current_setting('server_encoding'), current_setting('fsync'), current_setting('TimeZone')";
+    let row = server.execute(url.rsplit_once('/').unwrap().1, sql).unwrap().remove(0);
     assert_eq!(row.into_iter().flatten().collect::<Vec<_>>(), ["LATIN1", "on", "Asia/Kathmandu"]);
 }
 
@@ -82,7 +82,7 @@ fn kafka_makes_topics_crashes_and_comes_back() {
     assert!(TcpStream::connect(kafka.bootstrap()).is_err());
     kafka.restart().unwrap();
     let again = kafka.create_topic("orders", 3, &[]).unwrap_err().to_string();
-    assert!(again.contains("error 36"), "the topic outlives the crash: {again}");
+    assert!(again.contains("error 36"), "the topic must survive the crash: {again}");
     let folder = kafka.folder().to_path_buf();
     kafka.stop().unwrap();
     assert!(!folder.exists());
@@ -90,19 +90,22 @@ fn kafka_makes_topics_crashes_and_comes_back() {
 
 #[test]
 fn kafka_behind_a_proxy_sends_its_clients_there() {
-    let kafka = Kafka::start_with(&KafkaOptions { proxied: true, ..Default::default() }).unwrap();
+    let kafka = Kafka::behind_proxy().unwrap();
+    let other = Kafka::behind_proxy().unwrap();
     let proxy = kafka.proxy().unwrap();
     assert_eq!(kafka.port(), proxy.port());
     assert_eq!(kafka.advertised().unwrap(), [kafka.bootstrap()]);
     assert!(TcpStream::connect(kafka.bootstrap()).is_ok());
     proxy.set(services::Mode::Refuse);
     assert!(TcpStream::connect(kafka.bootstrap()).is_err());
-    assert!(is_running(kafka.pid()));
+    assert_eq!(other.pid(), kafka.pid());
+    assert_eq!(other.advertised().unwrap(), [other.bootstrap()]);
+    assert!(TcpStream::connect(other.bootstrap()).is_ok(), "a fault affects only its own proxy");
 }
 
 #[test]
 fn kafka_with_sasl_shows_a_certificate_of_its_own_ca() {
-    let kafka = Kafka::start_with(&KafkaOptions { sasl: true, ..Default::default() }).unwrap();
+    let kafka = Kafka::shared_with_sasl();
     let verify = |ca: Option<PathBuf>| {
         let mut command = Command::new("openssl");
         command.args(["s_client", "-connect", &kafka.bootstrap(), "-verify_return_error", "-verify_ip", "127.0.0.1"]);
@@ -137,6 +140,23 @@ fn servers_vanish_with_an_owner_that_is_killed() {
     wait_for("servers and folders are gone", || {
         servers.iter().all(|(pid, folder)| !is_running(*pid) && !folder.exists())
     });
+}
+
+#[test]
+fn the_processes_of_a_run_share_a_server() {
+    const REPORT: &str = "TEST_REPORT_PORT";
+    if let Some(file) = std::env::var_os(REPORT) {
+        return std::fs::write(file, services::MariaDb::shared().port().to_string()).unwrap();
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let ports = ["first", "second"].map(|name| {
+        let mut this_test = Command::new(std::env::current_exe().unwrap());
+        this_test.arg("the_processes_of_a_run_share_a_server").env(REPORT, folder.path().join(name));
+        assert!(postbox_testkit::host::run(this_test.stdout(Stdio::null())).unwrap().success());
+        std::fs::read_to_string(folder.path().join(name)).unwrap().parse::<u16>().unwrap()
+    });
+    assert_eq!(ports[0], ports[1]);
+    assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, ports[0])).is_ok(), "the server outlives its first user");
 }
 
 #[test]
