@@ -25,8 +25,11 @@ pub(crate) fn ci() -> Result<()> {
 }
 
 /// `cargo x sim`.
-pub(crate) fn sim(seeds: std::ops::Range<u64>) -> Result<()> {
+pub(crate) fn sim(seeds: std::ops::Range<u64>, debug: bool) -> Result<()> {
     let (first, end) = (seeds.start.to_string(), seeds.end.to_string());
+    if debug {
+        return shell::run(shell::command_in(&shell::root(), shell::build_simulator()?, &[&first, &end]));
+    }
     let run = ["run", "--profile", "sim", "--quiet", "--package", "postbox-sim", "--", &first, &end];
     shell::run(shell::cargo(&run))
 }

@@ -15,6 +15,7 @@ mod load;
 mod machine;
 mod mutate;
 mod relay;
+mod semver;
 mod shell;
 mod sink_world;
 mod soak;
@@ -39,6 +40,8 @@ struct Args {
 const EXAMPLES: &str = "Examples:
   cargo x test                              Run the fast tier: every source and sink, on real servers
   cargo x test --full                       Add more server versions, examples, lean builds, benchmarks and crash runs
+  cargo x test --only nats                  Run everything for one connector or library, with its crash run
+  cargo x test --release-checks             Test the packages, the installations and the API's compatibility
   cargo x test -- --test e2e upgrade        Run only the end-to-end tests that match `upgrade`
   cargo x sim --seeds 20000                 Simulate the engine under 20,000 fault schedules
   cargo x sim --seed 4711                   Replay one schedule
@@ -61,13 +64,13 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install test dependencies and run the fast test tier. Arguments after `--` go to `cargo test`
-    Test {
-        /// Run the full tier
-        #[arg(long)]
-        full: bool,
+    /// Install test dependencies and run a test tier, by default the fast one
+    Test(tiers::Options),
+    /// Run a command whose test processes share servers, as `test` does
+    #[command(hide = true)]
+    WithSharedServers {
         #[arg(last = true)]
-        cargo: Vec<String>,
+        command: Vec<String>,
     },
     /// Simulate the engine under seeded fault schedules, in virtual time
     Sim {
@@ -77,6 +80,9 @@ enum Task {
         /// The first seed [default: 0]
         #[arg(long)]
         seed: Option<u64>,
+        /// Use the tests' build, which is slower than the optimized one but needs no compilation
+        #[arg(long)]
+        debug: bool,
     },
     /// Kill real relays, brokers or databases under load, and verify what a consumer receives
     Crash(crash::Options),
@@ -100,8 +106,10 @@ enum Task {
     Textbook { args: Vec<String> },
     /// Build the relay with all connectors, as a tarball and a Debian package in target/dist
     Dist(dist::Options),
-    /// Test the crates, packages and deployment files that users install, as the full tier does
+    /// Test the crates, packages and deployment files that users install, as `test --release-checks` does
     Installation(installation::Options),
+    /// Check with cargo-semver-checks that programs written for the last release still compile
+    Semver,
     /// Build the guide as HTML with mdBook
     Guide,
     /// Run PostgreSQL 15 and Kafka on free ports until Ctrl-C
@@ -116,10 +124,9 @@ impl Task {
     /// The level of `.ci/packages` that the subcommand needs, beyond the build tools.
     fn packages(&self) -> Option<&'static str> {
         match self {
-            Task::Test { full: true, .. } | Task::Installation(_) => Some("examples"),
-            Task::Test { .. } | Task::Crash(_) | Task::Mutate { .. } | Task::Soak(_) | Task::Bench { .. } => {
-                Some("servers")
-            }
+            Task::Test(options) => Some(options.packages()),
+            Task::Installation(_) => Some("examples"),
+            Task::Crash(_) | Task::Mutate { .. } | Task::Soak(_) | Task::Bench { .. } => Some("servers"),
             Task::Services => Some("servers"),
             _ => None,
         }
@@ -127,7 +134,10 @@ impl Task {
 
     /// Whether the subcommand must end with a line of JSON, even when it fails.
     fn prints_json(&self) -> bool {
-        !matches!(self, Task::Services | Task::Guide | Task::Ci | Task::Textbook { .. })
+        !matches!(
+            self,
+            Task::Services | Task::Guide | Task::Ci | Task::Textbook { .. } | Task::WithSharedServers { .. }
+        )
     }
 }
 
@@ -161,10 +171,11 @@ fn run(task: Task) -> Result<()> {
         shell::run(shell::command("bash", &[".ci/packages", level]))?;
     }
     match task {
-        Task::Test { full, cargo } => tiers::run(full, &cargo),
-        Task::Sim { seeds, seed } => {
+        Task::Test(options) => tiers::run(&options),
+        Task::WithSharedServers { command } => tiers::with_shared_servers(&command),
+        Task::Sim { seeds, seed, debug } => {
             let (first, count) = (seed.unwrap_or(0), seeds.unwrap_or(if seed.is_some() { 1 } else { 1_000 }));
-            checks::sim(first..first.checked_add(count).context("--seed plus --seeds must be less than 2^64")?)
+            checks::sim(first..first.checked_add(count).context("--seed plus --seeds must be less than 2^64")?, debug)
         }
         Task::Crash(options) => crash::run(options),
         Task::Mutate { filter } => mutate::run(&filter),
@@ -174,6 +185,7 @@ fn run(task: Task) -> Result<()> {
         Task::Services => checks::services(),
         Task::Dist(options) => dist::run(&options),
         Task::Installation(options) => installation::run(&options),
+        Task::Semver => semver::check().map(|()| println!("{}", json!({ "compatible": true }))),
         Task::Guide => guide::guide(),
         Task::Tidy => checks::tidy(),
         Task::Ci => checks::ci(),

@@ -4,7 +4,7 @@ use crate::Reported;
 use anyhow::{Context, Result, bail};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// The root of the current checkout. It may differ from the checkout that built xtask, because checkouts can share a
 /// target directory.
@@ -49,14 +49,17 @@ pub(crate) fn run(mut command: Command) -> Result<()> {
     Ok(())
 }
 
-/// Like `run`, but passes each line of stdout to `see` as it is printed.
+/// Like `run`, but passes each line of stdout and stderr to `see` as it is printed.
 pub(crate) fn each_line(mut command: Command, mut see: impl FnMut(&str)) -> Result<()> {
     let shown = show(&command);
     eprintln!("$ {shown}");
-    let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start `{shown}`"))?;
-    let mut stdout = BufReader::new(child.stdout.take().context("stdout is not piped")?);
+    let (output, writer) = std::io::pipe()?;
+    command.stdout(writer.try_clone()?).stderr(writer);
+    let mut child = command.spawn().with_context(|| format!("cannot start `{shown}`"))?;
+    drop(command); // its copies of the pipe would keep the pipe open
+    let mut output = BufReader::new(output);
     let mut line = Vec::new();
-    while stdout.read_until(b'\n', &mut line)? > 0 {
+    while output.read_until(b'\n', &mut line)? > 0 {
         see(String::from_utf8_lossy(&line).trim_end_matches('\n'));
         line.clear();
     }
@@ -124,19 +127,24 @@ pub(crate) fn build_full_release() -> Result<PathBuf> {
 
 /// Builds the debug binary that tests use, with all features including failpoints.
 pub(crate) fn build_with_failpoints() -> Result<PathBuf> {
-    build_as_tests_do(&["--all-features"])
+    build_as_tests_do("postbox", &["--all-features"])
 }
 
 /// A debug build without Kafka.
 pub(crate) fn build_without_kafka() -> Result<PathBuf> {
-    build_as_tests_do(&["--no-default-features", "--features", "postbox-relay/webhook"])
+    build_as_tests_do("postbox", &["--no-default-features", "--features", "postbox-relay/webhook"])
 }
 
-/// Builds the debug binary together with a small test. Cargo then resolves the same dependency features as for the
+/// The simulator in the tests' build.
+pub(crate) fn build_simulator() -> Result<PathBuf> {
+    build_as_tests_do("postbox-sim", &["--all-features"])
+}
+
+/// Builds a debug binary together with a small test. Cargo then resolves the same dependency features as for the
 /// tests and reuses their artifacts.
-fn build_as_tests_do(features: &[&str]) -> Result<PathBuf> {
-    run(cargo(&[&["build", "--workspace", "--bin", "postbox", "--test", "embedded"], features].concat()))?;
-    Ok(target().join("debug/postbox"))
+fn build_as_tests_do(binary: &str, features: &[&str]) -> Result<PathBuf> {
+    run(cargo(&[&["build", "--workspace", "--bin", binary, "--test", "embedded"], features].concat()))?;
+    Ok(target().join("debug").join(binary))
 }
 
 /// The target directory that contains this executable.

@@ -1,4 +1,4 @@
-//! Installs the programs that the full tier needs and Debian does not package, under the target directory.
+//! Installs the programs that the tests need and Debian does not package, under the target directory.
 
 use crate::shell;
 use anyhow::Result;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// The folder for one package. Its name contains the version, so that a new version is installed beside the old one.
 pub(crate) fn folder(package: &str) -> PathBuf {
-    shell::target().join("tools").join(package.replace('=', "-"))
+    shell::target().join("tools").join(package.replace(['=', '@'], "-"))
 }
 
 /// Returns the path of `program`, and first installs `package` from conda-forge into `home` if it is missing.
@@ -15,6 +15,20 @@ pub(crate) fn from_conda(home: &Path, package: &str, program: &str) -> Result<Pa
     if !program.exists() {
         let mut install = shell::command("micromamba", &["create", "-yq", "-c", "conda-forge", "--override-channels"]);
         install.arg("-p").arg(home).arg(package);
+        shell::run(install)?;
+    }
+    Ok(program)
+}
+
+/// Returns the path of `program`, and first compiles `package` if it is missing. It is not optimized, because that would
+/// take longer than it saves.
+pub(crate) fn from_crates(package: &str, program: &str) -> Result<PathBuf> {
+    let home = folder(package);
+    let program = home.join("bin").join(program);
+    if !program.exists() {
+        let mut install = shell::cargo(&["install", "--locked", "--debug", "--quiet", package, "--root"]);
+        install.arg(&home).env("CARGO_PROFILE_DEV_DEBUG", "0").env_remove("CARGO_TARGET_DIR");
+        install.env_remove("RUSTFLAGS").env_remove("RUSTC_WORKSPACE_WRAPPER"); // CI's lints are not for other projects
         shell::run(install)?;
     }
     Ok(program)

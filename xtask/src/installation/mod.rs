@@ -1,5 +1,5 @@
-//! `cargo x installation`: tests each way to install postbox that docs/guide/install.md describes. The full tier runs
-//! all of these checks.
+//! `cargo x installation`: tests each way to install postbox that docs/guide/install.md describes.
+//! `cargo x test --release-checks` runs all of these checks.
 
 mod crates;
 mod deploy;

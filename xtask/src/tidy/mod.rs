@@ -5,6 +5,7 @@ mod crates;
 mod documents;
 mod layers;
 mod mutations;
+mod public_api;
 mod requirements;
 mod text;
 
@@ -64,6 +65,7 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         text::sleeps,
         crates::dependencies,
         layers::check,
+        public_api::check,
         documents::changelog,
         documents::decisions,
         documents::links,
