@@ -21,9 +21,9 @@ pub enum Fault {
     Refuse,
     /// Runs the call, then simulates a lost response: `Unavailable` from a source, `Unknown` from a sink.
     DoThenFail,
-    /// Blocks until `let_go`, then runs the call.
+    /// Blocks until `unblock`, then runs the call.
     Hold,
-    /// Runs the call, then withholds its result until `let_go`.
+    /// Runs the call, then withholds its result until `unblock`.
     DoThenHold,
     /// Runs the call after this delay.
     Slow(Duration),
@@ -42,15 +42,15 @@ pub enum Call {
 /// A FIFO queue of pending faults for each kind of call.
 struct Script<T> {
     faults: Mutex<Vec<(T, VecDeque<Fault>)>>,
-    /// How often `let_go` was called.
-    let_go: watch::Sender<u64>,
+    /// How often `unblock` was called.
+    unblock: watch::Sender<u64>,
     /// How many calls are being held.
     held: watch::Sender<usize>,
 }
 
 impl<T: PartialEq> Script<T> {
     fn new() -> Script<T> {
-        Script { faults: Mutex::default(), let_go: watch::Sender::new(0), held: watch::Sender::new(0) }
+        Script { faults: Mutex::default(), unblock: watch::Sender::new(0), held: watch::Sender::new(0) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(T, VecDeque<Fault>)>> {
@@ -107,10 +107,10 @@ impl<T: PartialEq> Script<T> {
                 self.0.send_modify(|n| *n -= 1);
             }
         }
-        let mut let_go = self.let_go.subscribe();
+        let mut unblock = self.unblock.subscribe();
         self.held.send_modify(|n| *n += 1);
         let _counted = Held(&self.held); // decrements the count even if the held call is dropped
-        let_go.changed().await.expect("the script outlives its calls");
+        unblock.changed().await.expect("the script outlives its calls");
     }
 
     async fn until_held(&self, calls: usize) {
@@ -140,8 +140,8 @@ impl<S> FaultySource<S> {
         self.script.left()
     }
     /// Unblocks all calls that are currently held.
-    pub fn let_go(&self) {
-        self.script.let_go.send_modify(|n| *n += 1);
+    pub fn unblock(&self) {
+        self.script.unblock.send_modify(|n| *n += 1);
     }
     /// Waits until at least `calls` calls are held.
     pub async fn until_held(&self, calls: usize) {
@@ -194,8 +194,8 @@ impl<K> FaultySink<K> {
         self.sends.left()
     }
     /// Unblocks all sends that are currently held.
-    pub fn let_go(&self) {
-        self.sends.let_go.send_modify(|n| *n += 1);
+    pub fn unblock(&self) {
+        self.sends.unblock.send_modify(|n| *n += 1);
     }
     /// Waits until at least `calls` sends are held.
     pub async fn until_held(&self, calls: usize) {

@@ -47,7 +47,7 @@ fn wait_timeout() -> Duration {
 /// Shortens the timeout of each wait to ten seconds for rules on this thread.
 ///
 /// Use it with an in-memory harness that has a planted bug, where the rule is expected to time out.
-pub fn be_impatient() {
+pub fn use_short_timeouts() {
     WAIT_TIMEOUT.set(Duration::from_secs(10));
 }
 

@@ -2,12 +2,12 @@
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
 
+mod failures;
 mod group_protocol;
 mod numbered;
 #[cfg(feature = "kafka-oidc")]
 mod oauth;
 mod scene;
-mod trouble;
 
 use postbox::{Event, EventId, InOrder, Inbox};
 use postbox_consumer::{Delivery, Error, Handler, Tx};

@@ -1,7 +1,7 @@
 //! The adversary's writers against the built program: relays stop and the next one starts in the midst of it, and on its
 //! way through them all each committed event comes out once, in the order of its aggregate.
 
-use crate::harness::{Folder, comes, until};
+use crate::harness::{Folder, eventually, until};
 use postbox_testkit::adversary::{Adversary, Judgement, Seen, transactions};
 use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::Value;
@@ -46,7 +46,7 @@ fn against_the_adversary(version: PgVersion) {
     runtime.block_on(writing).unwrap();
     let relay = folder.leading_relay();
     let stdout = relay.stdout.clone();
-    let all_settled = comes(|| pending() == 0); // what never is, the judge counts
+    let all_settled = eventually(|| pending() == 0); // what never is, the judge counts
     let emptied = "SELECT (SELECT count(*) FROM postbox.outbox) < (SELECT count(*) FROM app.journal)";
     let database = url.rsplit('/').next().unwrap();
     until("a bin is emptied", || {

@@ -2,10 +2,10 @@
 //! The cases follow docs/guide/altering.md.
 
 use crate::harness::{Running, until};
+use crate::monitoring::not_ready;
 use crate::outbox::{Outbox, payloads};
 use crate::postgres::{fresh, refused};
 use crate::upgrade::install_version_1;
-use crate::watching::not_ready;
 use postbox_testkit::services::{PgVersion, Postgres};
 
 const COLUMNS: &str = "aggregate_type, aggregate_id, event_type, payload";

@@ -22,7 +22,7 @@ fn misconfigured(folder: &Folder, words: &[&str]) {
     for command in [&["status"][..], &["migrate"], &["migrate", "--print"], &["publish", "order", "1", "x", "{}"]] {
         folder.run(command).failed_with(2, words);
     }
-    folder.ended_relay(&[]).failed_with(2, words);
+    folder.run_relay(&[]).failed_with(2, words);
 }
 
 #[test]
@@ -43,15 +43,15 @@ fn a_wrong_url_names_the_place_and_what_to_look_at() {
     let nowhere = Folder::new().env("DATABASE_URL", "sqlite:/no/such/folder/shop.db");
     checked(&nowhere, 1, &["/no/such/folder/shop.db", "postbox migrate"]);
     nowhere.run(&["migrate"]).failed_with(1, &["/no/such/folder/shop.db", "correct the path"]);
-    nowhere.ended_relay(&[]).failed_with(1, &["/no/such/folder/shop.db"]);
+    nowhere.run_relay(&[]).failed_with(1, &["/no/such/folder/shop.db"]);
     let folder = Folder::new().env("DATABASE_URL", "sqlite:text.db");
     std::fs::write(folder.file("text.db"), "no database. ".repeat(100)).unwrap();
-    folder.ended_relay(&[]).failed_with(1, &["text.db", "not a SQLite database", "correct the path"]);
+    folder.run_relay(&[]).failed_with(1, &["text.db", "not a SQLite database", "correct the path"]);
     let folder = Folder::new().env("DATABASE_URL", "sqlite:pipe.db");
     let made = std::process::Command::new("mkfifo").arg(folder.file("pipe.db")).status().unwrap();
     assert!(made.success());
     checked(&folder, 1, &["pipe.db", "not a regular file", "source.url"]);
-    folder.ended_relay(&[]).failed_with(1, &["pipe.db", "not a regular file"]);
+    folder.run_relay(&[]).failed_with(1, &["pipe.db", "not a regular file"]);
 }
 
 #[test]
@@ -83,13 +83,13 @@ fn a_file_without_tables_or_with_newer_ones_names_the_command() {
     let folder = Folder::new().env("DATABASE_URL", "sqlite:shop.db");
     std::fs::write(folder.file("shop.db"), "").unwrap();
     checked(&folder, 1, &["shop.db", "postbox migrate"]);
-    folder.ended_relay(&[]).failed_with(1, &["shop.db", "postbox migrate"]);
+    folder.run_relay(&[]).failed_with(1, &["shop.db", "postbox migrate"]);
     folder.run(&["publish", "order", "1", "order.placed", "{}"]).failed_with(1, &["postbox migrate"]);
     folder.ok(&["migrate"]);
     let file = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
     file.execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
     checked(&folder, 1, &["version 99", "use a newer postbox"]);
-    folder.ended_relay(&[]).failed_with(1, &["version 99", "use a newer postbox"]);
+    folder.run_relay(&[]).failed_with(1, &["version 99", "use a newer postbox"]);
 }
 
 /// At the write, where it is known; what only the destination knows is in `kafka`.
@@ -205,16 +205,16 @@ fn a_generated_configuration_does_not_print_a_brokers_events() {
     let configure = |text: &str| std::fs::write(folder.file("postbox.toml"), text).unwrap();
     let generated = folder.ok(&["config", "default"]).stdout;
     configure(&format!("{generated}{KAFKA}"));
-    folder.ended_relay(&[]).failed_with(2, &["[stream.main.kafka] is not used", "sink = \"kafka\""]);
+    folder.run_relay(&[]).failed_with(2, &["[stream.main.kafka] is not used", "sink = \"kafka\""]);
 
     configure("");
     folder.leading_relay().stop();
     let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
     file.execute_batch("UPDATE postbox_lease SET named = 1").unwrap(); // as a relay with a real sink does
     configure(&generated);
-    folder.ended_relay(&[]).failed_with(1, &["would be printed"]);
+    folder.run_relay(&[]).failed_with(1, &["would be printed"]);
     configure(&format!("[stream.main]\nsink = \"stdout\"\n{KAFKA}"));
-    folder.ended_relay(&[]).failed_with(1, &["would be printed", "is not used"]);
+    folder.run_relay(&[]).failed_with(1, &["would be printed", "is not used"]);
     let check = folder.run(&["check"]);
     assert!(check.code == Some(2) && check.stdout.contains("[stream.main.kafka] is not used"), "{check:?}");
 }

@@ -62,11 +62,11 @@ fn a_change_of_schema_is_judged_for_ci() {
 #[test]
 fn no_stream_is_made_by_a_slip_and_no_demo_reaches_a_destination() {
     let slip = Folder::new().env("POSTBOX__STREAM__MIAN__DEAD", "block");
-    slip.ended_relay(&[]).failed_with(2, &["stream.mian has no sink", "main"]);
+    slip.run_relay(&[]).failed_with(2, &["stream.mian has no sink", "main"]);
     let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:1/\"\n\
                   allow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
-    Folder::with_config(config).ended_relay(&["--demo"]).failed_with(2, &["fake orders"]);
-    Folder::new().env("RUST_LOG", "debgu").ended_relay(&[]).failed_with(2, &["debgu", "is not a level"]);
+    Folder::with_config(config).run_relay(&["--demo"]).failed_with(2, &["fake orders"]);
+    Folder::new().env("RUST_LOG", "debgu").run_relay(&[]).failed_with(2, &["debgu", "is not a level"]);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_variable_that_nobody_reads_is_named_with_the_one_that_was_meant() {
         for command in [&["migrate"][..], &["status"], &["check"], &["config", "print"]] {
             folder.run(command).failed_with(2, &words);
         }
-        folder.ended_relay(&[]).failed_with(2, &words);
+        folder.run_relay(&[]).failed_with(2, &words);
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "nothing is made");
     }
     // What is there without anybody's doing: the tests' own, and what Kubernetes sets beside a Service of this name.
@@ -187,7 +187,7 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
         let made = || std::fs::read_dir(folder.path()).unwrap().map(|f| f.unwrap().file_name()).collect::<Vec<_>>();
         let before = made();
         for args in [&[][..], &["--demo"]] {
-            folder.ended_relay(args).failed_with(2, words);
+            folder.run_relay(args).failed_with(2, words);
         }
         assert_eq!(folder.run(&["check"]).code, Some(2), "{config}");
         assert_eq!(made(), before, "{config}");
@@ -218,7 +218,7 @@ fn environment_variables_that_cannot_be_read_are_named() {
     let value = std::ffi::OsStr::from_bytes(b"sqlite:\xff.db");
     for wrong in ["postbox=[".as_ref(), "postbox[a]=debug".as_ref(), "info,postbox=loud".as_ref(), value] {
         let folder = Folder::new().env("RUST_LOG", wrong);
-        folder.ended_relay(&[]).failed_with(2, &["RUST_LOG"]);
+        folder.run_relay(&[]).failed_with(2, &["RUST_LOG"]);
         let check = folder.run(&["check"]);
         assert!(check.code == Some(2) && check.stdout.contains("RUST_LOG"), "{check:?}");
         assert!(!folder.file("postbox.db").exists());
@@ -253,7 +253,7 @@ fn case_t2_no_secret_is_in_any_output() {
     for (folder, commands) in [(&folder, 6), (&raw, 6)] {
         let all = [&["config", "print"][..], &["status"], &["check"], &["check", "--json"], &["migrate"], &["relay"]];
         for command in &all[..commands] {
-            let ended = folder.run_at_most(command);
+            let ended = folder.run_until_first_error(command);
             let said = ended.stdout + &ended.stderr;
             assert!(!said.contains("%word") && !said.contains("p@ss"), "postbox {}: {said}", command.join(" "));
         }

@@ -1,7 +1,7 @@
 //! What a relay costs the database, counted: bytes of WAL, dead rows, statements. Never timed.
 
 use crate::harness::{DEADLINE, Folder, until};
-use crate::watching::{address, get};
+use crate::monitoring::{address, get};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::collections::HashSet;
 use std::time::Instant;

@@ -2,7 +2,7 @@
 
 use crate::harness::{Folder, Running, until};
 use crate::lease;
-use crate::watching::{address, metrics, not_ready};
+use crate::monitoring::{address, metrics, not_ready};
 use postbox::Event;
 use postbox::dynamodb::Outbox;
 use postbox_testkit::brokers::aws;
@@ -77,7 +77,7 @@ fn printed(relay: &Running, id: &str) -> usize {
 #[test]
 fn the_example_is_delivered_in_order() {
     let (shop, orders) = (Shop::new(""), Shop::migrated("")); // any table with the key `pk` can hold the orders
-    shop.folder.ended_relay(&[]).failed_with(1, &["postbox migrate"]);
+    shop.folder.run_relay(&[]).failed_with(1, &["postbox migrate"]);
     assert!(shop.folder.run(&["check"]).stdout.contains("does not exist"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("created"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
@@ -183,7 +183,7 @@ fn unsupported_settings_are_refused() {
         ("SOURCE__DYNAMODB__POLL_INTERVAL", "1ms", "poll_interval"),
     ];
     for (key, value, problem) in cases {
-        Shop::new("").folder.env(&format!("POSTBOX__{key}"), value).ended_relay(&[]).failed_with(2, &[problem]);
+        Shop::new("").folder.env(&format!("POSTBOX__{key}"), value).run_relay(&[]).failed_with(2, &[problem]);
     }
 }
 

@@ -217,7 +217,7 @@ fn case_l4_signals_together_are_one_request_and_a_later_one_ends_at_once() {
     relay.stderr.wait_for("ignoring a repeated signal");
     until("a later one ends it", || {
         relay.signal("TERM");
-        relay.has_ended()
+        relay.has_exited()
     });
     assert_eq!(relay.wait(), 128 + 15);
     relay.stderr.wait_for("exiting immediately");
@@ -239,14 +239,14 @@ dd if=/dev/zero of=filler bs=1k 2>/dev/null || true # full again: it fails as ab
     let folder = Folder::new();
     let mut relay = folder.in_a_namespace(SCRIPT);
     relay.stderr.wait_for("lease acquired");
-    relay.say("fill it");
+    relay.write_line("fill it");
     relay.stderr.wait_for("source unavailable");
     relay.stderr.wait_for("the disk is full");
-    relay.say("write");
+    relay.write_line("write");
     relay.stderr.wait_for("postbox: "); // the writer is told
-    relay.say("there is room");
+    relay.write_line("there is room");
     relay.stdout.wait_for("\"aggregate_id\":\"2\"");
-    relay.say("enough");
+    relay.write_line("enough");
     assert_eq!(relay.wait(), 0, "{}", relay.stderr.text());
     assert_eq!(relay.stdout.all().len(), 1, "what was refused is not there");
     // Also where no other process has the file open.

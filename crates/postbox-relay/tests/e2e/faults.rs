@@ -59,9 +59,9 @@ fn carried(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
     write(1, EVENTS);
     let running = runtime.spawn(relay.run(async { drop(stopped.await) }));
     held(&runtime, sink.until_held(1));
-    sink.let_go();
+    sink.unblock();
     held(&runtime, source.until_held(1));
-    source.let_go();
+    source.unblock();
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
     reader.until_in_order(EVENTS as usize);
     until("every fault was met", || source.left() + sink.left() == 0);

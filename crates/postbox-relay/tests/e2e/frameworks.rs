@@ -1,7 +1,7 @@
 //! Runs the commands of docs/guide/frameworks.md in copies of examples/frameworks, and compares the page with the files.
 
 use crate::guide::listings;
-use crate::harness::{Folder, comes};
+use crate::harness::{Folder, eventually};
 use crate::postgres::execute;
 use crate::toolchains;
 use postbox_testkit::brokers::Target;
@@ -131,12 +131,12 @@ fn full_tier_django_delivers_to_rabbitmq() {
     let log = std::fs::File::create(recipe.folder.file("session.log")).unwrap();
     let mut shell = shell.stdout(log.try_clone().unwrap()).stderr(log).process_group(0).spawn().unwrap();
     // The shell exits at the first error, which the log then shows.
-    comes(|| recipe.folder.file("prepared").exists() || shell.try_wait().unwrap().is_some());
+    eventually(|| recipe.folder.file("prepared").exists() || shell.try_wait().unwrap().is_some());
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let queue = runtime.block_on(broker.queue("order", "quorum", Default::default())).unwrap();
     let received = || runtime.block_on(queue.received()).unwrap();
-    comes(|| !received().is_empty() || shell.try_wait().unwrap().is_some());
+    eventually(|| !received().is_empty() || shell.try_wait().unwrap().is_some());
     Command::new("kill").args(["-TERM", "--", &format!("-{}", shell.id())]).status().unwrap();
     shell.wait().unwrap();
 

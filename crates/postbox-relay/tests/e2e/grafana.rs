@@ -2,7 +2,7 @@
 
 use crate::harness::{DEADLINE, Running, until};
 use crate::kafka::{to_topic, topic_name};
-use crate::watching::{address, get, metrics};
+use crate::monitoring::{address, get, metrics};
 use postbox_testkit::services::{Kafka, free_port};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};

@@ -1,7 +1,7 @@
 //! Runs the manual's code blocks as written, and checks the documented limits against the source.
 //! The runbook has its own tests, which first reproduce each failure.
 
-use crate::harness::{Folder, Running, comes, until};
+use crate::harness::{Folder, Running, eventually, until};
 use crate::postgres::{execute, fresh};
 use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
 use std::os::unix::process::CommandExt;
@@ -61,7 +61,7 @@ fn the_tutorial_leads_to_an_event_consumed_once() {
     shell.args(["-c", relay]).env("PATH", path).env("DATABASE_URL", &url).current_dir(folder.path());
     let mut relay = shell.stdout(Stdio::null()).process_group(0).spawn().unwrap();
     let printed =
-        comes(|| std::fs::read_to_string(folder.file("events.jsonl")).is_ok_and(|events| events.ends_with('\n')));
+        eventually(|| std::fs::read_to_string(folder.file("events.jsonl")).is_ok_and(|events| events.ends_with('\n')));
     // Ctrl-C signals every process in the pipeline.
     let stopped = Command::new("kill").args(["-INT", "--", &format!("-{}", relay.id())]).status();
     assert!(stopped.unwrap().success());

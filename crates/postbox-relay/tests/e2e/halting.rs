@@ -1,8 +1,8 @@
 //! `dead = "halt"`: while an event is dead, nothing of its stream goes out; with `block`, nothing of its aggregate.
 
 use crate::harness::{Folder, until};
+use crate::monitoring::{not_ready, ready};
 use crate::postgres::migrated;
-use crate::watching::{not_ready, ready};
 
 #[test]
 fn a_dead_event_halts_its_stream_until_it_is_given_up() {

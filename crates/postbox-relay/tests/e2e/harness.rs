@@ -50,27 +50,27 @@ impl Folder {
     }
 
     /// Runs a command and waits for it to exit.
-    pub(crate) fn run(&self, args: &[&str]) -> Ended {
-        Ended::new(self.command(args).output().unwrap())
+    pub(crate) fn run(&self, args: &[&str]) -> Exited {
+        Exited::new(self.command(args).output().unwrap())
     }
 
     /// Runs a shell command, such as one from the manual, with `postbox` on the `PATH`.
-    pub(crate) fn shell(&self, line: &str) -> Ended {
+    pub(crate) fn shell(&self, line: &str) -> Exited {
         let programs = Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap().display();
         let mut command = Command::new("sh");
         command.args(["-c", line]).current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
         command.env("PATH", format!("{programs}:/usr/bin:/bin")).stdin(Stdio::null());
-        Ended::new(command.output().unwrap())
+        Exited::new(command.output().unwrap())
     }
 
     /// Like `run`, with stdin read from a file in the folder.
-    pub(crate) fn run_with_stdin(&self, args: &[&str], file: &str) -> Ended {
+    pub(crate) fn run_with_stdin(&self, args: &[&str], file: &str) -> Exited {
         let file = std::fs::File::open(self.file(file)).unwrap();
-        Ended::new(self.command(args).stdin(file).output().unwrap())
+        Exited::new(self.command(args).stdin(file).output().unwrap())
     }
 
     /// Like `run`, and asserts that the exit code is 0.
-    pub(crate) fn ok(&self, args: &[&str]) -> Ended {
+    pub(crate) fn ok(&self, args: &[&str]) -> Exited {
         let ended = self.run(args);
         assert_eq!(ended.code, Some(0), "postbox {}: {}{}", args.join(" "), ended.stdout, ended.stderr);
         ended
@@ -100,10 +100,10 @@ impl Folder {
     }
 
     /// Runs `postbox relay`, and waits for it to exit without a signal.
-    pub(crate) fn ended_relay(&self, args: &[&str]) -> Ended {
+    pub(crate) fn run_relay(&self, args: &[&str]) -> Exited {
         let mut relay = self.relay(args);
         let code = Some(relay.wait());
-        Ended { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
+        Exited { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
     }
 
     /// Starts `postbox relay` on a pseudo-terminal, whose output appears in `stdout`.
@@ -121,7 +121,7 @@ impl Folder {
     }
 
     /// Like `run`, but stops `postbox relay` after its first error, because it would wait for its database forever.
-    pub(crate) fn run_at_most(&self, args: &[&str]) -> Ended {
+    pub(crate) fn run_until_first_error(&self, args: &[&str]) -> Exited {
         if args != ["relay"] {
             return self.run(args);
         }
@@ -129,10 +129,10 @@ impl Folder {
         relay.stderr.wait_until(has_reported_error);
         relay.signal("TERM");
         let code = Some(relay.wait());
-        Ended { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
+        Exited { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
     }
 
-    /// Starts a script as root of new user and mount namespaces. `$1` is the binary, and `say` writes to its stdin.
+    /// Starts a script as root of new user and mount namespaces. `$1` is the binary, and `write_line` writes to its stdin.
     pub(crate) fn in_a_namespace(&self, script: &str) -> Running {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, "sh"]);
@@ -155,16 +155,16 @@ fn has_reported_error(lines: &[String]) -> bool {
 
 /// The exit code and output of a command that has exited.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct Exited {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl Ended {
-    fn new(output: Output) -> Ended {
+impl Exited {
+    fn new(output: Output) -> Exited {
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        Ended { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
+        Exited { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
     }
 
     /// Asserts the exit code, and that stderr contains each of `words`.
@@ -249,11 +249,11 @@ impl Running {
 
     fn unread(mut child: Child) -> Running {
         let stderr = child.stderr.take().unwrap();
-        Running { child, stdout: Lines::default(), stderr: Lines::read(stderr) }
+        Running { child, stdout: Lines::read(std::io::empty()), stderr: Lines::read(stderr) }
     }
 
     /// Writes a line to the process's stdin.
-    pub(crate) fn say(&mut self, line: &str) {
+    pub(crate) fn write_line(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
@@ -295,7 +295,7 @@ impl Running {
         text[..whole].lines().map(str::to_owned).collect()
     }
 
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
@@ -305,7 +305,8 @@ impl Running {
         let deadline = Instant::now() + DEADLINE;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
-                until("stderr is read to its end", || self.stderr.0.closed.load(SeqCst));
+                let is_read = |lines: &Lines| lines.0.closed.load(SeqCst);
+                until("the output is read to its end", || is_read(&self.stdout) && is_read(&self.stderr));
                 return status.code().unwrap_or_else(|| 128 + status.signal().unwrap());
             }
             assert!(Instant::now() < deadline, "the process did not exit; its stderr:\n{}", self.stderr.text());
@@ -346,11 +347,11 @@ impl Drop for Running {
 
 /// Waits until `condition` holds, and panics at the deadline. `what` describes the condition.
 pub(crate) fn until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(comes(condition), "timed out waiting until: {what}");
+    assert!(eventually(condition), "timed out waiting until: {what}");
 }
 
 /// Polls `condition`, and returns whether it held before the deadline.
-pub(crate) fn comes(mut condition: impl FnMut() -> bool) -> bool {
+pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + DEADLINE;
     loop {
         let polled = Instant::now();

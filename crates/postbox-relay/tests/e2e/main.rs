@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 
 mod adversarial;
-mod alarms;
+mod alerts;
 mod altered;
 mod bad_input;
 #[cfg(feature = "full")]
@@ -12,6 +12,8 @@ mod command_line;
 mod costs;
 #[cfg(feature = "webhook")]
 mod dashboard;
+#[cfg(feature = "webhook")]
+mod dead_letters;
 #[cfg(feature = "kafka")]
 mod debezium;
 mod dropped;
@@ -32,18 +34,17 @@ mod grafana;
 mod guide;
 mod halting;
 mod harness;
+mod incidents;
 #[cfg(feature = "full")]
 mod init;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "kafka")]
-mod kafka_trouble;
+mod kafka_failures;
 mod lease;
-#[cfg(feature = "webhook")]
-mod letters;
 mod like_psql;
-mod mending;
 mod migrate_script;
+mod monitoring;
 mod moves;
 #[cfg(feature = "webhook")]
 mod observability;
@@ -59,6 +60,8 @@ mod pooler;
 mod postgres;
 #[cfg(feature = "webhook")]
 mod recovery;
+#[cfg(feature = "webhook")]
+mod relay_failures;
 #[cfg(feature = "kafka")]
 mod replace_guide;
 #[cfg(feature = "schemas")]
@@ -71,13 +74,10 @@ mod tables;
 mod takeover;
 #[cfg(all(feature = "kafka", feature = "webhook"))]
 mod toolchains;
-#[cfg(feature = "webhook")]
-mod troubles;
 mod upgrade;
 mod verify;
 mod version;
 mod wal;
-mod watching;
 #[cfg(feature = "webhook")]
 mod webhook;
 mod writer;

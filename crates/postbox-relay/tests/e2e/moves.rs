@@ -2,8 +2,8 @@
 //! go on there before `postbox rebase`; then nothing is lost, nothing comes twice and order holds.
 
 use crate::harness::{Folder, until};
+use crate::monitoring::{not_ready, ready};
 use crate::postgres::refused;
-use crate::watching::{not_ready, ready};
 use crate::writer::Writer;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::Command;

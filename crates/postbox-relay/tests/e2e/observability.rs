@@ -1,9 +1,9 @@
 //! JSON logs, spans, delivery metrics and notifications. The collector, Slack and PagerDuty are local receivers.
 
 use crate::harness::DEADLINE;
+use crate::monitoring::{address, get, metrics};
 use crate::on_call::{QUOTED, Receiver};
 use crate::outbox::Outbox;
-use crate::watching::{address, get, metrics};
 use crate::webhook::serve;
 use serde_json::Value;
 use std::sync::mpsc::channel;

@@ -2,8 +2,8 @@
 //! nothing goes on, loses nothing, and goes on by itself when it is over.
 
 use crate::harness::{Folder, until};
+use crate::monitoring::{address, not_ready, ready, reasons};
 use crate::postgres::{execute, migrated};
-use crate::watching::{address, not_ready, ready, reasons};
 use crate::writer::Writer;
 use postbox_testkit::services::{FILL_DISK, PgVersion, Postgres};
 

@@ -35,7 +35,5 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
         check.code == Some(2) && check.stdout.contains("order.placed.1.json is not a valid JSON Schema"),
         "{check:?}"
     );
-    folder
-        .ended_relay(&[])
-        .failed_with(2, &["order.placed.1.json is not a valid JSON Schema", "fix or remove the file"]);
+    folder.run_relay(&[]).failed_with(2, &["order.placed.1.json is not a valid JSON Schema", "fix or remove the file"]);
 }

@@ -114,11 +114,11 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     fill(&outbox);
     let lines = relay.stdout.wait_until(|lines| lines.len() >= 300);
     assert_eq!(count(&lines, "\"audit\""), lines.len());
-    let address = crate::watching::address(&relay);
+    let address = crate::monitoring::address(&relay);
     until("the pause is a metric", || {
-        crate::watching::metrics(&address).get("postbox_paused_streams{stream=\"main\"}") == Some(&1.0)
+        crate::monitoring::metrics(&address).get("postbox_paused_streams{stream=\"main\"}") == Some(&1.0)
     });
-    crate::watching::ready(&relay);
+    crate::monitoring::ready(&relay);
     folder.ok(&["resume", "main"]);
     relay.stdout.wait_until(|lines| lines.len() >= 600);
     relay.stop();

@@ -1,8 +1,8 @@
 //! Several streams and databases in one process: what keeps one from working leaves the others alone.
 
 use crate::harness::{Folder, until};
+use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::postgres::{execute, migrated};
-use crate::watching::{address, get, not_ready, ready, reasons};
 use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -94,7 +94,7 @@ fn a_process_ends_when_all_its_streams_are_refused_and_none_has_worked() {
     let (folder, database) = migrated();
     std::fs::write(folder.file("postbox.toml"), TWO_STREAMS).unwrap();
     execute(&database, "DROP SCHEMA postbox CASCADE");
-    folder.ended_relay(&[]).failed_with(1, &["postbox: schema", "postbox migrate"]);
+    folder.run_relay(&[]).failed_with(1, &["postbox: schema", "postbox migrate"]);
 }
 
 /// A SQLite file beside a PostgreSQL database, each with a stream of its own; and the way to the second.

@@ -67,7 +67,7 @@ fn a_webhook_without_an_address_or_with_a_useless_authority_is_told_by_check() {
         "{config}url = \"https://127.0.0.1:1/\"\nallow_private = true\nca_file = \"ca.pem\"\n"
     ));
     std::fs::write(folder.file("ca.pem"), "nothing").unwrap();
-    folder.ended_relay(&[]).failed_with(2, &["ca.pem", "contains no certificate"]);
+    folder.run_relay(&[]).failed_with(2, &["ca.pem", "contains no certificate"]);
 }
 
 /// Starts a receiver with one thread per request. `answer` maps a request's head and body to a status and a body.

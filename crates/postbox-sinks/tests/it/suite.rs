@@ -1,6 +1,6 @@
 //! Runs the sink conformance suite against each built-in sink.
 
-use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
+use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -83,8 +83,8 @@ mod kafka {
 
     impl Destination for Topic {
         type Sink = WithId<KafkaSink>;
-        fn nature(&self) -> Nature {
-            Nature {
+        fn capabilities(&self) -> Capabilities {
+            Capabilities {
                 body_bytes_max: Some(1_000_000),
                 tombstone: None,
                 any_header: true,
@@ -121,7 +121,7 @@ mod kafka {
         async fn up(&self) {
             self.with_own(|kafka| kafka.restart().unwrap());
         }
-        async fn complaints(&self, sink: &WithId<KafkaSink>, name: &str) -> Option<Vec<String>> {
+        async fn diagnostics(&self, sink: &WithId<KafkaSink>, name: &str) -> Option<Vec<String>> {
             Some(sink.0.check_topics(&[name]).await.unwrap())
         }
     }
@@ -151,8 +151,8 @@ mod webhook {
 
     impl Destination for Endpoint {
         type Sink = WebhookSink;
-        fn nature(&self) -> Nature {
-            Nature {
+        fn capabilities(&self) -> Capabilities {
+            Capabilities {
                 body_bytes_max: None,
                 tombstone: Some(Vec::new()),
                 any_header: false,
@@ -191,7 +191,7 @@ mod webhook {
         async fn up(&self) {
             self.0.lock().unwrap().up();
         }
-        async fn complaints(&self, sink: &WebhookSink, name: &str) -> Option<Vec<String>> {
+        async fn diagnostics(&self, sink: &WebhookSink, name: &str) -> Option<Vec<String>> {
             Some(sink.unusable(name).into_iter().collect())
         }
     }
@@ -236,8 +236,8 @@ mod stdout {
 
     impl Destination for Lines {
         type Sink = StdoutSink;
-        fn nature(&self) -> Nature {
-            Nature {
+        fn capabilities(&self) -> Capabilities {
+            Capabilities {
                 body_bytes_max: None,
                 tombstone: None,
                 any_header: false,
@@ -264,7 +264,7 @@ mod stdout {
         }
         async fn down(&self) {}
         async fn up(&self) {}
-        async fn complaints(&self, _: &StdoutSink, _: &str) -> Option<Vec<String>> {
+        async fn diagnostics(&self, _: &StdoutSink, _: &str) -> Option<Vec<String>> {
             None
         }
     }

@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-mod acts;
+mod admin_operations;
 mod crashes;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;

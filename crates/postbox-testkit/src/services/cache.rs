@@ -82,6 +82,7 @@ pub(crate) fn run(command: &mut Command, remedy: &str) -> Result<()> {
 pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     let file = folder.join("pom.xml");
     fs::write(&file, pom)?;
+    let _lock = lock("maven")?; // Maven does not lock the local repository that all projects share
     let mut command = Command::new("mvn");
     command.args(["-q", "-B", "-DincludeScope=runtime"]).arg("-f").arg(file).arg(format!("dependency:{goal}"));
     command.arg(format!("-DoutputDirectory={}", folder.display()));

@@ -31,18 +31,18 @@ pub async fn bodies_arrive_byte_for_byte<H: Harness>(harness: &H) {
     }
 }
 
-/// K10. A tombstone (no body) arrives as the harness declares in `Nature::tombstone`. An empty body arrives empty.
+/// K10. A tombstone (no body) arrives as the harness declares in `Capabilities::tombstone`. An empty body arrives empty.
 pub async fn a_tombstone_is_not_an_empty_body<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let sent = [message(&destination.name(), "a", None), message(&destination.name(), "b", Some(b""))];
     send_ok(&sink, &sent).await;
     let all = received(&destination, 2).await;
-    assert_eq!(sole_delivery(&all, &sent[0]).body, destination.nature().tombstone);
+    assert_eq!(sole_delivery(&all, &sent[0]).body, destination.capabilities().tombstone);
     assert_eq!(sole_delivery(&all, &sent[1]).body.as_deref(), Some(&b""[..]));
 }
 
-/// K10. Ordinary headers arrive unchanged. Unless `Nature::any_header` is set, the sink may return `Rejected` for a
+/// K10. Ordinary headers arrive unchanged. Unless `Capabilities::any_header` is set, the sink may return `Rejected` for a
 /// message with unusual headers. A rejection does not affect the rest of the batch, and a value never injects a header.
 pub async fn headers_arrive_or_are_refused_with_their_message<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
@@ -73,7 +73,7 @@ pub async fn headers_arrive_or_are_refused_with_their_message<H: Harness>(harnes
     let outcomes = send(&sink, &sent).await;
     let accepted = outcomes.iter().filter(|o| o.is_ok()).count();
     let all = received(&destination, accepted).await;
-    let any_header = destination.nature().any_header;
+    let any_header = destination.capabilities().any_header;
     for (message, outcome) in sent.iter().zip(outcomes) {
         let is_plain = plain.iter().any(|p| p.event.event_id() == message.event.event_id());
         match outcome {
@@ -111,7 +111,11 @@ pub async fn long_and_odd_keys_arrive<H: Harness>(harness: &H) {
     let all = received(&destination, sent.len()).await;
     for (message, key) in sent.iter().zip(&keys) {
         let arrived = sole_delivery(&all, message);
-        assert!(!destination.nature().keyed || arrived.key == *key, "received key {:?}, sent {key:?}", arrived.key);
+        assert!(
+            !destination.capabilities().keyed || arrived.key == *key,
+            "received key {:?}, sent {key:?}",
+            arrived.key
+        );
     }
 }
 
@@ -121,7 +125,7 @@ pub async fn long_and_odd_keys_arrive<H: Harness>(harness: &H) {
 /// when the relay sends them again.
 pub async fn too_large_a_message_is_rejected_alone<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
-    let Some(max) = destination.nature().body_bytes_max else { return assert_large_arrives(&destination).await };
+    let Some(max) = destination.capabilities().body_bytes_max else { return assert_large_arrives(&destination).await };
     let sink = destination.sink().await;
     let to = destination.name();
     let (large, small) = (vec![b'x'; max + 1], vec![b'x'; max / 2]);
@@ -158,10 +162,10 @@ async fn assert_large_arrives(destination: &impl Destination) {
 
 /// O6. A message for a destination that does not exist, such as a missing topic, gets `Rejected` or `Failed` with the
 /// destination's name in the error. Other messages arrive, and the sink stays usable.
-pub async fn a_missing_destination_concerns_its_messages_only<H: Harness>(harness: &H) {
+pub async fn a_missing_destination_fails_only_its_own_messages<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
-    let Some(missing) = destination.nature().missing else {
+    let Some(missing) = destination.capabilities().missing else {
         return send_ok(&sink, &messages(&destination.name(), "a1")).await; // this sink accepts any destination
     };
     let mut sent = messages(&destination.name(), "a1 b1 c1");

@@ -18,7 +18,7 @@ pub async fn each_message_has_its_outcome_and_arrives_once_in_order<H: Harness>(
     for message in &sent {
         let arrived = sole_delivery(&all, message);
         assert_eq!(arrived.body.as_deref(), message.body());
-        if destination.nature().keyed {
+        if destination.capabilities().keyed {
             assert_eq!(arrived.key, message.event.aggregate_id());
         }
     }

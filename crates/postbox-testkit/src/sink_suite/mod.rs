@@ -30,7 +30,7 @@ pub trait Harness: Sync {
 pub trait Destination: Sync {
     type Sink: Sink;
     /// Describes the destination's capabilities, which decide what the rules expect.
-    fn nature(&self) -> Nature;
+    fn capabilities(&self) -> Capabilities;
     /// The value for the `destination` field of messages, such as the topic name.
     fn name(&self) -> String;
     /// Creates an independent sink for this destination, as a separate relay would.
@@ -44,12 +44,12 @@ pub trait Destination: Sync {
     fn up(&self) -> impl Future<Output = ()> + Send;
     /// Returns the problems that the sink diagnoses for destination `name` without sending a message, or `None` if the
     /// sink has no such diagnostics.
-    fn complaints(&self, sink: &Self::Sink, name: &str) -> impl Future<Output = Option<Vec<String>>> + Send;
+    fn diagnostics(&self, sink: &Self::Sink, name: &str) -> impl Future<Output = Option<Vec<String>>> + Send;
 }
 
 /// The capabilities and limits of a kind of destination.
 #[derive(Clone, Debug)]
-pub struct Nature {
+pub struct Capabilities {
     /// The body size in bytes above which a message is rejected, or `None` if there is no limit.
     pub body_bytes_max: Option<usize>,
     /// The body that a consumer receives for a tombstone. `None` means an absent body, as distinct from an empty body.
@@ -93,7 +93,7 @@ macro_rules! sink_suite {
             headers_arrive_or_are_refused_with_their_message
             long_and_odd_keys_arrive
             too_large_a_message_is_rejected_alone
-            a_missing_destination_concerns_its_messages_only
+            a_missing_destination_fails_only_its_own_messages
             a_check_sends_no_message
             an_outage_is_never_success_and_loses_nothing
             a_dropped_send_acknowledges_nothing

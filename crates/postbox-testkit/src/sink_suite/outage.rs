@@ -17,13 +17,13 @@ pub async fn a_check_sends_no_message<H: Harness>(harness: &H) {
             .expect("`check` timed out")
             .expect("`check` failed on a healthy destination");
     }
-    if let Some(complaints) = destination.complaints(&sink, &destination.name()).await {
-        assert_eq!(complaints, Vec::<String>::new());
+    if let Some(diagnostics) = destination.diagnostics(&sink, &destination.name()).await {
+        assert_eq!(diagnostics, Vec::<String>::new());
     }
-    if let Some(missing) = destination.nature().missing
-        && let Some(complaints) = destination.complaints(&sink, &missing).await
+    if let Some(missing) = destination.capabilities().missing
+        && let Some(diagnostics) = destination.diagnostics(&sink, &missing).await
     {
-        assert!(complaints.iter().any(|c| c.contains(&missing)), "diagnostics must name {missing}: {complaints:?}");
+        assert!(diagnostics.iter().any(|c| c.contains(&missing)), "diagnostics must name {missing}: {diagnostics:?}");
     }
     let sent = messages(&destination.name(), "a1");
     send_ok(&sink, &sent).await;
@@ -35,7 +35,7 @@ pub async fn a_check_sends_no_message<H: Harness>(harness: &H) {
 /// blame a message. After the outage, the same sink delivers every message in per-key order.
 pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
-    if !destination.nature().outage {
+    if !destination.capabilities().outage {
         return a_check_sends_no_message(harness).await; // this destination cannot have an outage
     }
     let sink = destination.sink().await;

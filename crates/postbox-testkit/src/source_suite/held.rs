@@ -193,7 +193,7 @@ pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
 
 /// Q17. An event with a future `available_at` is claimed when it is due, even after a restart. It blocks neither its
 /// key nor the cursor.
-pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
+pub async fn a_delayed_event_does_not_block_its_key<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let (source, start) = (open(&outbox, ONE).await, Instant::now());
     let drafts = [Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2"), draft("b1"), draft("a3")];
@@ -221,7 +221,7 @@ pub async fn a_delayed_event_waits_alone<H: Harness>(harness: &H) {
 
 /// Q17. Delayed events of one key that become due while no relay runs are claimed in due-time order. Ties keep their
 /// write order.
-pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(harness: &H) {
+pub async fn overdue_events_are_claimed_in_due_time_order<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let (source, second) = (open(&outbox, ONE).await, Duration::from_secs(1));
     // Each delay counts from its own write, so the gaps must exceed the time that the writes take on a busy machine.
@@ -238,7 +238,7 @@ pub async fn what_came_due_meanwhile_goes_in_the_order_of_its_times<H: Harness>(
 
 /// O9. Thousands of events queued behind a retry neither fill the claims nor starve other keys. Once the retry is due,
 /// they are all claimed in order.
-pub async fn a_blocked_key_with_many_waiting_slows_no_other<H: Harness>(harness: &H) {
+pub async fn a_blocked_key_with_a_backlog_does_not_starve_other_keys<H: Harness>(harness: &H) {
     const MANY: usize = 3000;
     let outbox = harness.outbox().await;
     write(&outbox, "a1").await;
@@ -267,7 +267,7 @@ pub async fn a_blocked_key_with_many_waiting_slows_no_other<H: Harness>(harness:
 }
 
 /// A claim of held events exceeds `bytes_max` by at most one event. Later claims return the rest in order.
-pub async fn held_events_come_within_the_bytes_and_in_order<H: Harness>(harness: &H) {
+pub async fn held_events_are_claimed_in_order_within_the_byte_limit<H: Harness>(harness: &H) {
     const MANY: usize = 90;
     let outbox = harness.outbox().await;
     write(&outbox, "a1").await;

@@ -100,7 +100,7 @@ pub async fn a_lost_lease_settles_nothing<H: Harness>(harness: &H) {
 
 /// A relay loses its lease with a batch half settled, and is then stopped at any point while it reacquires the lease.
 /// It must not persist state from the old lease term under the new one.
-pub async fn a_stop_while_acquiring_records_nothing_old<H: Harness>(harness: &H) {
+pub async fn a_stop_while_acquiring_persists_no_stale_state<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1 c1").await;
     let first = open(&outbox, Setup { lease: LEASE_SHORT, ..ONE }).await;

@@ -134,7 +134,7 @@ macro_rules! source_suite {
             a_lease_keeps_others_out_and_is_handed_over_at_once
             a_lease_that_runs_out_is_taken_over
             a_lost_lease_settles_nothing
-            a_stop_while_acquiring_records_nothing_old
+            a_stop_while_acquiring_persists_no_stale_state
             a_repeated_settle_changes_nothing
             a_retry_comes_back_with_its_attempts_and_not_before_its_time
             events_behind_a_retry_wait_for_it
@@ -142,10 +142,10 @@ macro_rules! source_suite {
             a_retry_blocks_its_key_after_a_restart
             a_dead_event_frees_its_key_under_skip
             a_dead_event_holds_its_key_under_block
-            a_delayed_event_waits_alone
-            what_came_due_meanwhile_goes_in_the_order_of_its_times
-            a_blocked_key_with_many_waiting_slows_no_other
-            held_events_come_within_the_bytes_and_in_order
+            a_delayed_event_does_not_block_its_key
+            overdue_events_are_claimed_in_due_time_order
+            a_blocked_key_with_a_backlog_does_not_starve_other_keys
+            held_events_are_claimed_in_order_within_the_byte_limit
             payload_bytes_in_are_bytes_out
             all_fields_arrive_as_written
             long_names_arrive_whole

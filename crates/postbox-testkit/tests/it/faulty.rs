@@ -102,7 +102,7 @@ async fn a_held_send_waits_until_it_is_unblocked() {
         () = sink.until_held(2) => {}
     }
     assert_eq!(sent(&sink), 2, "only the DoThenHold send must have run");
-    sink.let_go();
+    sink.unblock();
     assert_eq!(both.await, (vec![Ok(()); 2], vec![Ok(()); 2]));
     assert_eq!(sent(&sink), 4);
 }
@@ -119,7 +119,7 @@ async fn a_held_call_can_be_dropped() {
         () = sink.until_held(1) => {}
     }
     drop(held);
-    sink.let_go();
+    sink.unblock();
     assert_eq!(sent(&sink), 0);
     assert_eq!(sink.send(&batch).await.len(), 2);
 }

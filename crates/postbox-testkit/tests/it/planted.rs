@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Runs a rule against a faulty harness and returns its panic message. Panics if the rule passes.
 pub(crate) fn caught<H: 'static, F: Future<Output = ()>>(harness: H, rule: impl FnOnce(&'static H) -> F) -> String {
-    postbox_testkit::be_impatient();
+    postbox_testkit::use_short_timeouts();
     let harness: &'static H = Box::leak(Box::new(harness));
     let panic = catch_unwind(AssertUnwindSafe(|| run_rule(rule(harness)))).expect_err("the bug went unnoticed");
     let text = panic.downcast_ref::<String>().cloned();

@@ -58,7 +58,7 @@ fn postgres_18_starts_crashes_and_comes_back() {
 }
 
 #[test]
-fn all_that_is_needed_can_be_fetched() {
+fn all_servers_can_be_installed() {
     services::ensure_all().unwrap();
 }
 
@@ -119,7 +119,7 @@ fn kafka_with_sasl_shows_a_certificate_of_its_own_ca() {
 }
 
 #[test]
-fn servers_vanish_with_an_owner_that_is_killed() {
+fn servers_are_removed_when_their_parent_is_killed() {
     let mut owner = Command::new(env!("CARGO_BIN_EXE_postbox-services"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -160,7 +160,7 @@ fn the_processes_of_a_run_share_a_server() {
 }
 
 #[test]
-fn a_port_is_its_servers_alone_also_while_that_is_away() {
+fn a_port_stays_reserved_while_its_server_is_down() {
     let address = (Ipv4Addr::LOCALHOST, free_port().unwrap());
     for _ in 0..2 {
         drop(TcpListener::bind(address).unwrap()); // a server binds the port and exits

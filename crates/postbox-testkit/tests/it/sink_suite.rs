@@ -1,7 +1,7 @@
 //! Tests the sink suite itself: a correct in-memory sink passes, and each planted bug fails a rule.
 
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
-use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
+use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
@@ -60,8 +60,8 @@ impl Harness for Memory {
 impl Destination for MemoryDestination {
     type Sink = MemorySink;
 
-    fn nature(&self) -> Nature {
-        Nature {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
             body_bytes_max: Some(BODY_MAX),
             tombstone: None,
             any_header: true,
@@ -93,7 +93,7 @@ impl Destination for MemoryDestination {
     async fn up(&self) {
         self.store.down.store(false, SeqCst);
     }
-    async fn complaints(&self, _: &MemorySink, name: &str) -> Option<Vec<String>> {
+    async fn diagnostics(&self, _: &MemorySink, name: &str) -> Option<Vec<String>> {
         Some(if name == "here" { Vec::new() } else { vec![format!("{name} is missing")] })
     }
 }
@@ -212,6 +212,6 @@ crate::planted::planted! {
     a_rejected_message_overtaken: OvertakesRejected is caught by too_large_a_message_is_rejected_alone as "must not overtake"
     success_while_down: SuccessWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "succeeded during an outage"
     an_outage_reported_as_failure: OutageFailsMessage is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
-    a_missing_topic_taken_for_an_outage: MissingIsOutage is caught by a_missing_destination_concerns_its_messages_only as "Unavailable"
+    a_missing_topic_taken_for_an_outage: MissingIsOutage is caught by a_missing_destination_fails_only_its_own_messages as "Unavailable"
     a_check_that_sends: CheckSends is caught by a_check_sends_no_message as "a check sent a message"
 }

@@ -16,7 +16,7 @@ crate::planted::planted! {
     a_skipped_event: ReadSkipsOne is caught by a_claim_is_a_prefix_of_each_key_within_its_limits as "`claim` timed out"
     a_visible_rollback: RollbackVisible is caught by committed_events_come_in_order_and_rolled_back_ones_never as "left"
     a_read_that_loses_its_page: ReadNotCancelSafe is caught by a_dropped_claim_loses_nothing as "timed out waiting for events"
-    an_ignored_delay: DelayIgnored is caught by a_delayed_event_waits_alone as "expected"
+    an_ignored_delay: DelayIgnored is caught by a_delayed_event_does_not_block_its_key as "expected"
     a_history_with_a_skipped_event: ReadSkipsOne is caught by any_history_keeps_the_order_and_loses_nothing as "minimal failing input"
     a_trimmed_payload: PayloadTrimmed is caught by payload_bytes_in_are_bytes_out as "was altered"
     a_release_that_keeps_the_lease: ReleaseKeepsLease is caught by a_lease_keeps_others_out_and_is_handed_over_at_once as "lease"

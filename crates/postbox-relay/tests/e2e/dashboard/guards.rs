@@ -15,7 +15,7 @@ fn only_loopback_goes_without_a_token() {
         ("hosts = ['a.example']", "needs a token"),
         ("token = 'short'", "at least 16"),
     ] {
-        Folder::with_config(&format!("[dashboard]\n{keys}")).ended_relay(&[]).failed_with(2, &[words]);
+        Folder::with_config(&format!("[dashboard]\n{keys}")).run_relay(&[]).failed_with(2, &[words]);
     }
     let printed = Folder::with_config(&format!("[dashboard]\n{}", tokens())).ok(&["config", "print"]).stdout;
     assert!(printed.contains("read_token") && !printed.contains(TOKEN) && !printed.contains(READ_TOKEN), "{printed}");
@@ -90,7 +90,7 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
                 }
             });
         }
-        let was_renewed = crate::harness::comes(|| lease_end() > first_end + 3);
+        let was_renewed = crate::harness::eventually(|| lease_end() > first_end + 3);
         is_renewed.store(true, std::sync::atomic::Ordering::SeqCst);
         assert!(was_renewed);
     });

@@ -4,7 +4,7 @@ mod cases;
 mod differential;
 mod takeover;
 
-use crate::harness::{DEADLINE, comes};
+use crate::harness::{DEADLINE, eventually};
 use postbox_testkit::services::{Debezium, Kafka, PgOptions, PgVersion, Postgres};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -44,7 +44,7 @@ impl Database {
     /// Waits until Debezium streams from this many slots.
     fn wait_for_streaming(&self, debezium: &Debezium, slots: usize) {
         let sql = "SELECT 1 FROM pg_stat_replication WHERE state <> 'startup'";
-        assert!(comes(|| self.execute(sql).len() == slots), "{}", debezium.log());
+        assert!(eventually(|| self.execute(sql).len() == slots), "{}", debezium.log());
     }
 }
 

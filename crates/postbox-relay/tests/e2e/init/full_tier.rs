@@ -5,7 +5,7 @@
 
 use super::{AWKWARD, Project};
 use crate::examples::{Door, Example, Service};
-use crate::harness::{DEADLINE, Folder, comes};
+use crate::harness::{DEADLINE, Folder, eventually};
 use crate::postgres::execute;
 use crate::toolchains;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
@@ -141,7 +141,7 @@ fn create_topic_once(topic: &str) {
     let client: BaseConsumer =
         ClientConfig::new().set("bootstrap.servers", Kafka::shared().bootstrap()).create().unwrap();
     let exists = || client.fetch_metadata(None, DEADLINE).unwrap().topics().iter().any(|known| known.name() == topic);
-    assert!(comes(exists), "cannot create {topic}: {error:#}");
+    assert!(eventually(exists), "cannot create {topic}: {error:#}");
 }
 
 fn run(project: &Project, sink: &str, name: &str, table: &str) {

@@ -4,7 +4,7 @@ use super::{AWKWARD, Project};
 use crate::harness::Folder;
 
 #[test]
-fn c12_names_are_kept_and_identifiers_adapt() {
+fn names_are_kept_and_identifiers_adapt() {
     for (name, aggregate, table, constant, pascal) in [
         ("customer.created", "customer", "customers", "CUSTOMER_CREATED", "CustomerCreated"),
         ("transaction.authorized", "transaction", "transactions", "TRANSACTION_AUTHORIZED", "TransactionAuthorized"),
@@ -38,7 +38,7 @@ fn c12_names_are_kept_and_identifiers_adapt() {
 
 /// Publishes with the README's SQL, and routes with the generated configuration.
 #[test]
-fn c12_names_reach_the_sink_unchanged() {
+fn names_reach_the_sink_unchanged() {
     for (name, aggregate, destination) in [
         ("OrderPlaced", "Order", "Order"),
         ("transação.concluída", "transação", "transacao"),

@@ -87,7 +87,7 @@ fn a_marker_without_effect_stops_the_stream(shop: &Shop) {
     let stdout = relay.stdout.clone();
     relay.stop();
     assert_eq!(stdout.all().len(), 1, "the row must not be sent again and again");
-    let refused = shop.folder.ended_relay(&[]);
+    let refused = shop.folder.run_relay(&[]);
     refused.failed_with(1, &["is still pending after it is marked"]);
     assert_eq!(refused.stdout, "");
 }
@@ -118,10 +118,10 @@ fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
     shop.sql("CREATE TABLE other (id serial PRIMARY KEY, payload text, sent boolean)");
     shop.configure("name = 'other'", "");
     shop.check(3, &["its progress does not apply to"]);
-    shop.folder.ended_relay(&[]).failed_with(1, &["its progress does not apply to", "other"]);
+    shop.folder.run_relay(&[]).failed_with(1, &["its progress does not apply to", "other"]);
 
     shop.write_config("source.type = 'table'\nsource.table.name = 'outbox'\nstream.renamed.sink = 'stdout'");
-    shop.folder.ended_relay(&[]).failed_with(1, &["postbox retire main"]);
+    shop.folder.run_relay(&[]).failed_with(1, &["postbox retire main"]);
     shop.folder.ok(&["retire", "main", "--yes"]);
     shop.insert("a1");
     assert_eq!(shop.relay_once(1).len(), 1);
@@ -149,6 +149,6 @@ fn the_printed_grants_suffice_and_hidden_rows_are_an_error() {
             "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY; CREATE POLICY only_a ON outbox USING (aggregate_id = 'a')",
         );
         relay.check(3, &["row-level security", "BYPASSRLS"]);
-        relay.folder.ended_relay(&[]).failed_with(1, &["row-level security"]);
+        relay.folder.run_relay(&[]).failed_with(1, &["row-level security"]);
     }
 }

@@ -105,7 +105,7 @@ fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
     ] {
         shop.configure(keys, "");
         shop.check(3, words);
-        shop.folder.ended_relay(&[]).failed_with(1, words);
+        shop.folder.run_relay(&[]).failed_with(1, words);
     }
     shop.sql("ALTER TABLE outbox ADD body text, ADD sent boolean");
     shop.configure("", "");
@@ -234,7 +234,7 @@ fn a_due_time_without_a_zone_is_not_guessed() {
     shop.folder.ok(&["migrate"]);
     shop.check(0, &["warning: the times in published_at have no zone"]);
     shop.configure("", "");
-    shop.folder.ended_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
+    shop.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
     shop.configure("time_zone = 'UTC'", "");
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
     assert_eq!(shop.state("1"), "delayed");

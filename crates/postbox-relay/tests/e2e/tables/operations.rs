@@ -2,7 +2,7 @@
 
 use super::{OUTBOX, Shop, messages, names};
 use crate::harness::{Folder, until};
-use crate::watching::{address, metrics, ready};
+use crate::monitoring::{address, metrics, ready};
 use serde_json::json;
 
 on_both_servers! {
@@ -119,7 +119,7 @@ fn nothing_is_deleted_before_a_second_stream_has_sent_it(shop: &Shop) {
     assert_eq!(shop.relay_once(1).len(), 1);
     shop.insert("a2");
     shop.configure("done = 'delete'\npending = 'true'", "");
-    shop.folder.ended_relay(&[]).failed_with(1, &["deletes rows that the other may not have sent"]);
+    shop.folder.run_relay(&[]).failed_with(1, &["deletes rows that the other may not have sent"]);
     shop.sql("UPDATE outbox SET published_at = now() - interval '30' day");
     shop.configure("delete_after = '7d'", "");
     let relay = shop.folder.leading_relay();
@@ -223,6 +223,6 @@ fn what_a_table_cannot_do_is_refused() {
         (format!("{printing}source.url = 'sqlite:shop.db'"), &["only on PostgreSQL, MySQL and MariaDB"]),
     ] {
         let url = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).admin_url();
-        Folder::with_config(&config).env("DATABASE_URL", &url).ended_relay(&[]).failed_with(2, words);
+        Folder::with_config(&config).env("DATABASE_URL", &url).run_relay(&[]).failed_with(2, words);
     }
 }

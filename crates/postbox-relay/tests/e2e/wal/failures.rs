@@ -2,9 +2,9 @@
 
 use super::Shop;
 use crate::harness::{DEADLINE, until};
+use crate::monitoring::{address, metrics};
 use crate::on_call;
 use crate::tables::failures::{receiver, webhook_keys};
-use crate::watching::{address, metrics};
 use crate::webhook::request;
 use postbox_testkit::services::free_port;
 use std::io::Write;

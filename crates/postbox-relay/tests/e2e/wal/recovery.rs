@@ -2,8 +2,8 @@
 
 use super::{OTHER_WORK, OUTBOX, Shop, insert};
 use crate::harness::until;
+use crate::monitoring::{address, metrics};
 use crate::tables::names;
-use crate::watching::{address, metrics};
 use postbox_testkit::services::PgVersion;
 
 /// Lets a stream send `a1`, stops it, and writes the retained row `a2` and the deleted row `b1`.

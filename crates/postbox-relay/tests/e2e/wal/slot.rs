@@ -28,7 +28,7 @@ fn what_endangers_the_server_is_refused() {
     shop.refused(&["max_slot_wal_keep_size", "allow_unbounded_wal"]);
     assert_eq!(shop.sql("SELECT count(*) FROM pg_replication_slots"), "0");
     shop.configure("allow_unbounded_wal = true", "dead = 'halt'");
-    shop.folder.ended_relay(&[]).failed_with(2, &["halted stream reads no WAL"]);
+    shop.folder.run_relay(&[]).failed_with(2, &["halted stream reads no WAL"]);
     shop.configure("allow_unbounded_wal = true", "");
     shop.folder.leading_relay().stop();
     shop.check(0, &["can fill the server's disk"]);

@@ -143,8 +143,8 @@ async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
     .await;
     let sink = eventbridge(port);
     assert_error(&send_one(&sink, "typo").await, Failed, "\"typo\"");
-    assert!(complaints(&sink, "typo").await[0].contains("ResourceNotFound"));
-    assert!(complaints(&sink, "shop").await[0].contains("has no rule"));
+    assert!(diagnostics(&sink, "typo").await[0].contains("ResourceNotFound"));
+    assert!(diagnostics(&sink, "shop").await[0].contains("has no rule"));
     send_one(&sink, "shop").await.unwrap();
     deleted.store(true, SeqCst);
     tokio::time::pause();
@@ -161,5 +161,5 @@ async fn a_topic_without_a_confirmed_subscription_fails_the_check() {
         (200, format!("<{operation}Response><{operation}Result>{pending}</{operation}Result></{operation}Response>"))
     })
     .await;
-    assert!(complaints(&sns(port), TOPIC).await[0].contains("no confirmed subscription"));
+    assert!(diagnostics(&sns(port), TOPIC).await[0].contains("no confirmed subscription"));
 }

@@ -4,7 +4,7 @@ use postbox_engine::{DynSink, Event, EventParts, Headers, Message, SendError, Se
 use postbox_sinks::connector::{Connector, Destinations};
 use postbox_testkit::brokers::Target;
 use postbox_testkit::services::{Certificates, Mode, TcpProxy};
-use postbox_testkit::sink_suite::{Destination, Harness, Nature, Received};
+use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use uuid::Uuid;
@@ -47,7 +47,7 @@ pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
 }
 
 /// The failed lines of `postbox check` for a stream with this topic.
-pub(crate) async fn complaints(sink: &dyn Connector, name: &str) -> Vec<String> {
+pub(crate) async fn diagnostics(sink: &dyn Connector, name: &str) -> Vec<String> {
     let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
     lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
 }
@@ -103,7 +103,7 @@ pub(crate) struct Proxied {
     proxy: TcpProxy,
     /// Builds a sink for a port.
     build: Box<dyn Fn(u16) -> Box<dyn Connector> + Send + Sync>,
-    pub(crate) nature: Nature,
+    pub(crate) capabilities: Capabilities,
 }
 
 impl Proxied {
@@ -118,7 +118,14 @@ impl Proxied {
             target: Box::new(target),
             proxy: TcpProxy::start(port).unwrap(),
             build: Box::new(move |port| Box::new(build(port))),
-            nature: Nature { body_bytes_max, tombstone: None, any_header: false, keyed: true, outage: true, missing },
+            capabilities: Capabilities {
+                body_bytes_max,
+                tombstone: None,
+                any_header: false,
+                keyed: true,
+                outage: true,
+                missing,
+            },
         }
     }
 }
@@ -126,8 +133,8 @@ impl Proxied {
 impl Destination for Proxied {
     type Sink = Box<dyn DynSink>;
 
-    fn nature(&self) -> Nature {
-        self.nature.clone()
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities.clone()
     }
 
     fn name(&self) -> String {
@@ -152,7 +159,7 @@ impl Destination for Proxied {
         self.proxy.set(Mode::Pass);
     }
 
-    async fn complaints(&self, _: &Box<dyn DynSink>, name: &str) -> Option<Vec<String>> {
-        Some(complaints(&*(self.build)(self.proxy.port()), name).await)
+    async fn diagnostics(&self, _: &Box<dyn DynSink>, name: &str) -> Option<Vec<String>> {
+        Some(diagnostics(&*(self.build)(self.proxy.port()), name).await)
     }
 }

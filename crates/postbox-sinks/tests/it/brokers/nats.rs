@@ -100,7 +100,7 @@ fn wrong_credentials_and_permissions_cost_no_attempt() {
         assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "credentials");
         assert_error(&send_one(&sink(&url.replace("relay", "deaf"), ""), "a").await, Unavailable, "_INBOX");
         let limited = sink(&url.replace("relay", "limited"), "");
-        assert_eq!(complaints(&limited, &stream.topic()).await, [""; 0]);
+        assert_eq!(diagnostics(&limited, &stream.topic()).await, [""; 0]);
         let outcomes = limited.send(&["forbidden", &stream.topic(), "allowed.missing"].map(|to| message(to, 1))).await;
         assert_error(&outcomes[0], PlaceUnavailable, "may not publish to \"forbidden\"");
         assert_eq!(kinds(&outcomes[1..]), [None, Some(PlaceUnavailable)]);
@@ -162,7 +162,7 @@ fn a_broken_connection_is_replaced() {
 fn a_stream_that_drops_everything_fails_the_check() {
     run_rule(async {
         let stream = stream(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
-        assert!(complaints(&sink(&url(port()), ""), &stream.topic()).await[0].contains("no consumer"));
+        assert!(diagnostics(&sink(&url(port()), ""), &stream.topic()).await[0].contains("no consumer"));
     });
 }
 

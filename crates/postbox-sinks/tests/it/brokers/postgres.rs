@@ -14,7 +14,7 @@ postbox_testkit::sink_suite!(Suite(|| async {
     let table = Table::shared().await.unwrap();
     let url = table.url.clone();
     let mut proxied = Proxied::new(table, port(), None, move |port| sink(&through(&url, port), ""));
-    proxied.nature.missing = None;
+    proxied.capabilities.missing = None;
     proxied
 }));
 
@@ -100,7 +100,7 @@ fn an_unfit_table_is_an_outage_and_fails_the_check() {
         ] {
             let sink = sink(&table_with(change).await.url, "");
             assert_error(&send_one(&sink, "order").await, Unavailable, problem);
-            assert!(complaints(&sink, "order").await[0].contains(problem));
+            assert!(diagnostics(&sink, "order").await[0].contains(problem));
         }
     });
 }

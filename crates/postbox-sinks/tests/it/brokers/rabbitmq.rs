@@ -88,7 +88,7 @@ fn a_deleted_exchange_is_an_outage() {
         let queue = Queue::shared().await.unwrap();
         let sink = sink(&url(server().port), "exchange = 'shop'");
         for round in 1..=2 {
-            assert!(complaints(&sink, "order.placed").await[0].contains("\"shop\" does not exist"));
+            assert!(diagnostics(&sink, "order.placed").await[0].contains("\"shop\" does not exist"));
             let channel = &queue.channel;
             channel
                 .exchange_declare("shop".into(), ExchangeKind::Topic, Default::default(), Default::default())
@@ -260,7 +260,7 @@ fn an_exclusive_queue_fails_the_check() {
         let owner = server().channel().await.unwrap();
         let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
         owner.queue_declare("private".into(), exclusive, Default::default()).await.unwrap();
-        assert!(complaints(&sink(&url(server().port), ""), "private").await[0].contains("is exclusive"));
+        assert!(diagnostics(&sink(&url(server().port), ""), "private").await[0].contains("is exclusive"));
     });
 }
 

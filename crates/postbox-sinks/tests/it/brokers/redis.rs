@@ -30,7 +30,7 @@ fn a_refused_entry_fails_alone() {
         let stream = Stream::shared().await.unwrap();
         server().run::<()>("SET allowed:text x").await.unwrap();
         let limited = sink(&url(server().port).replace("//:", "//limited:"), "");
-        assert_eq!(complaints(&limited, &stream.topic()).await, [""; 0]);
+        assert_eq!(diagnostics(&limited, &stream.topic()).await, [""; 0]);
         let mut batch = [&stream.topic(), "allowed:text", "forbidden", "allowed:missing"].map(|key| message(key, 1));
         batch[0].headers.push("payload", b"a header");
         let outcomes = limited.send(&batch).await;
@@ -39,7 +39,7 @@ fn a_refused_entry_fails_alone() {
         assert!(
             received.body == Some(b"x".into()) && received.headers.contains(&("payload".into(), "a header".into()))
         );
-        assert!(complaints(&sink(&url(server().port), ""), "allowed:text").await[0].contains("holds a string"));
+        assert!(diagnostics(&sink(&url(server().port), ""), "allowed:text").await[0].contains("holds a string"));
     });
 }
 
@@ -47,7 +47,7 @@ fn a_refused_entry_fails_alone() {
 fn streams_are_created_and_trimmed_on_request() {
     run_rule(async {
         let sink = sink(&url(server().port), "create_streams = true\nlength_max = 100");
-        assert_eq!(complaints(&sink, "new").await, [""; 0]);
+        assert_eq!(diagnostics(&sink, "new").await, [""; 0]);
         assert_eq!(kinds(&sink.send(&Vec::from_iter((0..500).map(|_| message("new", 1)))).await), [None; 500]);
         assert!((100..=200).contains(&server().run::<usize>("XLEN new").await.unwrap()));
     });
@@ -67,14 +67,14 @@ fn a_full_or_demoted_server_is_an_outage() {
             server.run::<()>(fault).await.unwrap();
             assert_error(&send_one(&sink, &stream.topic()).await, Unavailable, code);
             if let Some(complaint) = complaint {
-                assert!(complaints(&sink, &stream.topic()).await[0].contains(complaint));
+                assert!(diagnostics(&sink, &stream.topic()).await[0].contains(complaint));
             }
             server.run::<()>(repair).await.unwrap();
             send_one(&sink, &stream.topic()).await.unwrap();
         }
         assert_eq!(arrived(&stream).await.len(), 2);
         server.run::<()>("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru").await.unwrap();
-        assert!(complaints(&sink, &stream.topic()).await[0].contains("noeviction"));
+        assert!(diagnostics(&sink, &stream.topic()).await[0].contains("noeviction"));
     });
 }
 

@@ -1,7 +1,7 @@
 //! `Admin` reuses its connection, and never reuses one that is broken or inside a transaction.
 
 use super::{Db, WEEK, client, until};
-use crate::acts::an_act;
+use crate::admin_operations::an_act;
 use postbox_sources::acts::{Selection, Verb};
 use postbox_sources::admin::Admin;
 use postbox_sources::{Location, open_admin};

@@ -1,7 +1,7 @@
 //! What retention removes is in the archive before, whole and once, whoever removes it.
 
 use super::{Db, LIMIT, SECOND, acquire, client, drain, on_15_and_18, page, published, relayed_until, until};
-use crate::{acts, archived, before_a_restore};
+use crate::{admin_operations, archived, before_a_restore};
 use postbox_engine::{Changes, Event, HeldChange, HeldQuery, HeldState, Log};
 use postbox_sources::acts::{Act, Selection, Verb};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions, migrate};
@@ -57,12 +57,17 @@ async fn what_is_removed_is_in_the_archive_whole_and_once(version: PgVersion) {
     until("the bin is emptied", async || db.one::<i64>("SELECT count(*) FROM postbox.outbox").await == 1).await;
     for (stream, published) in [("main", 2499), ("audit", 2500)] {
         let selection = Selection { stream: Some(stream.into()), ..Selection::default() };
-        let again = Act { archive: Some(folder.path().into()), ..acts::an_act(Verb::Replay, selection) };
-        let counts = acts::admin_of(&db.url).count(&again, &mut |_| ()).await.unwrap();
+        let again = Act { archive: Some(folder.path().into()), ..admin_operations::an_act(Verb::Replay, selection) };
+        let counts = admin_operations::admin_of(&db.url).count(&again, &mut |_| ()).await.unwrap();
         assert_eq!(counts["published"], published, "what is dead in main alone is kept, and was published in audit");
     }
     assert_eq!(
-        acts::done(&acts::admin_of(&db.url), &acts::an_act(Verb::Discard, Selection::default())).await.events,
+        admin_operations::done(
+            &admin_operations::admin_of(&db.url),
+            &admin_operations::an_act(Verb::Discard, Selection::default())
+        )
+        .await
+        .events,
         1
     );
     until("the dead one goes, too", async || db.one::<i64>("SELECT count(*) FROM postbox.outbox").await == 0).await;
@@ -99,8 +104,11 @@ async fn archived_events_are_sent_once_more(version: PgVersion) {
     let before = page(&log).await;
     let dead = vec![HeldChange::new(before.events[0].clone(), HeldState::Dead)];
     log.record(&Changes { held: dead, ..published(&before) }).await.unwrap();
-    let admin = acts::admin_of(&db.url);
-    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Discard, Selection::default())).await.events, 1);
+    let admin = admin_operations::admin_of(&db.url);
+    assert_eq!(
+        admin_operations::done(&admin, &admin_operations::an_act(Verb::Discard, Selection::default())).await.events,
+        1
+    );
     until("all are archived", async || count().await == 0).await;
     let twice = std::fs::read_dir(folder.path().join("2026-02")).unwrap().next().unwrap().unwrap().path();
     std::fs::copy(&twice, twice.display().to_string().replace(".jsonl", "-2.jsonl")).unwrap();
@@ -108,12 +116,12 @@ async fn archived_events_are_sent_once_more(version: PgVersion) {
     db.sql("ALTER TABLE postbox.outbox ADD COLUMN tenant text NOT NULL DEFAULT 'mine'").await;
 
     let selection = Selection { event_type: Some("mov*".into()), ..Selection::default() };
-    let act = Act { archive: Some(folder.path().into()), ..acts::an_act(Verb::Replay, selection) };
+    let act = Act { archive: Some(folder.path().into()), ..admin_operations::an_act(Verb::Replay, selection) };
     assert_eq!(
         admin.count(&act, &mut |_| ()).await.unwrap().into_iter().collect::<Vec<_>>(),
         [("discarded".into(), 1), ("of an earlier outbox".into(), 1), ("published".into(), 89)]
     );
-    assert_eq!(acts::done(&admin, &act).await.events, 89, "what was given up never goes");
+    assert_eq!(admin_operations::done(&admin, &act).await.events, 89, "what was given up never goes");
     let again = log.held(&HeldQuery { limit: LIMIT, open: vec![], skip: vec![] }).await.unwrap().events;
     assert_eq!(again.len(), 89);
     for (held, event) in again.iter().zip(&before.events[1..]) {
@@ -126,13 +134,13 @@ async fn archived_events_are_sent_once_more(version: PgVersion) {
     db.insert(1, 1).await;
     assert_eq!(drain(&late, 1).await, [101], "no cursor comes upon them");
     let other = Act { to: Some("late".into()), ..act.clone() };
-    assert_eq!(acts::done(&admin, &other).await.events, 90);
+    assert_eq!(admin_operations::done(&admin, &other).await.events, 90);
     let in_main = Selection { stream: Some("main".into()), ..act.selection.clone() };
-    let counts = admin.count(&acts::an_act(Verb::Replay, in_main), &mut |_| ()).await.unwrap();
+    let counts = admin.count(&admin_operations::an_act(Verb::Replay, in_main), &mut |_| ()).await.unwrap();
     assert_eq!(counts["discarded"], 1, "what was given up stays so where it was: {counts:?}");
     let (states, stream) = (vec!["replay".into()], Some("late".into()));
-    let given_up = acts::an_act(Verb::Discard, Selection { states, stream, ..Selection::default() });
-    assert_eq!(acts::done(&admin, &given_up).await.events, 90);
+    let given_up = admin_operations::an_act(Verb::Discard, Selection { states, stream, ..Selection::default() });
+    assert_eq!(admin_operations::done(&admin, &given_up).await.events, 90);
     drain(&log, 1).await;
     let held = again.into_iter().map(|held| HeldChange::new(held.event, HeldState::Done)).collect();
     log.record(&Changes { mark: None, events: 0, max_id: 0, sent: None, held }).await.unwrap();
@@ -155,8 +163,9 @@ async fn large_events_come_back_from_the_archive_in_small_pieces(version: PgVers
     .await;
     drain(&log, 16).await;
     until("all are archived", async || db.one::<i64>("SELECT count(*) FROM postbox.outbox").await == 0).await;
-    let act = Act { archive: Some(folder.path().into()), ..acts::an_act(Verb::Replay, Selection::default()) };
-    assert_eq!(acts::done(&acts::admin_of(&db.url), &act).await.events, 16);
+    let act =
+        Act { archive: Some(folder.path().into()), ..admin_operations::an_act(Verb::Replay, Selection::default()) };
+    assert_eq!(admin_operations::done(&admin_operations::admin_of(&db.url), &act).await.events, 16);
     let pieces = "SELECT string_agg(events::text, ' ' ORDER BY id) FROM postbox.act";
     assert_eq!(db.one::<String>(pieces).await, "9 7");
 }
@@ -174,8 +183,9 @@ async fn text_that_is_no_utf8_comes_back_from_the_archive(version: PgVersion) {
     db.sql(&format!("{insert}{payload})")).await;
     log.record(&published(&page(&log).await)).await.unwrap();
     until("it is archived", async || db.one::<i64>("SELECT count(*) FROM postbox.outbox").await == 0).await;
-    let act = Act { archive: Some(folder.path().into()), ..acts::an_act(Verb::Replay, Selection::default()) };
-    assert_eq!(acts::done(&acts::admin_of(&db.url), &act).await.events, 1);
+    let act =
+        Act { archive: Some(folder.path().into()), ..admin_operations::an_act(Verb::Replay, Selection::default()) };
+    assert_eq!(admin_operations::done(&admin_operations::admin_of(&db.url), &act).await.events, 1);
     let again = log.held(&HeldQuery { limit: LIMIT, open: vec![], skip: vec![] }).await.unwrap().events;
     assert_eq!((again[0].event.payload(), again[0].event.aggregate_id()), (Some(&b"\"\xe9\""[..]), "caf\u{e9}"));
 }
@@ -210,7 +220,7 @@ async fn an_archive_that_cannot_be_written_keeps_the_events_and_is_told(version:
     drain(&log, 10).await;
     let told = async || {
         log.renew().await.unwrap();
-        acts::admin_of(&db.url).status().await.unwrap()[0].last_error.clone()
+        admin_operations::admin_of(&db.url).status().await.unwrap()[0].last_error.clone()
     };
     until("status tells of it", async || told().await.is_some_and(|what| what.contains("source.archive"))).await;
     assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.outbox").await, 10);

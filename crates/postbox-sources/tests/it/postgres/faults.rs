@@ -286,7 +286,7 @@ async fn the_relays_role_is_enough() {
     // But not to change tables.
     log.release().await.unwrap();
     db.sql("UPDATE postbox.cursor SET database = 1").await;
-    let error = crate::acts::admin_of(&url).rebase().await.unwrap_err().message;
+    let error = crate::admin_operations::admin_of(&url).rebase().await.unwrap_err().message;
     assert!(error.contains("as the owner of schema postbox"), "{error}");
 }
 

@@ -1,6 +1,6 @@
 //! The log source on PostgreSQL, on the oldest and the newest version that are promised, and one between.
 
-mod acts;
+mod admin_operations;
 mod admin_pool;
 mod adversarial;
 mod archive;
@@ -10,6 +10,7 @@ mod held;
 mod identity;
 mod log;
 mod migration;
+mod monitoring;
 mod names;
 mod plans;
 mod retention;
@@ -17,7 +18,6 @@ mod roles;
 mod suite;
 pub(crate) mod tls;
 mod waking;
-mod watching;
 
 use postbox_engine::{Changes, ClaimLimit, Log, LogPage};
 use postbox_sources::postgres::{Mark, PostgresLog, PostgresOptions, migrate};

@@ -2,7 +2,7 @@
 //! Each test has a server of its own: transactions of other databases hold a snapshot's xmin back, too.
 
 use super::{Db, LIMIT, SECOND, acquire, client, drain, in_time, on_15_and_18, page, published, until};
-use crate::acts;
+use crate::admin_operations;
 use postbox_engine::{Changes, Event, HeldChange, HeldQuery, HeldState, Log, LogPage};
 use postbox_sources::acts::{Selection, Verb};
 use postbox_sources::postgres::{Mark, PostgresLog, PostgresOptions, admin, migrate};
@@ -436,16 +436,24 @@ async fn case_o8_what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up(ve
     db.insert_into(0).await;
     db.insert_into(1).await;
     drain(&log, 20).await;
-    let admin = acts::admin_of(&db.url);
+    let admin = admin_operations::admin_of(&db.url);
     let one = db.one::<String>("SELECT event_id::text FROM postbox.outbox_0 LIMIT 1").await;
     let selection = Selection { events: vec![one.parse().unwrap()], ..Selection::default() };
-    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Replay, selection.clone())).await.events, 1);
+    assert_eq!(
+        admin_operations::done(&admin, &admin_operations::an_act(Verb::Replay, selection.clone())).await.events,
+        1
+    );
     reader.batch_execute("COMMIT").await.unwrap();
     until("both bins are emptied", async || db.rows(0).await + db.rows(1).await == 0).await;
     db.keeper_has_looked().await;
     assert_eq!(db.rows(-1).await, 1);
     let states = vec!["replay".into()];
-    assert_eq!(acts::done(&admin, &acts::an_act(Verb::Discard, Selection { states, ..selection })).await.events, 1);
+    assert_eq!(
+        admin_operations::done(&admin, &admin_operations::an_act(Verb::Discard, Selection { states, ..selection }))
+            .await
+            .events,
+        1
+    );
     until("then it goes, too", async || db.rows(-1).await == 0).await;
 }
 
@@ -483,7 +491,8 @@ async fn case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told(version: 
     let held = |n: usize, state| HeldChange { due: SECOND * 3600, ..HeldChange::new(page.events[n].clone(), state) };
     let held = vec![held(0, HeldState::Dead), held(1, HeldState::Retry)];
     log.record(&Changes { held, ..published(&page) }).await.unwrap();
-    let (admin, id) = (acts::admin_of(&db.url), uuid::Uuid::from_bytes(page.events[0].event_id()).to_string());
+    let (admin, id) =
+        (admin_operations::admin_of(&db.url), uuid::Uuid::from_bytes(page.events[0].event_id()).to_string());
     until("it is given up", async || admin.trace(&id).await.unwrap()[0].state == "discarded").await;
     let waited =
         "SELECT extract(epoch FROM max(changed_at - held_at))::float8 FROM postbox.held WHERE state = 'discarded'";
@@ -530,7 +539,15 @@ async fn case_d2_what_is_held_keeps_no_bin_and_goes_when_somebody_decides(versio
         "nobody can say what became of them there"
     );
 
-    assert_eq!(acts::done(&acts::admin_of(&db.url), &acts::an_act(Verb::Retry, Selection::default())).await.events, 1);
+    assert_eq!(
+        admin_operations::done(
+            &admin_operations::admin_of(&db.url),
+            &admin_operations::an_act(Verb::Retry, Selection::default())
+        )
+        .await
+        .events,
+        1
+    );
     let query = HeldQuery { limit: LIMIT, open: vec![page.events[0].key()], skip: vec![] };
     let again = log.held(&query).await.unwrap().events;
     let payloads = |events: &[Event]| events.iter().map(|e| e.payload().unwrap().to_vec()).collect::<Vec<_>>();

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
-mod acts;
+mod admin_operations;
 mod archive;
 mod faults;
 mod log;

@@ -1,7 +1,7 @@
 //! Checks the rules in deploy/alerts and the metrics reference against the runbook and a relay's exported metrics.
 
 use crate::harness::Folder;
-use crate::watching::{address, get};
+use crate::monitoring::{address, get};
 use std::collections::BTreeSet;
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! What tells of the tables while a relay runs.
 
 use super::{Db, WEEK, client, until};
-use crate::acts;
+use crate::admin_operations;
 use postbox_sources::postgres::migrate;
 use postbox_testkit::services::{PgVersion, Postgres};
 
@@ -16,7 +16,7 @@ async fn who_watches_follows_to_the_new_primary_while_the_old_one_answers() {
         db.sql(&format!("INSERT INTO postbox.lease (stream, shard) VALUES ('{stream}', 0)")).await;
     }
     let (old, new) = (urls[0].strip_suffix("/postgres").unwrap(), urls[1].split('@').nth(1).unwrap());
-    let mut watcher = acts::admin_of(&format!("{old},{new}?target_session_attrs=read-write")).watcher();
+    let mut watcher = admin_operations::admin_of(&format!("{old},{new}?target_session_attrs=read-write")).watcher();
     assert_eq!(watcher.status().await.unwrap()[0].stream, "old");
     servers[0].execute("postgres", "ALTER SYSTEM SET default_transaction_read_only = on").unwrap();
     servers[0].execute("postgres", "SELECT pg_reload_conf()").unwrap();

@@ -1,7 +1,7 @@
 //! Operators' acts on PostgreSQL.
 
 use super::{Db, acquire, client, on_15_and_18, until};
-use crate::acts;
+use crate::admin_operations;
 use postbox_sources::acts::{PIECE, Selection, Verb};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -17,22 +17,23 @@ on_15_and_18! {
 
 async fn case_o3_dead_events_go_again_in_order_with_no_attempt_spent(version: PgVersion) {
     let db = Db::new(version).await;
-    acts::dead_events_go_again_in_order_with_no_attempt_spent(&db, &acts::admin_of(&db.url)).await;
+    admin_operations::dead_events_go_again_in_order_with_no_attempt_spent(&db, &admin_operations::admin_of(&db.url))
+        .await;
 }
 
 async fn what_is_given_up_in_hand_stays_so(version: PgVersion) {
     let db = Db::new(version).await;
-    acts::what_is_given_up_in_hand_stays_so(&db, &acts::admin_of(&db.url)).await;
+    admin_operations::what_is_given_up_in_hand_stays_so(&db, &admin_operations::admin_of(&db.url)).await;
 }
 
 async fn case_o8_each_request_sends_each_event_once_more_in_order(version: PgVersion) {
     let db = Db::new(version).await;
-    acts::each_request_sends_each_event_once_more_in_order(&db, &acts::admin_of(&db.url)).await;
+    admin_operations::each_request_sends_each_event_once_more_in_order(&db, &admin_operations::admin_of(&db.url)).await;
 }
 
 async fn what_is_brought_back_keeps_its_time(version: PgVersion) {
     let db = Db::new(version).await;
-    acts::what_is_brought_back_keeps_its_time(&db, &acts::admin_of(&db.url)).await;
+    admin_operations::what_is_brought_back_keeps_its_time(&db, &admin_operations::admin_of(&db.url)).await;
 }
 
 /// No transaction writes more rows than a piece has, so that no lock is held for long.
@@ -40,7 +41,7 @@ async fn a_large_act_is_done_in_pieces(version: PgVersion) {
     // On the shared server, its long writing transaction would hold up the retention of other tests.
     let server = Postgres::start(version).unwrap();
     let db = Db::on(&server, "postbox").await;
-    acts::a_large_act_is_done_in_pieces(&db, &acts::admin_of(&db.url)).await;
+    admin_operations::a_large_act_is_done_in_pieces(&db, &admin_operations::admin_of(&db.url)).await;
     let most = "SELECT max(rows) FROM (SELECT count(*) AS rows FROM postbox.held GROUP BY xmin) t";
     assert_eq!(db.one::<i64>(most).await, PIECE as i64);
     // Each event's row is asked for by its key: to walk the stream's rows for each event would be two hundred million.
@@ -58,13 +59,14 @@ async fn two_commands_at_once_bring_what_was_skipped_once(version: PgVersion) {
     let writer = client(&db.url).await;
     writer.batch_execute("BEGIN; SELECT FROM postbox.lease FOR UPDATE").await.unwrap();
     let selection = Selection { states: vec!["skipped".into()], ..Selection::default() };
-    let (admin, act) = (acts::admin_of(&db.url), acts::an_act(Verb::Replay, selection));
+    let (admin, act) = (admin_operations::admin_of(&db.url), admin_operations::an_act(Verb::Replay, selection));
     let both_wait = async {
         let waiting = "SELECT count(*) = 2 FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'postbox admin' AND wait_event_type = 'Lock'";
         until("both have seen what was skipped", async || db.one::<bool>(waiting).await).await;
         writer.batch_execute("COMMIT").await.unwrap();
     };
-    let (one, two, ()) = tokio::join!(acts::done(&admin, &act), acts::done(&admin, &act), both_wait);
+    let (one, two, ()) =
+        tokio::join!(admin_operations::done(&admin, &act), admin_operations::done(&admin, &act), both_wait);
     assert_eq!(one.events + two.events, 10);
     assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.held WHERE replay > 0").await, 10);
 }

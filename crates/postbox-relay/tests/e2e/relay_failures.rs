@@ -2,8 +2,8 @@
 
 use crate::harness::{DEADLINE, Folder, until};
 use crate::lease;
+use crate::monitoring::{address, get};
 use crate::postgres::{execute, migrated};
-use crate::watching::{address, get};
 use postbox_testkit::services::{PgVersion, Postgres, free_port};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Reproduces incidents, applies the runbook's fixes, and checks which events are delivered afterwards.
 
 use crate::guide::listings;
-use crate::harness::{Ended, Folder, until};
+use crate::harness::{Exited, Folder, until};
 use crate::postgres::{execute, migrated, refused};
 use postbox_testkit::services::{PgVersion, Postgres};
 
@@ -20,7 +20,7 @@ fn runbook_line(language: &str, prefix: &str, name: &str) -> String {
 }
 
 /// Runs a shell command from the runbook, and asserts that it succeeds.
-fn follow_runbook(folder: &Folder, prefix: &str, name: &str) -> Ended {
+fn follow_runbook(folder: &Folder, prefix: &str, name: &str) -> Exited {
     let line = runbook_line("sh", prefix, name);
     let ended = folder.shell(&line);
     assert_eq!(ended.code, Some(0), "{line}: {}", ended.stderr);

@@ -81,7 +81,7 @@ fn a_letter_that_waits_is_no_replay_to_give_up() {
 #[test]
 fn a_stream_that_halts_has_no_dead_topic() {
     let folder = Folder::with_config("[stream.main]\ndead = \"halt\"\ndead_topic = \"dead\"\n");
-    folder.ended_relay(&[]).failed_with(2, &["stream.main", "dead_topic", "hint: "]);
+    folder.run_relay(&[]).failed_with(2, &["stream.main", "dead_topic", "hint: "]);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn people_are_told_of_a_stream_that_halts() {
 #[test]
 fn a_dead_webhook_is_a_url() {
     let folder = Folder::with_config("[stream.main]\ndead_webhook = \"#alarms\"\n");
-    folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_webhook", "hint: "]);
+    folder.run_relay(&[]).failed_with(2, &["stream.main.dead_webhook", "hint: "]);
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn dead_letters_cannot_be_routed_to_a_live_destination() {
         [("orders.dead", webhook), ("HTTP://127.0.0.1:1", webhook), ("t", "routes = [{ topic = \"t\" }]")]
     {
         let folder = Folder::with_config(&format!("[stream.main]\ndead_topic = \"{topic}\"\n{rest}\n"));
-        folder.ended_relay(&[]).failed_with(2, &["stream.main.dead_topic", "live"]);
+        folder.run_relay(&[]).failed_with(2, &["stream.main.dead_topic", "live"]);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Admin operations on SQLite.
 
 use super::File;
-use crate::acts;
+use crate::admin_operations;
 use postbox_sources::acts::{Selection, Verb};
 
 macro_rules! on_sqlite {
@@ -9,7 +9,7 @@ macro_rules! on_sqlite {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() {
             let file = File::new();
-            acts::$rule(&file, &acts::admin_of(&format!("sqlite:{}", file.path.display()))).await;
+            admin_operations::$rule(&file, &admin_operations::admin_of(&format!("sqlite:{}", file.path.display()))).await;
         }
     )*};
 }
@@ -28,12 +28,11 @@ async fn an_operation_waits_for_a_lock_without_blocking_the_runtime() {
     let file = File::new();
     let writer = file.connect();
     super::insert(&writer, "a", 1);
-    acts::publish_all(&file.source("one").await, 1).await;
+    admin_operations::publish_all(&file.source("one").await, 1).await;
     writer.execute_batch("BEGIN IMMEDIATE").unwrap();
 
-    let admin = acts::admin_of(&format!("sqlite:{}", file.path.display()));
-    let replay = acts::an_act(Verb::Replay, Selection::default());
-    let (done, ()) =
-        tokio::join!(biased; acts::done(&admin, &replay), async { writer.execute_batch("COMMIT").unwrap() });
+    let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
+    let replay = admin_operations::an_act(Verb::Replay, Selection::default());
+    let (done, ()) = tokio::join!(biased; admin_operations::done(&admin, &replay), async { writer.execute_batch("COMMIT").unwrap() });
     assert_eq!(done.events, 1);
 }

@@ -163,7 +163,7 @@ fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
     let taken = format!("127.0.0.1:{}", free_port().unwrap());
     let holder = TcpListener::bind(&taken).unwrap();
     let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", &taken);
-    folder.ended_relay(&[]).failed_with(1, &["http.listen", &taken, "hint: "]);
+    folder.run_relay(&[]).failed_with(1, &["http.listen", &taken, "hint: "]);
     assert!(!folder.file("postbox.db").exists(), "nothing was made");
     drop(holder);
     assert_eq!(address(&folder.leading_relay()), taken);
@@ -173,7 +173,7 @@ fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
     assert!(!silent.stderr.text().contains("http://"), "{}", silent.stderr.text());
     Folder::new()
         .env("POSTBOX__HTTP__LISTEN", ":80")
-        .ended_relay(&[])
+        .run_relay(&[])
         .failed_with(2, &["POSTBOX__HTTP__LISTEN", "127.0.0.1:7678"]);
 }
 
