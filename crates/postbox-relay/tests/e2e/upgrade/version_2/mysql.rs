@@ -1,0 +1,53 @@
+//! The outbox and an existing table on MySQL and MariaDB. A fixture is the migration script that 0.2.0 prints, followed
+//! by the rows that 0.2.0 wrote on MariaDB.
+//!
+//! The database keeps its original name, because the lease and the derived event ids depend on it. No other test uses it.
+
+use super::{Fixture, MAKE_DUE, insert, unzip};
+use crate::harness::Folder;
+use crate::upgrade::ACCEPTED;
+use postbox_testkit::services::MariaDb;
+
+fn run(database: &str, sql: &str) -> String {
+    MariaDb::shared().run("root", &format!("USE {database}; {sql}")).unwrap()
+}
+
+fn restore(name: &str, database: &str) -> Folder {
+    let (server, dump) = (MariaDb::shared(), unzip(&format!("{name}.sql.gz")));
+    server.run("root", &format!("DROP DATABASE IF EXISTS {database};\n{dump}")).unwrap();
+    run(database, &format!("UPDATE table_held SET {MAKE_DUE}"));
+    Folder::new().env("DATABASE_URL", &server.url(database)).env("POSTBOX__SOURCE__SCHEMA", database)
+}
+
+#[test]
+fn the_outbox_and_its_other_parts() {
+    let (name, database) = ("mysql", "upgrade_v2_mysql");
+    for migrate in [false, true] {
+        let folder = restore(name, database);
+        run(
+            database,
+            "UPDATE inbox SET accepted_at = utc_timestamp(); UPDATE request SET created_at = utc_timestamp()",
+        );
+        let write = &|name: &str| drop(run(database, &insert("outbox", name)));
+        Fixture { name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }.delivers(migrate);
+        for (query, expected) in [
+            ("SELECT accept('billing', 'ID')", "0"),
+            ("SELECT accept_any('billing', 'evt_1')", "0"),
+            ("SELECT accept_in_order('search', 'order', 'p', 1, 'ID')", "duplicate"),
+            ("SELECT begin_request('place', 'k1', 'h1', '')", "42"),
+        ] {
+            assert_eq!(run(database, &query.replace("ID", ACCEPTED)), expected, "{query}");
+        }
+    }
+}
+
+#[test]
+fn an_existing_table() {
+    let (name, database) = ("mysql-table", "upgrade_v2_mysql_table");
+    let source = "type = 'table'\ntable = { name = 'outbox', time_zone = '+00:00' }";
+    for migrate in [false, true] {
+        let folder = restore(name, database);
+        let write = &|name: &str| drop(run(database, &insert("outbox", name)));
+        Fixture { name, folder: &folder, source, parts: &[], write }.delivers(migrate);
+    }
+}

@@ -1,0 +1,72 @@
+//! The outbox, an existing table and an event store on PostgreSQL, each restored from a dump of its whole database.
+
+use super::{FIXTURES, Fixture, MAKE_DUE, insert, unzip};
+use crate::harness::Folder;
+use crate::postgres::{execute, fresh};
+use crate::upgrade::{ACCEPTED, ALL_PARTS};
+
+fn restore(name: &str) -> (Folder, String) {
+    let (folder, database) = fresh();
+    execute(&database, &unzip(&format!("{name}.sql.gz")));
+    (folder, database)
+}
+
+/// Makes the restored outbox look as if it had been written in this cluster and database. A real upgrade stays in its
+/// database, so it needs no `postbox rebase`.
+fn adopt(folder: &Folder, database: &str) {
+    execute(database, "DO $$ BEGIN WHILE pg_current_xact_id() < '2000' LOOP COMMIT; END LOOP; END $$");
+    execute(
+        database,
+        "UPDATE postbox.cursor SET system_id = (pg_control_system()).system_identifier,
+           database = (SELECT oid FROM pg_database WHERE datname = current_database());
+         UPDATE postbox.held SET due_at = least(due_at, now()) WHERE state IN ('retry', 'replay');
+         UPDATE postbox.inbox SET accepted_at = now(); UPDATE postbox.request SET created_at = now()",
+    );
+    // Archive files are named after their database.
+    let rename = format!("for file in shop.*; do mv $file {database}${{file#shop}}; done");
+    let copied = folder.shell(&format!("cp -r '{FIXTURES}/postgres-archive' archive && cd archive/* && {rename}"));
+    assert_eq!(copied.code, Some(0), "{}", copied.stderr);
+}
+
+#[test]
+fn the_outbox_and_its_other_parts() {
+    for migrate in [false, true] {
+        let (folder, database) = restore("postgres");
+        adopt(&folder, &database);
+        let write = &|name: &str| drop(execute(&database, &insert("postbox.outbox", name)));
+        let source = "archive = 'archive'";
+        Fixture { name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }.delivers(migrate);
+        for (query, expected) in [
+            ("SELECT postbox.accept('billing', 'ID')", "f"),
+            ("SELECT postbox.accept_any('billing', 'evt_1')", "f"),
+            ("SELECT postbox.accept_in_order('search', 'order', 'p', 1, 'ID')", "duplicate"),
+            ("SELECT postbox.inbox_retry('mail', 'ID')", "1"),
+            ("SELECT response FROM postbox.begin_request('place', 'k1', 'h1')", "42"),
+            ("SELECT action FROM postbox.audit WHERE entity_id = 'p'", "placed"),
+            ("SELECT postbox.next_seq('order', 'p')", "2"),
+        ] {
+            assert_eq!(execute(&database, &query.replace("ID", ACCEPTED)), [[Some(expected.to_owned())]], "{query}");
+        }
+        assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
+    }
+}
+
+fn side_tables(name: &str, source: &str) {
+    for migrate in [false, true] {
+        let (folder, database) = restore(name);
+        execute(&database, &format!("UPDATE postbox.table_held SET {MAKE_DUE}"));
+        let write = &|name: &str| drop(execute(&database, &insert("outbox", name)));
+        Fixture { name, folder: &folder, source, parts: &[], write }.delivers(migrate);
+    }
+}
+
+#[test]
+fn an_existing_table() {
+    side_tables("postgres-table", "type = 'table'\ntable = { name = 'outbox' }");
+}
+
+/// The checkpoint has a gap at the position of `late`.
+#[test]
+fn an_event_store() {
+    side_tables("event-store", "type = 'event_store'\nevent_store = { name = 'outbox' }");
+}

@@ -1,0 +1,32 @@
+//! The outbox on SQLite, in the very file that 0.2.0 wrote.
+
+use super::{FIXTURES, Fixture, MAKE_DUE, insert};
+use crate::harness::Folder;
+use crate::upgrade::{ACCEPTED, ALL_PARTS};
+use postbox::rusqlite::{Inbox, Receipt};
+
+#[test]
+fn the_outbox_and_its_other_parts() {
+    for migrate in [false, true] {
+        let folder = Folder::new().env("DATABASE_URL", "sqlite:postbox.db");
+        let copy = format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db && cp -r '{FIXTURES}/sqlite-archive' archive");
+        assert_eq!(folder.shell(&copy).code, Some(0));
+        let mut file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+        file.execute_batch(&format!(
+            "UPDATE postbox_held SET {MAKE_DUE};
+             UPDATE postbox_inbox SET accepted_at = unixepoch() * 1000;
+             UPDATE postbox_request SET created_at = unixepoch() * 1000"
+        ))
+        .unwrap();
+        let write = &|name: &str| file.execute_batch(&insert("postbox_outbox", name)).unwrap();
+        let source = "archive = 'archive'";
+        Fixture { name: "sqlite", folder: &folder, source, parts: &ALL_PARTS[1..], write }.delivers(migrate);
+        assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
+
+        let tx = file.transaction().unwrap();
+        assert!(!Inbox::new("billing").accept(&tx, ACCEPTED.parse().unwrap()).unwrap());
+        assert_eq!(Receipt::new("place", "k1", "h1").begin(&tx).unwrap().as_deref(), Some("42"));
+        let action: String = tx.query_row("SELECT action FROM postbox_audit", [], |row| row.get(0)).unwrap();
+        assert_eq!(action, "placed");
+    }
+}

@@ -1,0 +1,45 @@
+//! The WAL source. The held and spooled events exist only as copies, because their rows were deleted.
+//!
+//! A slot cannot be dumped. The test restores the database into a new server, creates a slot with the stored name and
+//! the same plugin, and moves the WAL past the stored checkpoint. It replaces the server's identifier and the
+//! publication's object ids in `wal_slot`, and leaves the checkpoint as 0.2.0 wrote it.
+//!
+//! The slot itself and its unread WAL therefore come from the test. Their format is PostgreSQL's, not postbox's.
+
+use super::{Fixture, MAKE_DUE, insert, unzip};
+use crate::harness::Folder;
+use postbox_testkit::services::{PgVersion, Postgres};
+
+const SOURCE: &str = "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }";
+const IS_BEFORE_CHECKPOINT: &str =
+    "SELECT pg_current_wal_insert_lsn() < split_part(checkpoint, ' ', 1)::pg_lsn FROM postbox.table_lease";
+
+fn restore() -> Postgres {
+    let server = Postgres::start(PgVersion::V15).unwrap();
+    let sql = |sql: &str| server.execute("postgres", sql).unwrap();
+    let is_before_checkpoint = || sql(IS_BEFORE_CHECKPOINT)[0][0].as_deref() == Some("t");
+    sql(&unzip("wal.sql.gz"));
+    sql(&format!(
+        "UPDATE postbox.table_held SET {MAKE_DUE};
+         UPDATE postbox.wal_slot SET cluster = (pg_control_system()).system_identifier,
+           membership = (SELECT concat(prpubid, ' ', oid) FROM pg_publication_rel)"
+    ));
+    sql("SELECT pg_create_logical_replication_slot(slot, 'pgoutput') FROM postbox.wal_slot");
+    // The slot offers this event, as after a confirmation that was lost. Only the checkpoint keeps it from being sent.
+    sql(&insert("outbox", "before the checkpoint"));
+    assert!(is_before_checkpoint(), "the fixture's checkpoint must be beyond the WAL of a new server");
+    while is_before_checkpoint() {
+        sql("SELECT pg_logical_emit_message(true, 'other', ''), pg_switch_wal()");
+    }
+    server
+}
+
+#[test]
+fn a_slot_with_held_copies_and_a_spool() {
+    for migrate in [false, true] {
+        let server = restore();
+        let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+        let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
+        Fixture { name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
+    }
+}
