@@ -363,6 +363,6 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
         }
         // Most polls start a process or a database session. The pause grows with that cost, so that waiting tests leave
         // the CPU to the others.
-        std::thread::park_timeout((8 * polled.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(250)));
+        std::thread::park_timeout((8 * polled.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
 }

@@ -14,7 +14,7 @@ fn database(url: &str) -> &str {
 #[test]
 fn case_l5_a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room() {
     let server = Postgres::on_a_disk_of(160).unwrap();
-    let url = server.create_database_with("STRATEGY file_copy"); // so that the server's log has room for what follows
+    let url = server.create_database();
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
     let folder = Folder::with_config(config).env("DATABASE_URL", &url);
     folder.ok(&["migrate"]);

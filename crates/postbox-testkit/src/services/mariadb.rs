@@ -82,7 +82,7 @@ impl MariaDb {
     /// # Panics
     /// If the server refuses.
     pub fn create_database(&self) -> String {
-        let name = crate::unique_name("test");
+        let name = crate::unique_name("db"); // MariaDB lets every user into databases named `test_%`
         self.run("root", &format!("CREATE DATABASE {name} CHARACTER SET utf8mb4")).expect("cannot create a database");
         name
     }

@@ -288,7 +288,12 @@ impl Postgres {
     pub fn create_database_with(&self, clauses: &str) -> String {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let name = format!("test_{}", NEXT.fetch_add(1, Relaxed));
-        self.execute("postgres", &format!("CREATE DATABASE {name} {clauses}")).expect("cannot create a database");
+        // Copying the files takes a fraction of the default strategy's time. PostgreSQL 14 always copies them.
+        let version = std::fs::read_to_string(self.folder().join("data/PG_VERSION")).unwrap_or_default();
+        let strategy =
+            if version.trim().parse().is_ok_and(|major: u32| major >= 15) { "STRATEGY FILE_COPY" } else { "" };
+        let statement = format!("CREATE DATABASE {name} {clauses} {strategy}");
+        self.execute("postgres", &statement).expect("cannot create a database");
         self.url(&name)
     }
 

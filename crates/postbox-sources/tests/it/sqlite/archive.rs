@@ -1,7 +1,8 @@
 //! Retention archives each event completely and once before deleting it, and archived events can be replayed.
 
 use super::{File, LIMIT, insert, publish, settle, soon, until};
-use crate::{admin_operations, archived, before_a_restore};
+use crate::admin_operations::{admin_of, an_act, done};
+use crate::{archived, before_a_restore};
 use postbox_engine::{Claim, ClaimLimit, DeadPolicy, LogSource, Source, Verdict};
 use postbox_sources::acts::{Act, Selection, Verb};
 use postbox_sources::sqlite::{Options, SqliteLog};
@@ -86,11 +87,8 @@ async fn archived_events_are_sent_once_more() {
     settle(&main, &first, Verdict::Dead { attempts: 1, error: "no".into() }).await;
     publish(&main, 99).await;
     main.release().await.unwrap();
-    let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
-    assert_eq!(
-        admin_operations::done(&admin, &admin_operations::an_act(Verb::Discard, Selection::default())).await.events,
-        1
-    );
+    let admin = admin_of(&format!("sqlite:{}", file.path.display()));
+    assert_eq!(done(&admin, &an_act(Verb::Discard, Selection::default())).await.events, 1);
     let main = open("main", Some(Duration::ZERO)).await;
     until("all are archived", || file.count(ALL) == 0);
     main.release().await.unwrap();
@@ -100,17 +98,14 @@ async fn archived_events_are_sent_once_more() {
 
     let (main, late) = (open("main", None).await, open("late", None).await);
     let selection = Selection { event_type: Some("mov*".into()), ..Selection::default() };
-    let replay = Act {
-        archive: Some(folder.path().into()),
-        to: Some("main".into()),
-        ..admin_operations::an_act(Verb::Replay, selection)
-    };
+    let replay =
+        Act { archive: Some(folder.path().into()), to: Some("main".into()), ..an_act(Verb::Replay, selection) };
     let counts = admin.count(&replay, &mut |_| ()).await.unwrap();
     assert_eq!(
         Vec::from_iter(counts),
         [("discarded".into(), 1), ("of an earlier outbox".into(), 1), ("published".into(), 89)]
     );
-    assert_eq!(admin_operations::done(&admin, &replay).await.events, 89, "what was given up never goes");
+    assert_eq!(done(&admin, &replay).await.events, 89, "what was given up never goes");
     assert_eq!(written(), before);
     let again = async |source: &LogSource<SqliteLog>, expected: usize| {
         source.renew().await.unwrap();
@@ -124,7 +119,7 @@ async fn archived_events_are_sent_once_more() {
         all.iter().flat_map(|claim| &claim.events).map(|claimed| claimed.event.id()).collect::<Vec<_>>()
     };
     assert_eq!(again(&main, 89).await, Vec::from_iter(2..=90));
-    assert_eq!(admin_operations::done(&admin, &Act { to: Some("late".into()), ..replay }).await.events, 90);
+    assert_eq!(done(&admin, &Act { to: Some("late".into()), ..replay }).await.events, 90);
     let third = open("third", Some(Duration::from_secs(3_600))).await;
     assert_eq!(again(&late, 90).await, Vec::from_iter(1..=90));
     let numbers = "SELECT seq FROM sqlite_sequence WHERE name = 'postbox_outbox'";
