@@ -99,7 +99,8 @@ impl Results {
 
 /// Parses a line such as `PASS [   1.250s] ( 7/90) postbox::it inbox::accepts_once`.
 fn duration_and_name(line: &str) -> Option<(Duration, String)> {
-    let (seconds, rest) = line.strip_prefix("PASS [")?.split_once("s] ")?;
+    let (seconds, rest) =
+        ["PASS [", "LEAK ["].iter().find_map(|status| line.strip_prefix(status))?.split_once("s] ")?;
     let name = rest.split_once(") ").map_or(rest, |(_, name)| name);
     Some((Duration::try_from_secs_f64(seconds.trim().parse().ok()?).ok()?, name.to_owned()))
 }
