@@ -109,6 +109,8 @@ const UNREADABLE: u8 = 8;
 const HAS_ORIGIN: u8 = 16;
 /// A length and the encoded [`crate::Verbatim`] follow the payload, so that other events pay nothing for it.
 const HAS_VERBATIM: u8 = 32;
+/// Together with `UNREADABLE`: the event is not dead for that reason, but waits until it no longer holds.
+const BLOCKED: u8 = 64;
 
 impl Event {
     /// Creates an event with its own buffer. Sources that read pages use [`PageBuilder`].
@@ -210,6 +212,10 @@ impl Event {
     /// Why the event's row could not be read, if so. Such an event cannot be published.
     pub fn unreadable(&self) -> Option<&str> {
         (self.record().flags & UNREADABLE != 0).then(|| self.text(4))
+    }
+    /// Why the event must wait, if so. See [`crate::internal::block_last`].
+    pub(crate) fn blocked(&self) -> Option<&str> {
+        self.unreadable().filter(|_| self.record().flags & BLOCKED != 0)
     }
     pub fn destination(&self) -> Option<&str> {
         (self.record().flags & HAS_DESTINATION != 0).then(|| self.text(5))
@@ -333,7 +339,7 @@ impl PageBuilder {
     /// Marks the last event as a row of a table that postbox did not define, and attaches that row's key.
     ///
     /// The writers of such a table do not know postbox's rules for headers. Their values may therefore be any JSON, and
-    /// a header with a reserved name replaces the envelope's header of that name.
+    /// a header whose name postbox uses is renamed instead of refused.
     pub fn set_last_origin(&mut self, row_key: &str) {
         if let Some(event) = self.0.events.last_mut() {
             self.0.texts.truncate(event.texts + event.ends[TEXTS - 2] as usize);
@@ -341,6 +347,12 @@ impl PageBuilder {
             let end = self.0.texts.len() - event.texts;
             event.ends[TEXTS - 1] = u32::try_from(end).expect("an event is smaller than 4 GiB");
             event.flags |= HAS_ORIGIN;
+        }
+    }
+
+    pub(crate) fn set_last_blocked(&mut self) {
+        if let Some(event) = self.0.events.last_mut() {
+            event.flags |= BLOCKED;
         }
     }
 

@@ -1,2 +1,22 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
+
+use crate::{Event, PageBuilder};
+
+/// What precedes the name of a row's header, if postbox or the sink needs that name.
+pub const ROW_HEADER_PREFIX: &str = "row_";
+
+/// Precedes the headers of a row of another table if their first member is not the row's, but carries its original id.
+/// It is white space, so the headers stay valid JSON, also in a stored copy.
+pub const ID_HEADER_MARK: char = ' ';
+
+/// Whether [`block_last`] was applied to the event.
+pub fn is_blocked(event: &Event) -> bool {
+    event.blocked().is_some()
+}
+
+/// Makes the page's last event wait, for the reason in its `unreadable`. It is not sent, uses no attempt, and holds back
+/// only its own key. The relay claims it again every few seconds.
+pub fn block_last(page: &mut PageBuilder) {
+    page.set_last_blocked();
+}

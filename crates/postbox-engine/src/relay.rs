@@ -5,12 +5,14 @@
 
 mod lease_term;
 mod send_window;
+mod stall;
 mod timeout;
 
 use crate::planted::{self, Bug};
 use crate::telemetry::Counters;
 use crate::{ClaimLimit, Observer, Retry, Rng, Route, Sink, Source, SourceError, SourceErrorKind, Throttle};
 use lease_term::{End, LeaseTerm};
+use stall::TermErrors;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -144,17 +146,23 @@ impl<S: Source, K: Sink> Relay<S, K> {
         let mut stop: Pin<&mut (dyn Future<Output = ()> + Send)> = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
         let (mut failures, stream) = (0, self.options.stream.clone());
+        let mut errors = TermErrors::default();
         self.counters.set_meter(self.source.meter());
         loop {
             self.sink.prepare();
             let acquired = tokio::select! {
                 biased; // a stop signal wins over a lease that comes at the same moment
                 () = &mut stop => return Ok(self.release_lease(Stopped::Clean).await),
-                acquired = self.source.acquire() => acquired,
+                acquired = self.acquire(errors.repeated()) => acquired,
             };
             let began = Instant::now();
             let end = match acquired {
-                Ok(valid_for) => LeaseTerm::new(&self, valid_for, &mut rng).run(&mut stop).await,
+                Ok(valid_for) => {
+                    let mut term = LeaseTerm::new(&self, valid_for, &errors, &mut rng);
+                    let end = term.run(&mut stop).await;
+                    errors.ended(end.source_error(), began.elapsed(), term.has_progressed());
+                    end
+                }
                 Err(error) => End::Lost(error),
             };
             self.counters.leading.store(false, Relaxed);
@@ -197,6 +205,16 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    /// Acquires the lease. An error that keeps ending terms is stored first, because it may end this one at once.
+    async fn acquire(&self, repeated_error: Option<&str>) -> Result<Duration, SourceError> {
+        let valid_for = self.source.acquire().await?;
+        if repeated_error.is_none() {
+            return Ok(valid_for);
+        }
+        self.source.trouble(repeated_error);
+        self.source.renew().await
     }
 
     /// Persists all verdicts. `subject` names them in the error for a timeout.

@@ -230,10 +230,10 @@ impl Route {
         // Some sinks do not allow line breaks in a header.
         let reason: String =
             letter.reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_MAX).collect();
-        message.headers.push("dead-reason", reason.as_bytes());
-        message.headers.push("dead-attempts", letter.attempts.to_string().as_bytes());
+        message.headers.replace("dead-reason", reason.as_bytes());
+        message.headers.replace("dead-attempts", letter.attempts.to_string().as_bytes());
         if let Some(from) = from {
-            message.headers.push("dead-topic", from.as_bytes());
+            message.headers.replace("dead-topic", from.as_bytes());
         }
         Message { destination: topic, ..message }
     }

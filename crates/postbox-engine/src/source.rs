@@ -29,7 +29,7 @@ pub trait Source: Send + Sync + 'static {
         false
     }
 
-    /// Like `renew`, but also stores a promise: the relay starts no send later than `window` from now, unless it renews
+    /// Like `renew`, but also stores a promise: no send is in flight later than `window` from now, unless the relay renews
     /// again. After that time, another relay may take the lease if this one appears to have exited. The source must never
     /// shorten a stored window, and must not allow early takeover of a term that has stored none.
     fn renew_with_window(&self, _window: Duration) -> impl Future<Output = Result<Duration, SourceError>> + Send {

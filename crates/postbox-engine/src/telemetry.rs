@@ -162,7 +162,7 @@ impl Counters {
         *locked(&self.last_error) = Some(error.to_string());
     }
 
-    fn refused_keys(&self) -> usize {
+    pub(crate) fn refused_keys(&self) -> usize {
         let refused = locked(&self.refused);
         let known = |key: &u64| refused.iter().any(|(known, _)| known == key);
         let before = self.source().refused().into_iter().filter(|key| !known(key)).count();

@@ -56,6 +56,16 @@ impl World {
         }
     }
 
+    /// A sink transmits queued messages. No other relay may have taken over by now.
+    pub(crate) fn check_transmission(&mut self, process: &Process, ids: &[usize]) {
+        for &i in ids {
+            let (instance, owner) = (process.instance, self.lease(i).owner);
+            self.require(owner.is_none_or(|owner| owner == instance), |w| {
+                format!("p{instance} transmits without the lease: {:?}", w.lease(i))
+            });
+        }
+    }
+
     /// Checks the invariants that apply when a relay starts a send.
     pub(crate) fn check_send(&mut self, process: &Process, ids: &[usize], batch: &[Message]) {
         let (now, db_now, instance) = (self.now(), self.db_now(), process.instance);

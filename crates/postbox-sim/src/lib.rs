@@ -103,6 +103,8 @@ pub struct Stats {
     pub early_takeovers: u64,
     /// Those among them whose holder only appeared to be disconnected.
     pub mistaken_takeovers: u64,
+    /// Events that a relay claimed after its lease was taken early.
+    pub stale_claims: u64,
     pub virtual_seconds: u64,
 }
 
@@ -126,6 +128,7 @@ impl Stats {
         self.parked += other.parked;
         self.early_takeovers += other.early_takeovers;
         self.mistaken_takeovers += other.mistaken_takeovers;
+        self.stale_claims += other.stale_claims;
         self.virtual_seconds += other.virtual_seconds;
     }
 }

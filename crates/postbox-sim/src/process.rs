@@ -19,6 +19,7 @@ pub(crate) struct Process {
     asked: Mutex<BTreeSet<usize>>,
     dead: AtomicBool,
     paused: AtomicBool,
+    pauses: AtomicU64,
     calls: AtomicU64,
     /// The database call at which the process crashes, and whether it crashes after the call takes effect.
     dies_at: Option<(u64, bool)>,
@@ -43,6 +44,7 @@ impl Process {
             asked: Mutex::default(),
             dead: AtomicBool::new(false),
             paused: AtomicBool::new(false),
+            pauses: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             dies_at,
             changed: Notify::new(),
@@ -81,6 +83,12 @@ impl Process {
 
     pub(crate) fn pause(&self) {
         self.paused.store(true, Relaxed);
+        self.pauses.fetch_add(1, Relaxed);
+    }
+
+    /// How often the process has been paused.
+    pub(crate) fn pauses(&self) -> u64 {
+        self.pauses.load(Relaxed)
     }
 
     pub(crate) fn resume(&self) {

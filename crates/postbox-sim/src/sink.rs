@@ -1,5 +1,6 @@
 //! The simulated sink and broker. Like a real broker, it can accept, reject or fail a message, become unavailable, lose
-//! a response, or accept a message after the sender has abandoned it.
+//! a response, or accept a message after the sender has abandoned it. Like a real client, the sink can also queue a
+//! message for seconds before it transmits it.
 
 use crate::Kind;
 use crate::plan::{SinkKind, between, chance};
@@ -59,7 +60,9 @@ impl SimSink {
     }
 
     /// Starts transmitting messages. The receiver yields their outcomes when they reach the broker.
-    fn put(&self, ids: &[usize], batch: u64, abandoned: &Arc<AtomicBool>) -> oneshot::Receiver<Results> {
+    fn put(&self, ids: &[usize], flight: &Flight<'_>) -> oneshot::Receiver<Results> {
+        let Flight { batch, withdrawn: is_queued, ref abandoned, .. } = *flight;
+        let (process, pauses) = (self.process.clone(), self.process.pauses());
         let lands_at = {
             let mut world = self.shared.world();
             let (hang, latency_max) = (world.plan.faults.hang, world.plan.latency_max);
@@ -81,6 +84,10 @@ impl SimSink {
         tokio::spawn(async move {
             sleep_until(lands_at).await;
             if !abandoned.load(Relaxed) {
+                // A paused process cannot cancel in time, with or without early takeover.
+                if is_queued && !process.is_dead() && process.pauses() == pauses {
+                    shared.world().check_transmission(&process, &ids);
+                }
                 // A relay that abandoned the send never sees its failure.
                 let mut producer = lock(&producer);
                 producer.until = if answer.is_closed() { producer.batches } else { u64::MAX };
@@ -102,7 +109,7 @@ struct Flight<'a> {
     batch: u64,
     ids: Vec<usize>,
     abandoned: Arc<AtomicBool>,
-    /// Whether cancellation withdraws the outstanding messages.
+    /// Whether cancellation withdraws the outstanding messages, because they are still queued in the client.
     withdrawn: bool,
     over: bool,
 }
@@ -160,7 +167,7 @@ impl Sink for SimSink {
         let abandoned = Arc::new(AtomicBool::new(false));
         let mut flight = Flight { sink: self, batch: number, ids, abandoned, withdrawn, over: false };
         let group = if self.limits.keeps_key_order { flight.ids.len() } else { 1 };
-        let answers: Vec<_> = flight.ids.chunks(group).map(|ids| self.put(ids, number, &flight.abandoned)).collect();
+        let answers: Vec<_> = flight.ids.chunks(group).map(|ids| self.put(ids, &flight)).collect();
         let mut results = Vec::with_capacity(batch.len());
         for answer in answers {
             match answer.await {

@@ -21,6 +21,8 @@ pub enum TakeoverBug {
     WindowIgnored,
     /// A holder that has stored no window, such as an older relay, is replaced early too.
     NoWindowNeeded,
+    /// The relay starts sends only inside its window, but lets the sink transmit them afterwards.
+    SendsOutliveWindow,
 }
 
 impl World {

@@ -65,6 +65,7 @@ impl Claims {
             // After an early takeover, the former holder may read rows that its successor has changed. It must not send
             // or write any more, which other checks verify.
             if world.stores_windows(instance) && world.lease(i).epoch != epoch {
+                world.stats.stale_claims += 1;
                 continue;
             }
             if twice || self.published.contains(&i) || (self.dead.contains(&i) && !world.events[i].asked()) {
@@ -148,8 +149,13 @@ impl Source for CheckedSource {
 
     async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
         // To the database, a relay that ignores its window is one that stores an empty window.
-        let is_ignored = self.shared.world().plan.takeover_bug == Some(TakeoverBug::WindowIgnored);
-        self.count_renewal(self.inner.renew_with_window(if is_ignored { Duration::ZERO } else { window }).await)
+        let bug = self.shared.world().plan.takeover_bug;
+        let stored = match bug {
+            Some(TakeoverBug::WindowIgnored) => Duration::ZERO,
+            Some(TakeoverBug::SendsOutliveWindow) => window / 3, // the part in which sends start
+            _ => window,
+        };
+        self.count_renewal(self.inner.renew_with_window(stored).await)
     }
 
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {

@@ -13,6 +13,7 @@ fn three_hundred_seeds_pass() {
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
     assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
     assert!(stats.mistaken_takeovers > 50 && stats.early_takeovers > stats.mistaken_takeovers + 20, "{stats:?}");
+    assert!(stats.stale_claims > 0, "{stats:?}");
 }
 
 #[test]
@@ -25,13 +26,11 @@ fn finds_each_defect_in_early_takeover() {
     }
 }
 
-/// In these runs, a relay whose lease was taken early claims events out of order or twice.
 #[test]
-fn a_replaced_relay_neither_sends_nor_writes_what_it_claims() {
-    for seed in [2_439, 7_498, 16_568, 17_311, 20_366, 31_890] {
-        let stats = run(seed..seed + 1, None).unwrap_or_else(|failure| panic!("{failure}")).stats;
-        assert!(stats.early_takeovers > 0, "seed {seed} no longer has an early takeover");
-    }
+fn finds_a_sink_that_transmits_after_the_window() {
+    let failure = run_with_takeover_bug(0..3_000, TakeoverBug::SendsOutliveWindow).expect_err("it was not detected");
+    println!("seed {}", failure.seed);
+    assert!(failure.violation.contains("transmits without the lease"), "{failure}");
 }
 
 #[test]

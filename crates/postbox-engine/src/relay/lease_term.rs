@@ -3,6 +3,7 @@
 //! All claimed events belong to the term and are dropped when it ends. The next term reads them from the source again.
 
 use super::send_window::SendWindow;
+use super::stall::{Stall, TermErrors};
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
 use crate::dead_reason::poison_error;
@@ -34,6 +35,8 @@ const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const RENEW_BACKOFF: Duration = Duration::from_millis(250);
 /// Minimum backoff for a dead letter whose destination may be unavailable.
 const DEAD_LETTER_BACKOFF: Duration = Duration::from_secs(30);
+/// How often the source is asked again whether an event is still blocked.
+const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
 /// How often the relay looks for slow keys. They hold up other keys for at most twice this time.
 const SLOW_KEY_ROUND: Duration = Duration::from_secs(1);
 
@@ -48,9 +51,26 @@ pub(super) enum End {
     Lost(SourceError),
 }
 
-/// A finished send: the batch, its messages, its start time, and either one result per message or the timeout that
-/// expired.
-type Sent = (Batch, Vec<Message>, Instant, Result<Vec<Result<(), SendError>>, Duration>);
+impl End {
+    /// The error, unless it only says that another relay has taken over.
+    pub(super) fn source_error(&self) -> Option<&str> {
+        match self {
+            End::Lost(error) if error.kind != SourceErrorKind::LeaseLost => Some(summary(&error.message)),
+            _ => None,
+        }
+    }
+}
+
+/// A finished send: the batch, its messages, its start time, and how it ended.
+type Sent = (Batch, Vec<Message>, Instant, SendEnd);
+
+enum SendEnd {
+    /// One result per message.
+    Answered(Vec<Result<(), SendError>>),
+    TimedOut(Duration),
+    WindowEnded,
+}
+
 type Waiting<T> = Option<Pin<Box<dyn Future<Output = T> + Send>>>;
 
 pub(super) struct LeaseTerm<'a, S, K> {
@@ -92,14 +112,21 @@ pub(super) struct LeaseTerm<'a, S, K> {
     /// Retries since the last log line about them.
     retries: usize,
     retries_logged_at: Option<Instant>,
+    stall: Stall,
+    /// The cause of a stall that the source was last told.
+    reported: Option<String>,
+    /// No renewal has started since that changed.
+    has_news: bool,
+    /// The source has recorded a verdict in this term.
+    progressed: bool,
 }
 
 impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
-    pub(super) fn new(relay: &'a Relay<S, K>, valid_for: Duration, rng: &'a mut Rng) -> Self {
+    pub(super) fn new(relay: &'a Relay<S, K>, valid_for: Duration, errors: &TermErrors, rng: &'a mut Rng) -> Self {
         relay.counters.leading.store(true, Relaxed);
         Counters::add(&relay.counters.tenures, 1);
         tracing::info!(stream = %relay.options.stream, "lease acquired");
-        relay.source.trouble(None);
+        relay.source.trouble(errors.repeated());
         let is_idle = relay.source.is_paused();
         match (relay.counters.set_paused_by_operator(is_idle), is_idle) {
             (false, true) => tracing::warn!(
@@ -135,6 +162,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             switching: false,
             retries: 0,
             retries_logged_at: None,
+            stall: Stall::after(errors, now),
+            reported: errors.repeated().map(Into::into),
+            has_news: false,
+            progressed: false,
         };
         term.set_deadlines(now, valid_for);
         if term.window.is_some() {
@@ -149,7 +180,11 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.renew_at = now + valid_for / 3;
     }
 
-    pub(super) async fn run(mut self, stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
+    pub(super) fn has_progressed(&self) -> bool {
+        self.progressed
+    }
+
+    pub(super) async fn run(&mut self, stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut end = loop {
             self.switching |= self.draining.is_none() && self.relay.source.is_paused() != self.is_idle;
             if self.interruption().is_some() && self.draining.is_none() {
@@ -216,8 +251,10 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             self.send(batch).await;
         }
         self.settle().await;
+        self.report_stall();
         // An idle or paused relay lets its window close, so it needs no extra statements.
-        if let Some(window) = self.window.as_ref().filter(|_| self.lanes.events() > 0 && self.paused_until.is_none()) {
+        let is_busy = !self.sends.is_empty() || (self.lanes.events() > 0 && self.paused_until.is_none());
+        if let Some(window) = self.window.as_ref().filter(|_| is_busy) {
             self.renew_at = self.renew_at.min(window.renew_at());
         }
         if self.round_ends.is_none() && self.lanes.has_queues() {
@@ -234,6 +271,22 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         }
         counters.in_hand.store(self.lanes.events() as u64, Relaxed);
         counters.paused.store(self.paused_until.is_some(), Relaxed);
+    }
+
+    /// Stores a changed cause at once. The source also blames no event for a crash while there is one.
+    fn report_stall(&mut self) {
+        let now = Instant::now();
+        self.stall.set_refused_keys(self.relay.counters.refused_keys(), now);
+        let cause = self.stall.cause(now);
+        if cause != self.reported.as_deref() {
+            self.relay.source.trouble(cause);
+            // Only the first of several causes is urgent, and each refusal may bring another.
+            self.has_news |= cause.is_none() || self.reported.is_none();
+            self.reported = cause.map(Into::into);
+        }
+        if self.has_news && self.renewing.is_none() {
+            self.renew_at = now;
+        }
     }
 
     /// Passes verdicts to the source and polls the call once, so that every later claim knows which keys have failed.
@@ -267,6 +320,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     }
 
     fn start_renewal(&mut self) {
+        self.has_news = false;
         let source = self.relay.source.clone();
         self.renewing = Some(match self.window.as_mut().map(|window| window.request(Instant::now())) {
             Some(length) => Box::pin(async move { source.renew_with_window(length).await }),
@@ -294,46 +348,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         Ok(())
     }
 
-    /// Routes and sends one batch. Unroutable and ignored events get their outcome immediately.
+    /// Routes and sends one batch.
     async fn send(&mut self, mut batch: Batch) {
-        let mut messages = Vec::with_capacity(batch.events.len());
-        let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
-        let (mut dead, mut behind) = (BTreeSet::new(), BTreeSet::new());
-        for (n, claimed) in batch.events.iter().enumerate() {
-            let key = claimed.event.key();
-            if self.halted || behind.contains(&key) {
-                unsent.push(n);
-                outcomes.push(Outcome::Again);
-                continue;
-            }
-            match self.message(claimed) {
-                Ok(_) if dead.contains(&key) => {
-                    // The source's dead policy decides whether this key must wait.
-                    behind.insert(key);
-                    unsent.push(n);
-                    outcomes.push(Outcome::Again);
-                }
-                Ok(Some(message)) => messages.push(message),
-                Ok(None) => {
-                    Counters::add(&self.relay.counters.ignored, 1);
-                    unsent.push(n);
-                    outcomes.push(Outcome::Published);
-                }
-                Err(error) => {
-                    self.relay.counters.failed(&error);
-                    let verdict = Verdict::Dead { attempts: claimed.attempts, error: error.into() };
-                    self.report_failure(claimed, &verdict);
-                    dead.insert(key);
-                    unsent.push(n);
-                    outcomes.push(Outcome::Verdict(verdict));
-                }
-            }
-        }
-        if !unsent.is_empty() {
-            let unsent = batch.split_off(&unsent);
-            self.observe(Duration::ZERO, &unsent, &[], &outcomes);
-            self.lanes.complete(&unsent, outcomes);
-        }
+        let messages = self.route(&mut batch);
         if messages.is_empty() {
             return;
         }
@@ -341,16 +358,72 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.next_send = self.relay.throttle.next_send(self.next_send, messages.len());
         let timeout = self.send_timeout.timeout();
         let sink = self.relay.sink.clone();
+        let cutoff = self.window.as_ref().map(SendWindow::cutoff);
         let sent = Instant::now();
+        self.stall.sending(sent);
         let mut send: Pin<Box<dyn Future<Output = Sent> + Send>> = Box::pin(async move {
-            let results = tokio::time::timeout(timeout, send_all(&*sink, &messages)).await;
-            (batch, messages, sent, results.map_err(|_| timeout))
+            let sending = async {
+                let results = tokio::time::timeout(timeout, send_all(&*sink, &messages)).await;
+                results.map_or(SendEnd::TimedOut(timeout), SendEnd::Answered)
+            };
+            let end = match cutoff {
+                Some(cutoff) => cutoff.limit(sending).await.unwrap_or(SendEnd::WindowEnded),
+                None => sending.await,
+            };
+            (batch, messages, sent, end)
         });
         // Poll once here, so that batches reach the sink in the order they were built.
         match poll_fn(|cx| Poll::Ready(send.as_mut().poll(cx))).await {
             Poll::Ready(sent) => self.complete(sent),
             Poll::Pending => self.sends.push(send),
         }
+    }
+
+    /// Builds the messages. Blocked, unroutable and ignored events leave the batch, and get their outcome immediately.
+    fn route(&mut self, batch: &mut Batch) -> Vec<Message> {
+        let mut messages = Vec::with_capacity(batch.events.len());
+        let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
+        let (mut dead, mut behind) = (BTreeSet::new(), BTreeSet::new());
+        for (n, claimed) in batch.events.iter().enumerate() {
+            let key = claimed.event.key();
+            let outcome = if self.halted || behind.contains(&key) {
+                Outcome::Again
+            } else if let Some(reason) = claimed.event.blocked() {
+                behind.insert(key);
+                let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
+                Outcome::Verdict(self.judge(claimed, &SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }))
+            } else {
+                match self.message(claimed) {
+                    Ok(_) if dead.contains(&key) => {
+                        behind.insert(key); // the source's dead policy decides whether this key must wait
+                        Outcome::Again
+                    }
+                    Ok(Some(message)) => {
+                        messages.push(message);
+                        continue;
+                    }
+                    Ok(None) => {
+                        Counters::add(&self.relay.counters.ignored, 1);
+                        Outcome::Published
+                    }
+                    Err(error) => {
+                        self.relay.counters.failed(&error);
+                        let verdict = Verdict::Dead { attempts: claimed.attempts, error: error.into() };
+                        self.report_failure(claimed, &verdict);
+                        dead.insert(key);
+                        Outcome::Verdict(verdict)
+                    }
+                }
+            };
+            unsent.push(n);
+            outcomes.push(outcome);
+        }
+        if !unsent.is_empty() {
+            let unsent = batch.split_off(&unsent);
+            self.observe(Duration::ZERO, &unsent, &[], &outcomes);
+            self.lanes.complete(&unsent, outcomes);
+        }
+        messages
     }
 
     /// Builds the message for a claimed event. Returns `None` if there is nothing to send, or the reason why the event
@@ -367,17 +440,30 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.relay.route.message(&claimed.event, claimed.replay).map_err(|error| error.to_string())
     }
 
-    /// Converts the sink's results into outcomes, and pauses the stream if they indicate an outage.
-    fn complete(&mut self, (batch, messages, sent, results): Sent) {
+    fn complete(&mut self, (batch, messages, sent, end): Sent) {
         self.sent = self.sent.max(sent);
-        let results = results.unwrap_or_else(|timeout| {
-            self.send_timeout.timed_out(timeout);
-            let unknown = SendError::new(
-                SendErrorKind::Unknown,
-                format!("no response from the sink within the send timeout of {timeout:?}"),
-            );
-            batch.events.iter().map(|_| Err(unknown.clone())).collect()
-        });
+        self.stall.sent(Instant::now(), !self.sends.is_empty());
+        let results = match end {
+            SendEnd::Answered(results) => {
+                self.window.iter_mut().for_each(|window| window.sent(sent.elapsed()));
+                results
+            }
+            SendEnd::TimedOut(timeout) => {
+                self.send_timeout.timed_out(timeout);
+                let text = format!("no response from the sink within the send timeout of {timeout:?}");
+                vec![Err(SendError::new(SendErrorKind::Unknown, text)); batch.events.len()]
+            }
+            SendEnd::WindowEnded => {
+                let (stream, events) = (&self.relay.options.stream, batch.events.len());
+                tracing::warn!(%stream, events, "cancelled a send, because the database did not renew the send window in time");
+                return self.lanes.complete(&batch, vec![Outcome::Again; events]);
+            }
+        };
+        self.apply(&batch, &messages, sent, results);
+    }
+
+    /// Converts the sink's results into outcomes, and pauses the stream if they indicate an outage.
+    fn apply(&mut self, batch: &Batch, messages: &[Message], sent: Instant, results: Vec<Result<(), SendError>>) {
         let results = if planted::is(Bug::OutcomesReversed) { results.into_iter().rev().collect() } else { results };
         let (mut outage, mut answered) = (None, false);
         let mut outcomes = Vec::with_capacity(results.len());
@@ -402,11 +488,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                     if claimed.letter.is_some() && error.kind == SendErrorKind::Doubtful {
                         (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(DEAD_LETTER_BACKOFF));
                     }
-                    self.relay.counters.failed(&summary(&error.message));
-                    let retry = &self.relay.options.retry;
-                    let verdict = if claimed.letter.is_some() { Retry::dead_letter_verdict } else { Retry::verdict };
-                    let verdict = verdict(retry, claimed.attempts, claimed.failing, &error, self.rng);
-                    self.report_failure(claimed, &verdict);
+                    let verdict = self.judge(claimed, &error);
                     answered |= !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
                     if error.kind == SendErrorKind::Doubtful {
                         outage = Some(error);
@@ -417,19 +499,26 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             answered |= outcomes.last() == Some(&Outcome::Published);
         }
         self.relay.counters.sent(sent.elapsed(), &batch.events, &outcomes);
-        self.observe(sent.elapsed(), &batch, &messages, &outcomes);
-        self.lanes.complete(&batch, outcomes);
+        self.observe(sent.elapsed(), batch, messages, &outcomes);
+        self.lanes.complete(batch, outcomes);
         match outage {
             Some(error) => self.pause(&error),
             None if answered => {
                 self.send_timeout.answered(sent.elapsed());
-                if self.outages > 0 {
-                    self.outages = 0;
-                    self.relay.source.trouble(None);
-                }
+                self.outages = 0;
+                self.stall.set_outage(None);
             }
             None => {}
         }
+    }
+
+    /// Applies the retry policy to a failed event.
+    fn judge(&mut self, claimed: &Claimed, error: &SendError) -> Verdict {
+        self.relay.counters.failed(&summary(&error.message));
+        let verdict = if claimed.letter.is_some() { Retry::dead_letter_verdict } else { Retry::verdict };
+        let verdict = verdict(&self.relay.options.retry, claimed.attempts, claimed.failing, error, self.rng);
+        self.report_failure(claimed, &verdict);
+        verdict
     }
 
     fn observe(&self, took: Duration, batch: &Batch, messages: &[Message], outcomes: &[Outcome]) {
@@ -446,6 +535,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         if claimed.letter.is_none() {
             let waits = matches!(verdict, Verdict::Retry { attempts, .. } if *attempts == claimed.attempts);
             self.relay.counters.refused(claimed.event.key(), waits);
+            if let Verdict::Retry { error, .. } | Verdict::Dead { error, .. } = verdict {
+                self.stall.refused(summary(error));
+            }
         }
         match verdict {
             Verdict::Dead { attempts, error } => {
@@ -477,8 +569,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             return;
         }
         self.outages += 1;
-        self.relay.source.trouble(Some(error));
-        self.renew_at = Instant::now(); // persists the outage, so that no event is blamed for a crash during it
+        self.stall.set_outage(Some(error));
+        self.reported = None; // each outage is stored, so that no event is blamed for a crash during it
         Counters::add(&self.relay.counters.outages, 1);
         let jittered = self.relay.options.retry.outage_pause(self.outages, self.rng);
         let pause = jittered.max(retry_after.unwrap_or_default());
@@ -516,6 +608,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             () = sleep_until(self.renew_at), if self.renewing.is_none() => self.start_renewal(),
             Some(settled) = self.settling.next() => {
                 self.unsettled -= settled.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
+                self.progressed = true;
+                self.stall.settled();
             }
             () = sleep_until_some(self.round_ends) => self.park_slow_keys(),
             Some(sent) = self.sends.next() => self.complete(sent),
@@ -528,6 +622,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             () = sleep_until_some(self.draining) => return Ok(Some(self.abandoned())),
             () = sleep_until_some(self.paused_until) => self.paused_until = None,
             () = sleep_until_some(self.throttled_until) => self.throttled_until = None,
+            () = sleep_until_some(self.stall.changes_at(Instant::now())) => {}
             claim = ready(&mut self.claiming) => {
                 self.claiming = None;
                 let claim = claim?;

@@ -4,7 +4,7 @@
 //! document without reformatting.
 
 use super::{RouteError, row_headers};
-use crate::message::uuid_text;
+use crate::message::{is_same_name, uuid_text};
 use crate::{Event, Headers, Verbatim};
 use bytes::Bytes;
 use std::fmt::Write as _;
@@ -40,11 +40,13 @@ impl<'a> Texts<'a> {
 
 /// The event's metadata as headers. Default values are omitted, because every header adds load on the broker.
 pub(super) fn plain(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    plain_with_capacity(event, texts, replay, 0)
+    let mut headers = metadata(event, texts, replay, 0);
+    row_headers::push(event, &mut headers)?;
+    Ok(headers)
 }
 
-/// Like `plain`, with capacity for `more` additional bytes.
-fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Built<Headers> {
+/// The headers of `plain` without those of the row, with capacity for `more` additional bytes.
+fn metadata(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Headers {
     let seq = event.aggregate_seq();
     let has_optional = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
     let mut headers = texts.buffer(more + if has_optional { 256 + texts.media_type.len() } else { 128 });
@@ -63,8 +65,7 @@ fn plain_with_capacity(event: &Event, texts: &Texts<'_>, replay: bool, more: usi
     if replay {
         headers.push("replay", b"true");
     }
-    row_headers::push(event, &mut headers)?;
-    Ok(headers)
+    headers
 }
 
 /// The headers of an encoded [`Verbatim`], which replace the `plain` headers.
@@ -80,12 +81,14 @@ pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
 
 /// The `plain` headers plus the event id in `id`, where Debezium's outbox event router puts it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    let mut headers = plain_with_capacity(event, texts, replay, 48)?;
-    let own = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id"));
-    if let Some((own, _)) = own {
-        if event.origin().is_some() {
-            return Ok(headers);
-        }
+    let mut headers = metadata(event, texts, replay, 48);
+    if event.origin().is_some() {
+        headers.push("id", &uuid_text(event.event_id()));
+        row_headers::push(event, &mut headers)?;
+        return Ok(headers);
+    }
+    row_headers::push(event, &mut headers)?;
+    if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
         return Err(RouteError::BadHeaders(format!("the name {own:?} is reserved with envelope = \"debezium\"")));
     }
     headers.push("id", &uuid_text(event.event_id()));
@@ -112,8 +115,15 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
     if replay {
         headers.push("ce_replay", b"true");
     }
-    headers.push("content-type", texts.media_type.as_bytes());
+    // JSON is only assumed if a table has no column for the type, so its rows may name another.
+    let is_assumed = event.origin().is_some() && texts.media_type == JSON;
+    if !is_assumed {
+        headers.push("content-type", texts.media_type.as_bytes());
+    }
     row_headers::push(event, &mut headers)?;
+    if is_assumed && !headers.iter().any(|(name, _)| is_same_name(name, "content-type")) {
+        headers.push("content-type", JSON.as_bytes());
+    }
     Ok(headers)
 }
 

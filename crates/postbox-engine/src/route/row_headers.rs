@@ -2,6 +2,8 @@
 
 use super::RouteError;
 use super::envelope::JSON;
+use crate::internal::{ID_HEADER_MARK, ROW_HEADER_PREFIX};
+use crate::message::is_same_name;
 use crate::{Event, EventParts, Headers};
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, Visitor};
 use serde_json::Value;
@@ -17,22 +19,41 @@ pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
-/// Appends the headers from the outbox row, in order. In a table that postbox did not define, no name is reserved.
+/// Appends the headers from the outbox row, in order. In a table that postbox did not define, no name is refused.
 pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> {
     let text = event.headers();
     if text.is_empty() || text == "{}" {
         return Ok(());
     }
-    let is_foreign = event.origin().is_some();
+    let (is_foreign, mut ours) = (event.origin().is_some(), into.raw().count());
+    let mut is_original_id = is_foreign && text.starts_with(ID_HEADER_MARK);
     for_each(text, |name, value| {
         match value {
             None => {}
-            Some(value) if is_foreign => into.replace(name, value.as_bytes()),
+            Some(value) if std::mem::take(&mut is_original_id) => {
+                into.replace(name, value.as_bytes()); // the operator has chosen this name
+                ours = into.raw().count();
+            }
+            Some(value) if is_foreign => push_foreign(into, ours, name, value),
             Some(_) if Headers::is_own(name) => return Err(format!("the name {name:?} is reserved by postbox")),
             Some(value) => into.push(name, value.as_bytes()),
         }
         Ok(())
     })
+}
+
+/// Consumers act on these headers wherever they find them, so a row cannot supply one that the envelope omits.
+const NEVER_FROM_A_ROW: [&str; 5] = ["event_id", "event_type", "aggregate_type", "replay", "tombstone"];
+
+/// Appends a row's header without changing the meaning of the first `count` headers. If its name is taken, it is
+/// renamed, or omitted if it says the same.
+fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
+    let ours = into.iter().take(count).find(|(ours, _)| is_same_name(ours, name));
+    match ours.map(|(_, ours)| ours == value.as_bytes()) {
+        Some(true) => {}
+        None if !NEVER_FROM_A_ROW.iter().any(|ours| is_same_name(ours, name)) => into.replace(name, value.as_bytes()),
+        _ => into.replace(&format!("{ROW_HEADER_PREFIX}{name}"), value.as_bytes()),
+    }
 }
 
 /// A copy of the event in which the headers `schema_version` and `content_type` have moved to the fields of those names.

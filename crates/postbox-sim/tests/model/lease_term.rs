@@ -267,6 +267,13 @@ impl LeaseTerm {
         self.settle();
     }
 
+    /// Cancels a send to a sink that queues. Returns the event if it had been transmitted.
+    pub(crate) fn cancel_oldest(&mut self, outbox: &Outbox) -> Option<usize> {
+        let arrived = Some(&self.flying[0]).filter(|send| send.fate == Fate::Arrived).map(|send| send.event);
+        self.answer(0, if arrived.is_some() { Answer::Lost } else { Answer::None }, outbox);
+        arrived
+    }
+
     fn settle(&mut self) {
         self.unreported.extend(self.lanes.settled());
         if !planted::is(Bug::VerdictsLate) {

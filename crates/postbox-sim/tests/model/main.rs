@@ -69,13 +69,17 @@ pub(crate) struct Setup {
     pub(crate) operated: bool,
     /// Whether a relay may take the lease early.
     pub(crate) early: bool,
+    /// Whether the sink queues a message, and transmits it only just before its outcome.
+    pub(crate) queues: bool,
 }
 
-pub(crate) const TWO_KEYS: Setup = Setup { keys: [0, 0, 1], delayed: None, operated: false, early: false };
-pub(crate) const ONE_KEY: Setup = Setup { keys: [0, 0, 0], delayed: None, operated: false, early: false };
-pub(crate) const DELAYED: Setup = Setup { keys: [0, 0, 0], delayed: Some(0), operated: false, early: false };
+pub(crate) const TWO_KEYS: Setup =
+    Setup { keys: [0, 0, 1], delayed: None, operated: false, early: false, queues: false };
+pub(crate) const ONE_KEY: Setup = Setup { keys: [0, 0, 0], ..TWO_KEYS };
+pub(crate) const DELAYED: Setup = Setup { delayed: Some(0), ..ONE_KEY };
 pub(crate) const OPERATED: Setup = Setup { operated: true, ..ONE_KEY };
 pub(crate) const EARLY: Setup = Setup { early: true, ..ONE_KEY };
+pub(crate) const QUEUING: Setup = Setup { queues: true, ..EARLY };
 
 impl Outbox {
     pub(crate) fn new(setup: Setup, policy: DeadPolicy, pipelined: bool, bug: Option<Bug>) -> Outbox {
@@ -169,7 +173,7 @@ pub(crate) fn check(setup: Setup, policy: DeadPolicy, pipelined: bool) -> usize 
     checker.unique_state_count()
 }
 
-const CHECKS: [(&str, Setup, DeadPolicy, bool); 14] = [
+const CHECKS: [(&str, Setup, DeadPolicy, bool); 15] = [
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, false),
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, true),
     ("a1 a2 a3", ONE_KEY, DeadPolicy::Skip, false),
@@ -184,6 +188,7 @@ const CHECKS: [(&str, Setup, DeadPolicy, bool); 14] = [
     ("a1 a2 a3, one admin operation", OPERATED, DeadPolicy::Block, false),
     ("a1 a2 a3, early takeover", EARLY, DeadPolicy::Skip, false),
     ("a1 a2 a3, early takeover", EARLY, DeadPolicy::Block, true),
+    ("a1 a2 a3, early takeover, a sink that queues", QUEUING, DeadPolicy::Skip, true),
 ];
 
 fn check_all(setup: Setup) {
@@ -217,6 +222,16 @@ fn two_relays_beside_an_operator_break_no_rule_in_any_order() {
 #[test]
 fn two_relays_with_early_takeover_break_no_rule_in_any_order() {
     check_all(EARLY);
+}
+
+#[test]
+fn a_sink_that_queues_breaks_no_rule_if_its_sends_end_with_the_window() {
+    check_all(QUEUING);
+    let takeover_bug = Some(TakeoverBug::SendsOutliveWindow);
+    let checker =
+        Outbox { takeover_bug, ..Outbox::new(QUEUING, DeadPolicy::Skip, true, None) }.checker().spawn_bfs().join();
+    let trace = trace::format_trace(checker.model(), checker.discovery("the rules hold").expect("the model missed it"));
+    assert!(trace.contains("takes the lease early") && trace.contains("does not hold the lease"), "{trace}");
 }
 
 #[test]

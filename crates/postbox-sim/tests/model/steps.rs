@@ -224,7 +224,15 @@ impl State {
             Step::EndWindow => {
                 db.window = Window::Ended;
                 let is_ignored = outbox.takeover_bug == Some(TakeoverBug::WindowIgnored);
-                self.relays.iter_mut().flatten().for_each(|t| t.awaits_window = !is_ignored);
+                let cancels = outbox.setup.queues && outbox.takeover_bug != Some(TakeoverBug::SendsOutliveWindow);
+                for t in self.relays.iter_mut().flatten() {
+                    t.awaits_window = !is_ignored;
+                    while cancels && !t.flying.is_empty() {
+                        if let Some(arrived) = t.cancel_oldest(outbox) {
+                            db.broker_outcome[arrived] = BrokerOutcome::Accepted;
+                        }
+                    }
+                }
             }
             Step::OpenWindow(r) if db.owner != Owner::Relay(r) => self.end(r, Write::Arrives)?,
             Step::OpenWindow(r) => return self.work(r, step, outbox),
@@ -294,6 +302,9 @@ impl State {
                 t.written();
             }
             Step::Answer(_, n, answer) => {
+                if outbox.setup.queues && answer != Answer::None && db.owner != Owner::Relay(r) {
+                    return Err(Rule::Lease(t.flying[n].event));
+                }
                 let broker_outcome = &mut db.broker_outcome[t.flying[n].event];
                 *broker_outcome = match answer {
                     Answer::Accepted | Answer::Lost => BrokerOutcome::Accepted,

@@ -1,0 +1,148 @@
+//! Works out why a shard makes no progress. The relay stores that cause with its lease, where `status`, `check` and the
+//! dashboard find it. This module has no I/O and reads no clock.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long silence or refusals must last. The readiness check waits as long.
+const PATIENCE: Duration = Duration::from_secs(30);
+const SILENCE: &str = "the sink has not responded for 30 seconds";
+const EARLIER_REFUSALS: &str = "the sink rejects events, and later events of their keys wait; \
+    hint: `postbox events list --state dead,retry` shows the error of each event";
+/// A repeated source error is shown at least this long into the next lease term, unless that term makes progress.
+const SOURCE_ERROR_SHOWN: Duration = Duration::from_secs(15);
+/// The same error after a longer term is a new incident.
+const SOURCE_ERROR_GAP_MAX: Duration = Duration::from_secs(120);
+
+/// The symptoms of one lease term.
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    outage: Option<String>,
+    /// The error that ended the last terms, and until when it is shown.
+    source: Option<(String, Instant)>,
+    /// Since when the events of several keys fail, and none is published.
+    refusing_since: Option<Instant>,
+    /// The last error of such an event.
+    refusal: Option<String>,
+    /// Since when a send has been in flight without any response.
+    waiting_since: Option<Instant>,
+}
+
+impl Stall {
+    pub(super) fn after(errors: &TermErrors, now: Instant) -> Stall {
+        let shown_until = now + SOURCE_ERROR_SHOWN.max(2 * errors.lasted);
+        Stall { source: errors.repeated().map(|error| (error.into(), shown_until)), ..Stall::default() }
+    }
+
+    pub(super) fn cause(&self, now: Instant) -> Option<&str> {
+        let source = self.source.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| &**error);
+        let silence = self.waiting_since.filter(|since| now >= *since + PATIENCE).map(|_| SILENCE);
+        let refusing = self.refusing_since.filter(|since| now >= *since + PATIENCE);
+        let refusal = refusing.map(|_| self.refusal.as_deref().unwrap_or(EARLIER_REFUSALS));
+        self.outage.as_deref().or(source).or(silence).or(refusal)
+    }
+
+    /// When time alone changes the cause.
+    pub(super) fn changes_at(&self, now: Instant) -> Option<Instant> {
+        let times = [
+            self.source.as_ref().map(|(_, until)| *until),
+            self.waiting_since.map(|since| since + PATIENCE),
+            self.refusing_since.map(|since| since + PATIENCE),
+        ];
+        times.into_iter().flatten().filter(|time| *time > now).min()
+    }
+
+    pub(super) fn set_outage(&mut self, error: Option<&str>) {
+        self.outage = error.map(Into::into);
+    }
+
+    pub(super) fn sending(&mut self, now: Instant) {
+        self.waiting_since.get_or_insert(now);
+    }
+
+    /// A send has ended, in any way.
+    pub(super) fn sent(&mut self, now: Instant, others_in_flight: bool) {
+        self.waiting_since = others_in_flight.then_some(now);
+    }
+
+    pub(super) fn refused(&mut self, error: &str) {
+        self.refusal = Some(error.into());
+    }
+
+    /// `keys` have failed since an event was last published. One failing key is no stall.
+    pub(super) fn set_refused_keys(&mut self, keys: usize, now: Instant) {
+        self.refusing_since = (keys > 1).then(|| self.refusing_since.unwrap_or(now));
+    }
+
+    /// The source has recorded verdicts.
+    pub(super) fn settled(&mut self) {
+        self.source = None;
+    }
+}
+
+/// The errors that ended a relay's last lease terms.
+#[derive(Debug, Default)]
+pub(super) struct TermErrors {
+    last: Option<String>,
+    is_repeated: bool,
+    lasted: Duration,
+}
+
+impl TermErrors {
+    /// Records the end of a term. `progressed` tells whether it recorded any verdict.
+    pub(super) fn ended(&mut self, error: Option<&str>, lasted: Duration, progressed: bool) {
+        let is_same = error.is_some() && error == self.last.as_deref();
+        let is_repeated = is_same && !progressed && lasted < SOURCE_ERROR_GAP_MAX;
+        *self = TermErrors { last: error.map(Into::into), is_repeated, lasted };
+    }
+
+    /// The error that ended the last two terms, without progress in between.
+    pub(super) fn repeated(&self) -> Option<&str> {
+        self.last.as_deref().filter(|_| self.is_repeated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_stall_only_if_several_keys_fail_and_nothing_is_published() {
+        let (mut stall, now) = (Stall::default(), Instant::now());
+        stall.refused("first");
+        stall.set_refused_keys(1, now);
+        assert_eq!((stall.cause(now + PATIENCE), stall.changes_at(now)), (None, None));
+        stall.refused("second");
+        stall.set_refused_keys(2, now);
+        assert_eq!((stall.cause(now), stall.changes_at(now)), (None, Some(now + PATIENCE)));
+        assert_eq!(stall.cause(now + PATIENCE), Some("second"));
+        stall.set_refused_keys(0, now);
+        assert_eq!(stall.cause(now + PATIENCE), None);
+    }
+
+    #[test]
+    fn any_response_ends_a_silence() {
+        let (mut stall, now) = (Stall::default(), Instant::now());
+        stall.sending(now);
+        stall.sending(now + PATIENCE);
+        assert_eq!(stall.cause(now + PATIENCE), Some(SILENCE));
+        stall.sent(now + PATIENCE, true);
+        assert_eq!([1, 2].map(|n| stall.cause(now + n * PATIENCE)), [None, Some(SILENCE)]);
+    }
+
+    #[test]
+    fn a_source_error_stalls_when_it_repeats_without_progress() {
+        let (mut errors, now) = (TermErrors::default(), Instant::now());
+        for (error, progressed, expected) in [
+            (Some("locked"), false, None),
+            (Some("locked"), true, None),
+            (Some("locked"), false, Some("locked")),
+            (Some("closed"), false, None),
+            (None, false, None),
+        ] {
+            errors.ended(error, Duration::ZERO, progressed);
+            let stall = Stall::after(&errors, now);
+            assert_eq!((stall.cause(now), stall.cause(now + SOURCE_ERROR_SHOWN)), (expected, None));
+        }
+    }
+}
