@@ -8,8 +8,9 @@ pub(crate) mod attributes;
 pub(crate) mod fault;
 pub(crate) mod service;
 
+use crate::blame::Blame;
 use crate::connector::{Connector, Destinations, Diagnosis};
-use crate::outcome::{Outcome, invalid_topic, unavailable};
+use crate::outcome::{Outcome, invalid_topic, rejected, unavailable};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
 use aws_config::retry::RetryConfig;
@@ -42,11 +43,13 @@ pub struct AwsSink<S: Service> {
     client: OnceCell<(S::Client, String)>,
     /// The results of recent lookups, with the times at which they expire.
     addresses: Mutex<BTreeMap<String, (Instant, Lookup)>>,
+    blame: Blame,
 }
 
 impl<S: Service> AwsSink<S> {
     pub(crate) fn of(service: S, account: Account) -> AwsSink<S> {
-        AwsSink { service, account, credentials: None, client: OnceCell::new(), addresses: Mutex::default() }
+        let (client, addresses) = (OnceCell::new(), Mutex::default());
+        AwsSink { service, account, credentials: None, client, addresses, blame: Blame::default() }
     }
 
     /// Replaces the SDK's credential chain.
@@ -98,7 +101,7 @@ impl<S: Service> AwsSink<S> {
 
     /// Sends entries of one destination that fit into one request.
     async fn request(&self, client: &(S::Client, String), destination: &str, entries: &[&Entry]) -> Vec<Outcome> {
-        let error = |fault: Fault| Err(fault.into_error(S::NAME, destination));
+        let error = |fault: Fault| Err(fault.into_error::<S>(destination));
         let address = match self.address(client, destination).await {
             Ok(address) => address,
             Err(fault) => return vec![error(fault.of_lookup()); entries.len()],
@@ -112,7 +115,22 @@ impl<S: Service> AwsSink<S> {
             }
             Err(fault) => vec![Err(fault); entries.len()],
         };
-        results.into_iter().map(|result| result.or_else(error)).collect()
+        // AWS has no error code for a message above the destination's own limit.
+        let is_unexplained =
+            |result: &Result<(), Fault>| result.as_ref().is_err_and(|fault| fault.class == Class::Other);
+        let bytes_max = match results.iter().any(is_unexplained) {
+            true => self.service.destination_bytes_max(&client.0, &address).await,
+            false => None,
+        };
+        let outcome = |(result, entry): (Result<(), Fault>, &&Entry)| match bytes_max {
+            Some(max) if is_unexplained(&result) && entry.bytes > max => Err(rejected(format!(
+                "the encoded message has {} bytes, but {destination:?} takes {max}; hint: raise its MaximumMessageSize, \
+                 then retry the event",
+                entry.bytes
+            ))),
+            _ => result.or_else(error),
+        };
+        results.into_iter().zip(entries).map(outcome).collect()
     }
 
     fn entry(&self, message: &Message) -> Result<Entry, SendError> {
@@ -162,7 +180,7 @@ impl<S: Service> Sink for AwsSink<S> {
             Ok(_) => sent.remove(&n).expect("each valid entry is in one request"),
             Err(error) => Err(error.clone()),
         };
-        entries.iter().enumerate().map(outcome).collect()
+        self.blame.assign(batch, entries.iter().enumerate().map(outcome).collect())
     }
 
     /// Looks up a name that need not exist. Any answer about that name shows that AWS accepts the credentials.
@@ -190,7 +208,7 @@ impl<S: Service> Connector for AwsSink<S> {
         let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
         results.extend(destinations.unchecked());
         for destination in &destinations.fixed {
-            let failure = |fault: Fault| Diagnosis::failed(fault.into_error(S::NAME, destination));
+            let failure = |fault: Fault| Diagnosis::failed(fault.into_error::<S>(destination));
             if let Err(problem) = S::validate(destination) {
                 results.push(Diagnosis::failed(invalid_topic(problem)));
                 continue;

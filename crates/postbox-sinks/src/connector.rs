@@ -2,9 +2,10 @@
 //! without knowing its type. Only [`SinkOptions::build`] is required.
 
 use crate::error::BuildError;
+use crate::internal::{Expiry, Search};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
-use postbox_engine::DynSink;
+use postbox_engine::{DynSink, Message};
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::panic::RefUnwindSafe;
@@ -89,6 +90,24 @@ pub trait Connector: DynSink {
     /// The broker has no consumer groups, is unavailable, or denies the request.
     async fn consumer_lag(&self, _group: &str) -> Result<Vec<ConsumerLag>, String> {
         Err("this sink has no consumer groups".into())
+    }
+
+    /// Whether the sink implements `search`.
+    #[doc(hidden)]
+    fn can_search(&self) -> bool {
+        false
+    }
+
+    /// Ticks off the events that a destination has, without disturbing its consumers.
+    #[doc(hidden)]
+    async fn search(&self, _destination: &str, _search: &mut Search) -> Result<Expiry, String> {
+        Err("this sink cannot read its destination".into())
+    }
+
+    /// A number whose remainder by the count of partitions is the message's partition.
+    #[doc(hidden)]
+    fn placement(&self, _message: &Message) -> u32 {
+        0
     }
 }
 

@@ -16,6 +16,7 @@ mod lag;
 mod placement;
 mod produce;
 mod scratch;
+mod search;
 mod session;
 mod settings;
 mod side_clients;

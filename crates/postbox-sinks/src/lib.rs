@@ -28,6 +28,8 @@ pub mod webhook;
 mod any;
 #[cfg(any(feature = "sqs", feature = "sns", feature = "eventbridge"))]
 pub mod aws;
+#[allow(dead_code, reason = "a build may contain no sink that needs it")]
+mod blame;
 pub mod connector;
 mod error;
 #[doc(hidden)]

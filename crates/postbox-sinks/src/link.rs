@@ -1,7 +1,7 @@
 //! One connection that concurrent sends share, and that is replaced after any outage.
 //!
 //! A send that is cancelled counts as an outage too. That is how a half-open connection is replaced: the relay abandons
-//! the send after its timeout.
+//! the send after its timeout. The connection is closed at once, so that it transmits nothing that it has queued.
 
 use crate::outcome::{Outcome, unavailable};
 use async_trait::async_trait;
@@ -33,8 +33,10 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
 
 pub(crate) struct Link<E: Endpoint> {
     pub(crate) endpoint: E,
-    current: tokio::sync::Mutex<Option<Arc<Shared<E::Connection>>>>,
+    current: Arc<Current<E::Connection>>,
 }
+
+type Current<C> = tokio::sync::Mutex<Option<Arc<Shared<C>>>>;
 
 struct Shared<C> {
     connection: C,
@@ -44,12 +46,13 @@ struct Shared<C> {
 /// The use of the connection by one call. Dropping it before [`InUse::finish`] discards the connection.
 pub(crate) struct InUse<C> {
     shared: Arc<Shared<C>>,
+    current: Arc<Current<C>>,
     healthy: bool,
 }
 
 impl<E: Endpoint> Link<E> {
     pub(crate) fn new(endpoint: E) -> Arc<Link<E>> {
-        Arc::new(Link { endpoint, current: tokio::sync::Mutex::default() })
+        Arc::new(Link { endpoint, current: Arc::default() })
     }
 
     /// Connects in the background, if there is a runtime.
@@ -71,7 +74,7 @@ impl<E: Endpoint> Link<E> {
                 Some(shared) => shared,
                 None => Arc::new(Shared { connection: self.endpoint.connect().await?, discarded: false.into() }),
             };
-            Ok(InUse { shared: current.insert(shared).clone(), healthy: false })
+            Ok(InUse { shared: current.insert(shared).clone(), current: self.current.clone(), healthy: false })
         };
         let timed_out = |_| Err("no response; hint: check the address and the network".to_owned());
         let connected = tokio::time::timeout(TIMEOUT, connecting).await.unwrap_or_else(timed_out);
@@ -103,6 +106,10 @@ impl<C> std::ops::Deref for InUse<C> {
 
 impl<C> Drop for InUse<C> {
     fn drop(&mut self) {
-        self.shared.discarded.fetch_or(!self.healthy, Ordering::Relaxed);
+        let is_discarded = self.shared.discarded.fetch_or(!self.healthy, Ordering::Relaxed) || !self.healthy;
+        // A call that holds the lock replaces the connection, or does this when it ends.
+        if is_discarded && let Ok(mut current) = self.current.try_lock() {
+            current.take_if(|current| Arc::ptr_eq(current, &self.shared));
+        }
     }
 }

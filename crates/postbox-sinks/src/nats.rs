@@ -8,13 +8,15 @@ mod connection;
 mod connector;
 mod message;
 mod scratch;
+mod search;
 mod streams;
 
 pub use config::NatsConfig;
 
+use crate::blame::Blame;
 use crate::error::BuildError;
 use crate::link::Link;
-use crate::outcome::{Outcome, doubtful, failed, held, rejected, unavailable, unknown};
+use crate::outcome::{Outcome, doubtful, held, rejected, unavailable, unknown};
 use connection::{Connection, Reply, Servers};
 use postbox_engine::{Limits, Message, SendError, Sink};
 use serde::Deserialize;
@@ -28,6 +30,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Publishes events to JetStream streams.
 pub struct NatsSink {
     link: Arc<Link<Servers>>,
+    blame: Blame,
 }
 
 impl NatsSink {
@@ -36,7 +39,8 @@ impl NatsSink {
     /// # Errors
     /// An option is invalid, or a file cannot be read.
     pub fn new(config: &NatsConfig) -> Result<NatsSink, BuildError> {
-        Ok(NatsSink { link: Link::new(config.servers().map_err(|message| BuildError::new("nats", message))?) })
+        let servers = config.servers().map_err(|message| BuildError::new("nats", message))?;
+        Ok(NatsSink { link: Link::new(servers), blame: Blame::default() })
     }
 }
 
@@ -57,7 +61,7 @@ impl Sink for NatsSink {
         };
         let outcomes = publish(&connection, batch).await;
         connection.finish(&outcomes);
-        outcomes
+        self.blame.assign(batch, outcomes)
     }
 
     async fn check(&self) -> Outcome {
@@ -68,8 +72,24 @@ impl Sink for NatsSink {
     }
 }
 
+/// A cluster remembers a message's id before it stores the message, and keeps the id if it then refuses the message. A
+/// retry would count as a duplicate of nothing until the id expires, so it is repeated under a new id.
 async fn publish(connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
-    let mut requests = connection.request(batch.iter().map(message::request)).await;
+    let mut answers = request(connection, &Vec::from_iter(batch), "").await;
+    let unproven = batch.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+    let unproven = Vec::from_iter(unproven.map(|(message, _)| message));
+    if !unproven.is_empty() {
+        let suffix = format!(":{}", jiff::Timestamp::now().as_microsecond());
+        let mut again = request(connection, &unproven, &suffix).await.into_iter();
+        answers.iter_mut().filter(|answer| answer.is_none()).for_each(|answer| *answer = again.next().flatten());
+    }
+    let unproven = || Err(held("JetStream knows the message's id, but has not stored it; hint: see the server's log"));
+    answers.into_iter().map(|answer| answer.unwrap_or_else(unproven)).collect()
+}
+
+/// `None` for a message whose id the stream knows without having stored it.
+async fn request(connection: &Connection, batch: &[&Message], id_suffix: &str) -> Vec<Option<Outcome>> {
+    let mut requests = connection.request(batch.iter().map(|message| message::request(message, id_suffix))).await;
     let answered = tokio::time::timeout(SILENCE_MAX, requests.wait()).await.is_ok();
     let doubted = |reply: &Option<Reply>| matches!(reply, None | Some(Reply::NoResponders));
     let subjects = batch.iter().zip(requests.replies()).filter(|(_, reply)| doubted(reply));
@@ -87,47 +107,57 @@ async fn publish(connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
     batch.iter().zip(requests.replies()).map(|(message, reply)| outcome(&message.destination, reply.as_ref())).collect()
 }
 
-/// JetStream's reply to a publish. A duplicate is acknowledged like the first copy.
+/// JetStream's reply to a publish. Only a sequence number proves storage. A duplicate has that of the first copy.
 #[derive(Deserialize)]
 struct Acknowledgement {
     stream: Option<String>,
     seq: Option<u64>,
+    #[serde(default)]
+    duplicate: bool,
     error: Option<streams::ApiError>,
 }
 
-fn outcome(subject: &str, reply: Option<&Reply>) -> Outcome {
+/// Since 2.11, the reply to an id whose message is not stored yet.
+const DUPLICATE_IN_PROCESS: u32 = 10158;
+
+fn outcome(subject: &str, reply: Option<&Reply>) -> Option<Outcome> {
     let body = match reply {
         Some(Reply::Body(body)) => body,
-        Some(Reply::Error(error)) => return Err(error.clone()),
+        Some(Reply::Error(error)) => return Some(Err(error.clone())),
         Some(Reply::NoResponders) => {
-            return Err(held(format!(
-                "no stream responds for the subject {subject:?}; hint: see `nats stream report`"
-            )));
+            let text = format!("no stream responds for the subject {subject:?}; hint: see `nats stream report`");
+            return Some(Err(held(text)));
         }
-        None => return Err(unknown("NATS did not reply; hint: check the server's log")),
+        None => return Some(Err(unknown("NATS did not reply; hint: check the server's log"))),
     };
-    let error = match serde_json::from_slice(body) {
-        Ok(Acknowledgement { error: Some(error), .. }) => error,
-        Ok(Acknowledgement { stream: Some(_), seq: Some(_), .. }) => return Ok(()),
-        _ => {
-            return Err(held(format!(
-                "a subscriber other than a stream replied on the subject {subject:?}; hint: use a subject without a \
-                 request handler"
-            )));
-        }
-    };
-    let text = |hint| format!("JetStream refused a message for {subject:?}: {error}; hint: {hint}");
-    Err(match error.err_code {
-        // The message or its headers are too large.
-        10054 | 10097 => rejected(text("shrink the event or raise the stream's max_msg_size, then retry the event")),
-        // The stream is full, is still storing the first copy, or has too many requests queued.
-        10077 | 10158 | 10167 => held(text("compare the stream's size with its limits in `nats stream info`")),
-        // The account or the server is out of resources, or JetStream is temporarily unavailable.
-        10002 | 10008 | 10023 => unavailable(text("see `nats account info` and the server's log")),
-        _ => doubtful(text("see the server's log")),
+    Some(match serde_json::from_slice(body) {
+        Ok(Acknowledgement { error: Some(error), .. }) if error.err_code == DUPLICATE_IN_PROCESS => return None,
+        Ok(Acknowledgement { error: Some(error), .. }) => Err(refusal(subject, &error)),
+        Ok(Acknowledgement { stream: Some(_), seq: Some(1..), .. }) => Ok(()),
+        Ok(Acknowledgement { stream: Some(_), duplicate: true, .. }) => return None,
+        _ => Err(held(format!(
+            "a reply on the subject {subject:?} does not show that a stream stored the message; hint: use a subject \
+             without a request handler"
+        ))),
     })
 }
 
+fn refusal(subject: &str, error: &streams::ApiError) -> SendError {
+    let text = |hint| format!("JetStream refused a message for {subject:?}: {error}; hint: {hint}");
+    match error.err_code {
+        // The message or its headers are too large.
+        10054 | 10097 => rejected(text("shrink the event or raise the stream's max_msg_size, then retry the event")),
+        // The stream is full, or has too many requests queued.
+        10077 | 10167 => held(text("compare the stream's size with its limits in `nats stream info`")),
+        // The account or the server is out of resources, or JetStream is temporarily unavailable.
+        10002 | 10008 | 10023 => unavailable(text("see `nats account info` and the server's log")),
+        _ => doubtful(text("see the server's log")),
+    }
+}
+
 fn no_stream(subject: &str) -> SendError {
-    failed(format!("no stream stores the subject {subject:?}; hint: create one with `nats stream add`"))
+    held(format!(
+        "no stream stores the subject {subject:?}; hint: create one with `nats stream add`, or, on a leaf node, check \
+         its connection to the hub"
+    ))
 }

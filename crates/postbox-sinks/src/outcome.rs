@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The outcome of one message.
 pub(crate) type Outcome = Result<(), SendError>;
 
-/// The minimum backoff of an event whose destination is full or forbidden.
+/// The minimum backoff of an event whose destination is missing, full or forbidden.
 const DESTINATION_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The message can never be accepted, so its event is dead.
@@ -24,7 +24,7 @@ pub(crate) fn failed(text: impl Into<String>) -> SendError {
     SendError::new(SendErrorKind::Failed, text)
 }
 
-/// This destination is full or forbidden. Its events wait without using attempts, and the others continue.
+/// This destination is missing, full or forbidden. Its events wait without using attempts, and the others continue.
 pub(crate) fn held(text: impl Into<String>) -> SendError {
     SendError { retry_after: Some(DESTINATION_BACKOFF), ..SendError::new(SendErrorKind::PlaceUnavailable, text) }
 }

@@ -3,11 +3,12 @@
 //! The event's identity always travels in headers. Headers that a broker cannot carry are packed into one JSON header,
 //! and a body that it cannot carry is encoded. So a consumer can recover the whole event from any broker in one way.
 
+use crate::outcome::rejected;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postbox_engine::{Message, SendError, SendErrorKind};
+use postbox_engine::internal::ROW_HEADER_PREFIX;
+use postbox_engine::{Message, SendError};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fmt::Write;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -15,8 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) const PACKED: &str = "postbox_headers";
 /// `base64` or `empty`, if the body is not the payload itself.
 pub(crate) const ENCODING: &str = "postbox_encoding";
+const TOMBSTONE: &str = "tombstone";
 
-pub(crate) type Header<'a> = (&'a str, Cow<'a, str>);
+pub(crate) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// The id for a broker's deduplication: at most 74 ASCII letters, digits, `-` and `:`. A resend has the same id. A
 /// replay, a dead letter and a copy for another destination have their own, or the broker would acknowledge and drop them.
@@ -24,36 +26,37 @@ pub(crate) fn deduplication_id(message: &Message) -> String {
     format!("{}:{}:{:016x}", message.id_text(), message.event.replay(), xxh3_64(message.destination.as_bytes()))
 }
 
-/// The event's identity, followed by the message's other headers. Each name occurs once.
+/// The event's identity, followed by the message's other headers. Each name occurs once: a header whose name is taken or
+/// reserved gets a prefix, unless it says the same.
 ///
 /// # Errors
-/// `Rejected` if a value is not UTF-8, a name is reserved, or a name has two different values.
+/// `Rejected` if a value is not UTF-8.
 pub(crate) fn headers(message: &Message) -> Result<Vec<Header<'_>>, SendError> {
     let event = &message.event;
     let mut all: Vec<Header<'_>> = vec![
-        ("event_id", message.id_text().into()),
-        ("event_type", event.event_type().into()),
-        ("aggregate_type", event.aggregate_type().into()),
-        ("aggregate_id", event.aggregate_id().into()),
+        ("event_id".into(), message.id_text().into()),
+        ("event_type".into(), event.event_type().into()),
+        ("aggregate_type".into(), event.aggregate_type().into()),
+        ("aggregate_id".into(), event.aggregate_id().into()),
     ];
     if message.body().is_none() {
-        all.push(("tombstone", "true".into()));
+        all.push((TOMBSTONE.into(), "true".into()));
     }
-    let mut positions: BTreeMap<&str, usize> = all.iter().enumerate().map(|(n, (name, _))| (*name, n)).collect();
+    let mut positions = BTreeMap::from_iter(all.iter().enumerate().map(|(n, (name, _))| (name.clone(), n)));
     for (name, value) in message.headers.iter() {
-        let rejected = |problem| {
-            let text =
-                format!("the header {name:?} {problem}; hint: rename or remove it in the row, then retry the event");
-            SendError::new(SendErrorKind::Rejected, text)
-        };
-        let value = std::str::from_utf8(value).map_err(|_| rejected("is not UTF-8"))?;
-        match positions.entry(name) {
-            _ if name == PACKED || name == ENCODING => return Err(rejected("is reserved")),
-            Entry::Occupied(first) if all[*first.get()].1 == value => {}
-            Entry::Occupied(_) => return Err(rejected("has two different values")),
-            Entry::Vacant(position) => {
-                position.insert(all.len());
-                all.push((name, value.into()));
+        let value = std::str::from_utf8(value).map_err(|_| {
+            rejected(format!("the header {name:?} is not UTF-8; hint: remove it from the row, then retry the event"))
+        })?;
+        let mut name = Cow::Borrowed(name);
+        loop {
+            match positions.get(&name) {
+                Some(first) if all[*first].1 == value => break,
+                None if ![PACKED, ENCODING, TOMBSTONE].contains(&&*name) => {
+                    positions.insert(name.clone(), all.len());
+                    all.push((name, value.into()));
+                    break;
+                }
+                _ => name = format!("{ROW_HEADER_PREFIX}{name}").into(),
             }
         }
     }
@@ -80,7 +83,7 @@ pub(crate) fn pack<'a>(
             _ => _ = write!(ascii, "\\u{unit:04x}"),
         }
     }
-    native.push((PACKED, ascii.into()));
+    native.push((PACKED.into(), ascii.into()));
     native
 }
 
@@ -88,9 +91,9 @@ pub(crate) fn pack<'a>(
 pub(crate) fn text_body(message: &Message, allowed: impl Fn(char) -> bool) -> (Cow<'_, str>, Option<Header<'static>>) {
     let bytes = message.body().unwrap_or_default();
     match std::str::from_utf8(bytes) {
-        Ok("") => ("null".into(), Some((ENCODING, "empty".into()))),
+        Ok("") => ("null".into(), Some((ENCODING.into(), "empty".into()))),
         Ok(text) if text.chars().all(allowed) => (text.into(), None),
-        _ => (BASE64_STANDARD.encode(bytes).into(), Some((ENCODING, "base64".into()))),
+        _ => (BASE64_STANDARD.encode(bytes).into(), Some((ENCODING.into(), "base64".into()))),
     }
 }
 
@@ -117,16 +120,17 @@ mod tests {
     #[test]
     fn a_row_cannot_contradict_the_identity() {
         assert_eq!(headers(&message(0, "a", &[("aggregate_id", "42")])).unwrap().len(), 5);
-        for header in [("aggregate_id", "43"), (PACKED, "{}"), (ENCODING, "empty")] {
-            assert_eq!(headers(&message(0, "a", &[header])).unwrap_err().kind, SendErrorKind::Rejected);
+        for (name, value) in [("aggregate_id", "43"), (PACKED, "{}"), (ENCODING, "empty"), (TOMBSTONE, "false")] {
+            let message = message(0, "a", &[(name, value)]);
+            assert_eq!(headers(&message).unwrap()[5..], [(format!("row_{name}").into(), value.into())]);
         }
     }
 
     #[test]
     fn illegal_and_surplus_headers_are_packed() {
-        let all: Vec<Header<'_>> = vec![("a", "1".into()), ("b", "🐘\n".into()), ("c", "3".into())];
+        let all: Vec<Header<'_>> = [("a", "1"), ("b", "🐘\n"), ("c", "3")].map(|(a, b)| (a.into(), b.into())).into();
         assert_eq!(pack(all.clone(), 3, |_, _| true), all);
         let packed = pack(all, 2, |_, value| value.is_ascii());
-        assert_eq!(packed, [("a", "1".into()), (PACKED, r#"{"b":"\ud83d\udc18\n","c":"3"}"#.into())]);
+        assert_eq!(packed, [("a".into(), "1".into()), (PACKED.into(), r#"{"b":"\ud83d\udc18\n","c":"3"}"#.into())]);
     }
 }

@@ -1,26 +1,34 @@
 //! The PostgreSQL sink: inserts each event once into a table of another database.
 //!
 //! A batch is one statement, so it is stored whole or not at all, and the sink keeps each aggregate's order. If the
-//! server refuses a batch because of a row, the sink halves the batch until it has found that row.
+//! server refuses a batch because of a row, the sink halves the batch until it has found that row. The row is
+//! blamed only if the table accepts others.
 
 mod config;
 mod table;
 
 pub use config::PostgresConfig;
 
+use crate::blame::Blame;
 use crate::connector::Connector;
 use crate::error::BuildError;
+use crate::internal::{Expiry, Search};
 use crate::link::Link;
-use crate::outcome::Outcome;
+use crate::outcome::{Outcome, doubtful, held};
+use async_trait::async_trait;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use postbox_sources::postgres::Connection;
 use std::collections::HashSet;
 use std::sync::Arc;
 use table::{Row, Table};
 
+/// If this many rows are refused before any is accepted, the search ends, and the stream pauses.
+const REFUSALS_MAX: usize = 16;
+
 /// Inserts events into one PostgreSQL table.
 pub struct PostgresSink {
     link: Arc<Link<Table>>,
+    blame: Blame,
 }
 
 impl PostgresSink {
@@ -30,13 +38,17 @@ impl PostgresSink {
     /// An option is invalid, or a file cannot be read.
     pub fn new(config: &PostgresConfig) -> Result<PostgresSink, BuildError> {
         config.check().map_err(|error| error.building("postgres"))?;
-        Ok(PostgresSink { link: Link::new(config.table().map_err(|message| BuildError::new("postgres", message))?) })
+        let table = config.table().map_err(|message| BuildError::new("postgres", message))?;
+        Ok(PostgresSink { link: Link::new(table), blame: Blame::default() })
     }
 
     async fn insert(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
         let rows: Vec<_> = batch.iter().map(Row::new).collect();
         let mut outcomes: Vec<Outcome> = vec![Ok(()); batch.len()];
         let mut refused_keys = HashSet::new();
+        // The rows that the server refused.
+        let mut refused = Vec::new();
+        let mut has_accepted = false;
         // The parts that are left to insert, last one first.
         let mut parts = vec![Vec::from_iter(0..batch.len())];
         while let Some(mut part) = parts.pop() {
@@ -54,15 +66,26 @@ impl PostgresSink {
                 Err(error) => Err(error.clone()),
             };
             match inserted {
-                Ok(()) => {}
+                Ok(()) => has_accepted = true,
                 Err(error) if !matches!(error.kind, SendErrorKind::Rejected | SendErrorKind::Failed) => {
                     parts.drain(..).flatten().chain(part).for_each(|n| outcomes[n] = Err(error.clone()));
                 }
+                Err(error) if refused.len() == REFUSALS_MAX && !has_accepted => {
+                    parts.drain(..).flatten().chain(part).for_each(|n| outcomes[n] = Err(doubtful(&*error.message)));
+                }
                 Err(error) if part.len() == 1 => {
                     refused_keys.insert(batch[part[0]].event.key());
+                    refused.extend(rows[part[0]].is_ok().then_some(part[0]));
                     outcomes[part[0]] = Err(error);
                 }
                 Err(_) => parts.extend([part.split_off(part.len() / 2), part]),
+            }
+        }
+        let accepted = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
+        self.blame.accepted(accepted.map(|(message, _)| ("", message)));
+        for n in refused {
+            if !self.blame.refused("", &batch[n]) && !has_accepted {
+                outcomes[n] = outcomes[n].clone().map_err(|error| held(error.message));
             }
         }
         outcomes
@@ -97,8 +120,20 @@ impl Sink for PostgresSink {
     }
 }
 
+#[async_trait]
 impl Connector for PostgresSink {
     fn validate_destination(&self, destination: &str) -> Result<(), String> {
         table::validate_topic(destination)
+    }
+
+    fn can_search(&self) -> bool {
+        true
+    }
+
+    async fn search(&self, topic: &str, search: &mut Search) -> Result<Expiry, String> {
+        let connection = self.link.open().await.map_err(|error| error.message)?;
+        self.link.endpoint.search(&connection, topic, search).await?;
+        connection.finish(&[]);
+        Ok(Expiry::default())
     }
 }

@@ -65,10 +65,9 @@ impl RabbitMqSink {
         Err(match reply {
             Reply::Accepted => return Ok(()),
             Reply::Returned if exchange.is_empty() => missing_queue(key),
-            Reply::Returned => SendError::new(
-                SendErrorKind::Failed,
-                format!("the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key"),
-            ),
+            Reply::Returned => held(format!(
+                "the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key"
+            )),
             Reply::Nacked => held(format!(
                 "a queue for the routing key {key:?} is full or down; hint: see `rabbitmqctl list_queues`"
             )),
@@ -120,7 +119,7 @@ impl Sink for RabbitMqSink {
     }
 
     async fn check(&self) -> Result<(), SendError> {
-        self.check_exchange().await
+        self.check_exchange().await.map(drop)
     }
 }
 
@@ -130,6 +129,5 @@ fn missing_exchange(name: &str) -> SendError {
 }
 
 fn missing_queue(name: &str) -> SendError {
-    let text = format!("the queue {name:?} was not found; hint: declare it, or set `exchange` to route by bindings");
-    SendError::new(SendErrorKind::Failed, text)
+    held(format!("the queue {name:?} was not found; hint: declare it, or set `exchange` to route by bindings"))
 }

@@ -7,12 +7,14 @@ mod config;
 mod connection;
 mod connector;
 mod scratch;
+mod search;
 
 pub use config::RedisConfig;
 
+use crate::blame::Blame;
 use crate::error::BuildError;
 use crate::link::Link;
-use crate::outcome::{Outcome, doubtful, failed, held, invalid_topic, rejected, unavailable, unknown};
+use crate::outcome::{Outcome, doubtful, held, invalid_topic, rejected, unavailable, unknown};
 use crate::portable;
 use connection::Server;
 use postbox_engine::{Limits, Message, SendError, Sink};
@@ -29,6 +31,7 @@ const KEY_BYTES_MAX: usize = 1024;
 /// Appends events to Redis streams.
 pub struct RedisSink {
     link: Arc<Link<Server>>,
+    blame: Blame,
     create_streams: bool,
     length_max: Option<NonZeroU64>,
     message_bytes_max: usize,
@@ -43,6 +46,7 @@ impl RedisSink {
         config.check().map_err(|error| error.building("redis"))?;
         Ok(RedisSink {
             link: Link::new(config.server().map_err(|message| BuildError::new("redis", message))?),
+            blame: Blame::default(),
             create_streams: config.create_streams,
             length_max: config.length_max,
             message_bytes_max: config.message_bytes_max,
@@ -70,7 +74,7 @@ impl RedisSink {
         }
         command.arg("*");
         for (name, value) in &headers {
-            command.arg(*name).arg(&**value);
+            command.arg(&**name).arg(&**value);
         }
         command.arg(PAYLOAD).arg(body);
         Ok(command)
@@ -108,7 +112,7 @@ impl Sink for RedisSink {
         };
         let outcomes = self.append(&connection, batch).await;
         connection.finish(&outcomes);
-        outcomes
+        self.blame.assign(batch, outcomes)
     }
 
     async fn check(&self) -> Outcome {
@@ -126,7 +130,7 @@ fn outcome(key: &str, reply: Option<Value>) -> Outcome {
     let (code, details) = (error.code(), error.details().unwrap_or_default());
     let text = |hint| format!("Redis refused an entry for {key:?}: {code} {details}; hint: {hint}");
     Err(match code {
-        "WRONGTYPE" => failed(text("use a key that holds a stream")),
+        "WRONGTYPE" => held(text("use a key that holds a stream")),
         "NOPERM" => held(text("allow the user to run XADD on this key")),
         "OOM" => unavailable(text("raise maxmemory, or trim the streams")),
         "READONLY" | "MASTERDOWN" => unavailable(text("point `url` to the primary")),
@@ -141,7 +145,7 @@ fn outcome(key: &str, reply: Option<Value>) -> Outcome {
 }
 
 fn missing_stream(key: &str) -> SendError {
-    failed(format!(
+    held(format!(
         "the stream {key:?} does not exist; hint: create it with XGROUP CREATE and MKSTREAM, or set `create_streams`"
     ))
 }

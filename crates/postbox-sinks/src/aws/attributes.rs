@@ -20,7 +20,7 @@ pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
     Ok(Entry {
         bytes: bytes + body.len(),
         body: body.into_owned(),
-        attributes: attributes.into_iter().map(|(name, value)| (name.into(), value.into_owned())).collect(),
+        attributes: attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
         fifo: message.destination.ends_with(".fifo").then(|| (group_id(message), portable::deduplication_id(message))),
         ..Entry::default()
     })

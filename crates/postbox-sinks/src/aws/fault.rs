@@ -1,6 +1,7 @@
 //! Sorts the error codes of SQS, SNS and EventBridge by who is at fault. No code has two meanings among them.
 
-use crate::outcome::{doubtful, failed, held, rejected, unavailable, unknown};
+use super::service::Service;
+use crate::outcome::{doubtful, held, rejected, unavailable, unknown};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
@@ -54,15 +55,18 @@ impl Fault {
         Fault { class: if self.class == Class::Content { Class::Other } else { self.class }, ..self }
     }
 
-    pub(super) fn into_error(self, service: &str, destination: &str) -> SendError {
-        let reason = &self.text;
-        let text = |hint| format!("{service} cannot deliver to {destination:?}: {reason}; hint: {hint}");
+    pub(super) fn into_error<S: Service>(self, destination: &str) -> SendError {
+        let (service, reason) = (S::NAME, &self.text);
+        let text = |hint: &str| format!("{service} cannot deliver to {destination:?}: {reason}; hint: {hint}");
         // An error about content can quote the message, so it stays out of the first line.
         let quoting = |hint| format!("{service} refused a message for {destination:?}; hint: {hint}\n{reason}");
         match self.class {
             Class::Content => rejected(quoting("`postbox events show` has the reason")),
             Class::Other => doubtful(quoting("`postbox events show` has the reason")),
-            Class::Missing => failed(text("create it, or correct the topic or `region`")),
+            Class::Missing => held(text(&format!(
+                "create it, or correct the topic or `region`; if it exists, allow {} on it",
+                S::PERMISSIONS
+            ))),
             Class::Forbidden => held(text("check the IAM policy, the resource's policy and its KMS key")),
             Class::Throttled | Class::Credentials | Class::NoAnswer => self.into_outage(service),
         }

@@ -18,6 +18,8 @@ pub trait Service: Send + Sync + 'static {
     const NAME: &'static str;
     /// How long the result of [`Service::look_up`] stays valid.
     const ADDRESS_TTL: Duration = Duration::from_secs(300);
+    /// The permissions without which AWS may say that a destination does not exist.
+    const PERMISSIONS: &'static str;
     /// How to get an oversized event through.
     const SIZE_HINT: &'static str = "store the payload elsewhere and publish a reference to it";
 
@@ -36,6 +38,11 @@ pub trait Service: Send + Sync + 'static {
 
     /// Sends one request. Returns one result per entry, unless the request failed as a whole.
     async fn put(&self, client: &Self::Client, address: &str, entries: &[&Entry]) -> Result<Results, Fault>;
+
+    /// The destination's own limit on the size of a message, if it has one and the caller may read it.
+    async fn destination_bytes_max(&self, _client: &Self::Client, _address: &str) -> Option<usize> {
+        None
+    }
 
     /// Describes why the destination would lose its messages, as the rest of a sentence that starts with its name.
     async fn inspect(&self, client: &Self::Client, address: &str) -> Result<Option<&'static str>, Fault>;

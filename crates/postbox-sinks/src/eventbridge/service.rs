@@ -27,6 +27,7 @@ pub struct EventBridge {
 impl Service for EventBridge {
     type Client = Client;
     const NAME: &'static str = "EventBridge";
+    const PERMISSIONS: &'static str = "events:DescribeEventBus and events:PutEvents";
     /// EventBridge acknowledges and drops events for a bus that does not exist. This time bounds the loss after a bus is
     /// deleted.
     const ADDRESS_TTL: Duration = Duration::from_secs(5);

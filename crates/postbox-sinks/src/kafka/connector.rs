@@ -4,9 +4,10 @@ use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
 use crate::connector::{Connector, ConsumerLag, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::{Expiry, Search};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
-use postbox_engine::Sink;
+use postbox_engine::{Message, Sink};
 
 impl SinkOptions for KafkaConfig {
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
@@ -64,5 +65,18 @@ impl Connector for KafkaSink {
 
     async fn consumer_lag(&self, group: &str) -> Result<Vec<ConsumerLag>, String> {
         self.lag(group).await
+    }
+
+    fn can_search(&self) -> bool {
+        true
+    }
+
+    async fn search(&self, topic: &str, search: &mut Search) -> Result<Expiry, String> {
+        self.search_topic(topic, search).await
+    }
+
+    fn placement(&self, message: &Message) -> u32 {
+        let hash = || super::topics::partition(message.key().unwrap_or_default(), usize::MAX) as u32;
+        message.partition().map_or_else(hash, i32::cast_unsigned)
     }
 }

@@ -41,7 +41,16 @@ impl KafkaSink {
 
     /// A consumer that never joins its group and never commits, so the group's members do not notice it.
     pub(super) fn consumer(&self, group: &str) -> KafkaResult<SideClient<BaseConsumer>> {
+        self.consumer_with(group, &[])
+    }
+
+    pub(super) fn consumer_with(
+        &self,
+        group: &str,
+        settings: &[(&str, &str)],
+    ) -> KafkaResult<SideClient<BaseConsumer>> {
         let mut config = self.client.clone();
+        settings.iter().for_each(|(key, value)| _ = config.set(*key, *value));
         config.set("group.id", group).set("enable.auto.commit", "false").set("allow.auto.create.topics", "false");
         let client: Arc<BaseConsumer> = Arc::new(config.create()?);
         let subscription =

@@ -163,13 +163,18 @@ impl TopicCache {
     ///
     /// If no other usable topic is known, the stream pauses, because otherwise every event would be held. If one is
     /// known, only this topic's events are held, with a backoff that grows as the failure continues.
+    ///
+    /// `Failed` stands for a topic that does not exist or cannot be created. Its events are always held, because a few
+    /// misaddressed ones may be all that a relay has seen so far.
     pub(super) fn scope_error(&self, topic: &str, mut error: SendError) -> SendError {
-        if error.kind != SendErrorKind::PlaceUnavailable {
-            return error;
-        }
         let others = |(name, state): (&Arc<str>, &State)| **name != *topic && self.accepts_events(name, state);
-        if !self.lock().iter().any(others) {
-            return SendError::new(SendErrorKind::Doubtful, error.message);
+        match error.kind {
+            SendErrorKind::Failed => {
+                (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(ERROR_TTL))
+            }
+            SendErrorKind::PlaceUnavailable if self.lock().iter().any(others) => {}
+            SendErrorKind::PlaceUnavailable => return SendError::new(SendErrorKind::Doubtful, error.message),
+            _ => return error,
         }
         let mut refusing = self.refusing();
         if refusing.len() >= TOPICS_MAX {

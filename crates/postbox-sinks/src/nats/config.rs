@@ -28,6 +28,7 @@ pub struct NatsConfig {
     ca_file: Option<PathBuf>,
     certificate_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
+    domain: Option<String>,
 }
 
 impl NatsConfig {
@@ -49,7 +50,12 @@ impl NatsConfig {
             _ = (url.set_username(""), url.set_password(None));
             ServerAddr::from_url(url).map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))
         };
+        let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_".contains(c));
+        if self.domain.as_deref().is_some_and(|domain| !is_name(domain)) {
+            return Err("`domain` is invalid; hint: write it as in the server's `jetstream { domain: .. }`".into());
+        }
         Ok(Servers {
+            domain: self.domain.clone(),
             addresses: urls.into_iter().map(address).collect::<Result<_, _>>()?,
             login,
             tls: encrypted.then(|| files.client_config()).transpose()?,

@@ -55,6 +55,7 @@ pub(super) struct Servers {
     pub(super) addresses: Vec<ServerAddr>,
     pub(super) login: Login,
     pub(super) tls: Option<rustls::ClientConfig>,
+    pub(super) domain: Option<String>,
 }
 
 #[async_trait]
@@ -86,7 +87,7 @@ impl Endpoint for Servers {
             };
             format!("{error}; hint: {hint}")
         })?;
-        Ok(Connection { client, events })
+        Ok(Connection { client, events, domain: self.domain.clone() })
     }
 
     fn is_closed(connection: &Connection) -> bool {
@@ -97,6 +98,8 @@ impl Endpoint for Servers {
 pub(super) struct Connection {
     client: Client,
     events: broadcast::Sender<Event>,
+    /// The JetStream domain that queries go to, unless it is the server's own.
+    pub(super) domain: Option<String>,
 }
 
 pub(super) struct Request<'a> {
@@ -122,6 +125,14 @@ pub(super) struct Requests<'a> {
 }
 
 impl Connection {
+    pub(super) fn api_prefix(&self) -> String {
+        self.domain.as_ref().map_or("$JS.API".into(), |domain| format!("$JS.{domain}.API"))
+    }
+
+    pub(super) fn jetstream(&self) -> async_nats::jetstream::Context {
+        async_nats::jetstream::with_prefix(self.client.clone(), &self.api_prefix())
+    }
+
     /// Sends the valid requests. An invalid one has its error as the reply.
     pub(super) async fn request<'a>(
         &self,

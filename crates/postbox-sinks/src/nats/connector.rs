@@ -6,6 +6,7 @@ use super::scratch::ScratchStream;
 use super::{NatsConfig, NatsSink, no_stream, streams};
 use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::{Expiry, Search};
 use crate::outcome::invalid_topic;
 use crate::scratch::Scratch;
 use async_trait::async_trait;
@@ -30,6 +31,17 @@ impl Connector for NatsSink {
 
     fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
         Some(Box::new(ScratchStream::new(*self, name)))
+    }
+
+    fn can_search(&self) -> bool {
+        true
+    }
+
+    async fn search(&self, subject: &str, search: &mut Search) -> Result<Expiry, String> {
+        let connection = self.link.open().await.map_err(|error| error.message)?;
+        let expiry = super::search::search(&connection, subject, search).await?;
+        connection.finish(&[]);
+        Ok(expiry)
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
@@ -58,7 +70,12 @@ impl Connector for NatsSink {
 
 async fn diagnose_subject(connection: &Connection, subject: &str) -> Result<Vec<Diagnosis>, SendError> {
     validate_subject(subject).map_err(invalid_topic)?;
-    let name = streams::name_for(connection, subject).await?.ok_or_else(|| no_stream(subject))?;
+    let Some(name) = streams::name_for(connection, subject).await? else {
+        return Ok(vec![match streams::foreign_domain_hint(connection).await {
+            Some(hint) => Diagnosis::passed(format!("warning: the subject {subject:?} is not checked; hint: {hint}")),
+            None => Diagnosis::failed(no_stream(subject)),
+        }]);
+    };
     Ok(diagnose_stream(&name, &streams::info(connection, &name).await?))
 }
 

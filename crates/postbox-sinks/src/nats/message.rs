@@ -11,13 +11,13 @@ use postbox_engine::{Message, SendError};
 /// The server closes a connection whose protocol line exceeds 4 KiB by default.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
-pub(super) fn request(message: &Message) -> Result<Request<'_>, SendError> {
+pub(super) fn request<'a>(message: &'a Message, id_suffix: &str) -> Result<Request<'a>, SendError> {
     validate_subject(&message.destination).map_err(invalid_topic)?;
     let mut headers = HeaderMap::new();
-    headers.insert(NATS_MESSAGE_ID, portable::deduplication_id(message));
+    headers.insert(NATS_MESSAGE_ID, portable::deduplication_id(message) + id_suffix);
     for (name, value) in portable::pack(portable::headers(message)?, usize::MAX, is_plain_header) {
         // This JSON escape keeps the server from finding its header names in the packed ones.
-        headers.insert(name, if name == PACKED { value.replace("Nats-", "Nats\\u002d") } else { value.into_owned() });
+        headers.insert(&*name, if name == PACKED { value.replace("Nats-", "Nats\\u002d") } else { value.into_owned() });
     }
     let body = Bytes::copy_from_slice(message.body().unwrap_or_default());
     Ok(Request { subject: &message.destination, headers, body })

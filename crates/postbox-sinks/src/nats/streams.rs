@@ -21,7 +21,8 @@ pub(super) struct ApiError {
 }
 
 /// A forbidden query fails with `PlaceUnavailable`.
-pub(super) async fn query(connection: &Connection, subject: &str, body: Value) -> Result<Value, SendError> {
+pub(super) async fn query(connection: &Connection, operation: &str, body: Value) -> Result<Value, SendError> {
+    let subject = &format!("{}.{operation}", connection.api_prefix());
     let request = Request { subject, headers: HeaderMap::new(), body: body.to_string().into() };
     let mut requests = connection.request(std::iter::once(Ok(request))).await;
     _ = tokio::time::timeout(QUERY_TIMEOUT, requests.wait()).await;
@@ -37,24 +38,32 @@ pub(super) async fn query(connection: &Connection, subject: &str, body: Value) -
         Some(Reply::NoResponders) | None => "no reply".into(),
     };
     Err(unavailable(format!(
-        "cannot query JetStream: {problem}; hint: enable JetStream for the server and the account"
+        "cannot query JetStream: {problem}; hint: enable JetStream for the server and the account, or, on a leaf \
+         node, set `domain` to that of the hub"
     )))
 }
 
 pub(super) async fn require_jetstream(connection: &Connection) -> Outcome {
-    match query(connection, "$JS.API.INFO", json!({})).await {
+    match query(connection, "INFO", json!({})).await {
         Err(error) if error.kind != SendErrorKind::PlaceUnavailable => Err(error),
         _ => Ok(()),
     }
 }
 
+/// What to do if a stream may be in another JetStream domain than the one that queries go to.
+pub(super) async fn foreign_domain_hint(connection: &Connection) -> Option<String> {
+    let info = query(connection, "INFO", json!({})).await.ok().filter(|_| connection.domain.is_none())?;
+    let own = info["domain"].as_str().filter(|domain| !domain.is_empty())?;
+    Some(format!("this server has the JetStream domain {own:?}, so set `domain` to that of the stream"))
+}
+
 /// The name of the stream that stores this subject.
 pub(super) async fn name_for(connection: &Connection, subject: &str) -> Result<Option<String>, SendError> {
-    let reply = query(connection, "$JS.API.STREAM.NAMES", json!({ "subject": subject })).await?;
+    let reply = query(connection, "STREAM.NAMES", json!({ "subject": subject })).await?;
     Ok(reply["streams"][0].as_str().map(str::to_owned))
 }
 
 /// The stream's `config` and `state`.
 pub(super) async fn info(connection: &Connection, name: &str) -> Result<Value, SendError> {
-    query(connection, &format!("$JS.API.STREAM.INFO.{name}"), json!({})).await
+    query(connection, &format!("STREAM.INFO.{name}"), json!({})).await
 }

@@ -2,6 +2,7 @@
 //!
 //! Every statement is unnamed and is its own transaction, so the sink also works through a pooler in transaction mode.
 
+use crate::internal::Search;
 use crate::link::Endpoint;
 use crate::outcome::{Outcome, failed, invalid_topic, rejected, unavailable, unknown};
 use crate::portable;
@@ -9,10 +10,13 @@ use async_trait::async_trait;
 use postbox_engine::{Message, SendError};
 use postbox_sources::postgres::{Address, Connection};
 use std::collections::BTreeMap;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
 /// The topic is part of the unique index, whose entries are limited to about 2,700 bytes.
 const TOPIC_BYTES_MAX: usize = 1024;
+/// How many events one query of `postbox reconcile` looks up.
+const SEARCH_PART: usize = 10_000;
 const SHAPE_HINT: &str = "create the table as the manual's page on the PostgreSQL sink shows, or correct `table`";
 
 pub(super) struct Table {
@@ -32,7 +36,13 @@ pub(super) struct Row<'a> {
 impl Row<'_> {
     pub(super) fn new(message: &Message) -> Result<Row<'_>, SendError> {
         validate_topic(&message.destination).map_err(invalid_topic)?;
-        let headers = serde_json::to_string(&BTreeMap::from_iter(portable::headers(message)?));
+        let headers = portable::headers(message)?;
+        if let Some((name, _)) = headers.iter().find(|(_, value)| value.contains('\0')) {
+            return Err(rejected(format!(
+                "PostgreSQL cannot store the NUL in {name}; hint: remove it, then retry the event"
+            )));
+        }
+        let headers = serde_json::to_string(&BTreeMap::from_iter(headers));
         Ok(Row { message, event_id: message.id_text(), headers: headers.expect("a map of strings is valid JSON") })
     }
 }
@@ -78,7 +88,33 @@ impl Table {
             (&column(rows, |row| &*row.headers), Type::TEXT_ARRAY),
             (&column(rows, |row| row.message.body()), Type::BYTEA_ARRAY),
         ];
-        connection.query_typed(&self.insert, &parameters).await.map(drop).map_err(|error| self.classify(&error))
+        let Err(error) = connection.query_typed(&self.insert, &parameters).await else { return Ok(()) };
+        // A server that refuses all writes to avoid wraparound uses the same code as for an oversized value.
+        if error.code() == Some(&SqlState::PROGRAM_LIMIT_EXCEEDED)
+            && let Err(error) = connection.query_typed("SELECT txid_current()", &[]).await
+        {
+            let reason = error.as_db_error().map_or(error.to_string(), |error| error.message().into());
+            return Err(unavailable(format!("cannot insert into {}: {reason}; hint: see the server's log", self.name)));
+        }
+        Err(self.classify(&error))
+    }
+
+    /// Ticks off the events that have a row with this topic. A dead letter has a negative `replay`.
+    pub(super) async fn search(&self, connection: &Connection, topic: &str, search: &mut Search) -> Result<(), String> {
+        let name = &self.name;
+        let sql = format!(
+            "SELECT event_id::text FROM {name} WHERE event_id = ANY ($1::uuid[]) AND topic = $2 AND replay >= 0"
+        );
+        for number in 0.. {
+            let ids = Vec::from_iter(search.part(number, SEARCH_PART).iter().map(ToString::to_string));
+            if ids.is_empty() {
+                break;
+            }
+            let rows = connection.query_typed(&sql, &[(&ids, Type::TEXT_ARRAY), (&topic, Type::TEXT)]).await;
+            let rows = rows.map_err(|error| format!("cannot read {name}: {}", self.classify(&error)))?;
+            rows.iter().for_each(|row| search.saw(row.get::<_, &str>(0).as_bytes()));
+        }
+        Ok(())
     }
 
     /// Checks the columns, the unique constraint and the privileges by inserting no rows. Also refuses a table that would

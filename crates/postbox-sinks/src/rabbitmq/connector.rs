@@ -52,14 +52,14 @@ impl Connector for RabbitMqSink {
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
-        let mut results = vec![Diagnosis::connection(self.check_exchange().await)];
-        if !results[0].ok {
-            return results;
-        }
+        let mut results = match self.check_exchange().await {
+            Ok(note) => Vec::from_iter([Diagnosis::connection(Ok(()))].into_iter().chain(note)),
+            Err(error) => return vec![Diagnosis::failed(error)],
+        };
         if self.exchange.as_str().is_empty() {
             results.extend(destinations.unchecked());
             for queue in &destinations.fixed {
-                results.extend(self.check_queue(queue).await.err().map(Diagnosis::failed));
+                results.extend(self.check_queue(queue).await.unwrap_or_else(|error| Some(Diagnosis::failed(error))));
             }
         }
         results.push(Diagnosis::passed(
@@ -71,7 +71,8 @@ impl Connector for RabbitMqSink {
 }
 
 impl RabbitMqSink {
-    pub(super) async fn check_exchange(&self) -> Result<(), SendError> {
+    /// Returns a note if the user may not look.
+    pub(super) async fn check_exchange(&self) -> Result<Option<Diagnosis>, SendError> {
         let declare = |channel: Channel| async move {
             if self.exchange.as_str().is_empty() {
                 // The default exchange cannot be declared. Any other request shows that the server responds.
@@ -80,19 +81,23 @@ impl RabbitMqSink {
             let passive = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
             channel.exchange_declare(self.exchange.clone(), ExchangeKind::Direct, passive, FieldTable::default()).await
         };
-        self.look_up(declare).await?.map_err(|error| match reply_code(&error) {
-            Some((AMQPSoftError::NOTFOUND, _)) => missing_exchange(self.exchange.as_str()),
-            _ => lookup_failed(error),
-        })
+        let Err(error) = self.look_up(declare).await? else { return Ok(None) };
+        match reply_code(&error) {
+            Some((AMQPSoftError::NOTFOUND, _)) => Err(missing_exchange(self.exchange.as_str())),
+            Some((AMQPSoftError::ACCESSREFUSED, _)) => Ok(Some(not_checked("exchange", self.exchange.as_str()))),
+            _ => Err(lookup_failed(error)),
+        }
     }
 
-    async fn check_queue(&self, name: &str) -> Result<(), SendError> {
+    async fn check_queue(&self, name: &str) -> Result<Option<Diagnosis>, SendError> {
         validate_routing_key(name).map_err(|problem| SendError::new(SendErrorKind::Rejected, problem))?;
         let declare = |channel: Channel| async move {
             let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(name.into(), passive, FieldTable::default()).await.map(drop)
         };
-        self.look_up(declare).await?.map_err(|error| match reply_code(&error) {
+        let Err(error) = self.look_up(declare).await? else { return Ok(None) };
+        Err(match reply_code(&error) {
+            Some((AMQPSoftError::ACCESSREFUSED, _)) => return Ok(Some(not_checked("queue", name))),
             Some((AMQPSoftError::NOTFOUND, _)) => missing_queue(name),
             Some((AMQPSoftError::RESOURCELOCKED, _)) => SendError::new(
                 SendErrorKind::Failed,
@@ -106,6 +111,11 @@ impl RabbitMqSink {
         let connection = self.endpoint.connection().await?;
         tokio::time::timeout(LOOKUP_TIMEOUT, connection.with_channel(request)).await.map_err(lookup_failed)?
     }
+}
+
+/// Newer servers answer a passive declaration only for a user with permissions on that name.
+fn not_checked(kind: &str, name: &str) -> Diagnosis {
+    Diagnosis::passed(format!("the {kind} {name:?} is not checked: the user may not look it up"))
 }
 
 fn lookup_failed(cause: impl std::fmt::Display) -> SendError {

@@ -47,7 +47,7 @@ impl<'a> Publish<'a> {
         let event = &self.message.event;
         let mut table = FieldTable::default();
         for (name, value) in &self.headers {
-            table.insert((*name).into(), AMQPValue::LongString(value.as_bytes().into()));
+            table.insert((&**name).into(), AMQPValue::LongString(value.as_bytes().into()));
         }
         let mut properties = BasicProperties::default()
             .with_delivery_mode(PERSISTENT)

@@ -4,10 +4,12 @@ use super::scratch::ScratchStream;
 use super::{RedisConfig, RedisSink, missing_stream, validate_key};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::{Expiry, Search};
 use crate::outcome::{Outcome, failed, invalid_topic, unavailable};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::{SendError, Sink};
+use redis::{Cmd, FromRedisValue};
 use std::collections::BTreeMap;
 
 impl SinkOptions for RedisConfig {
@@ -43,6 +45,14 @@ impl Connector for RedisSink {
         self.length_max = None;
     }
 
+    fn can_search(&self) -> bool {
+        true
+    }
+
+    async fn search(&self, key: &str, search: &mut Search) -> Result<Expiry, String> {
+        self.search_stream(key, search).await
+    }
+
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
         if !results[0].ok {
@@ -64,6 +74,14 @@ impl Connector for RedisSink {
 }
 
 impl RedisSink {
+    pub(super) async fn run<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, String> {
+        let connection = self.link.open().await.map_err(|error| error.message)?;
+        let reply = self.link.limited(command.query_async(&mut connection.clone())).await;
+        let reply = reply.map_err(|error| error.message)?.map_err(|error| error.to_string())?;
+        connection.finish(&[]);
+        Ok(reply)
+    }
+
     /// Runs a read-only command. Returns `None` if the user lacks the permission.
     pub(super) async fn query(&self, command: &[&str]) -> Result<Option<String>, SendError> {
         let connection = self.link.open().await?;

@@ -3,7 +3,6 @@
 use super::{PAYLOAD, RedisSink};
 use crate::scratch::{ReadBack, Scratch};
 use async_trait::async_trait;
-use redis::{Cmd, FromRedisValue};
 use std::collections::BTreeMap;
 
 pub(super) struct ScratchStream {
@@ -16,14 +15,6 @@ pub(super) struct ScratchStream {
 impl ScratchStream {
     pub(super) fn new(sink: RedisSink, key: &str) -> ScratchStream {
         ScratchStream { sink, key: key.into(), start: "-".into() }
-    }
-
-    async fn run<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, String> {
-        let connection = self.sink.link.open().await.map_err(|error| error.message)?;
-        let reply = self.sink.link.limited(command.query_async(&mut connection.clone())).await;
-        let reply = reply.map_err(|error| error.message)?.map_err(|error| error.to_string())?;
-        connection.finish(&[]);
-        Ok(reply)
     }
 }
 
@@ -38,12 +29,12 @@ impl Scratch for ScratchStream {
     }
 
     async fn create(&self) -> Result<(), String> {
-        self.run(redis::cmd("XGROUP").arg("CREATE").arg(&self.key).arg(&["verify", "$", "MKSTREAM"][..])).await
+        self.sink.run(redis::cmd("XGROUP").arg("CREATE").arg(&self.key).arg(&["verify", "$", "MKSTREAM"][..])).await
     }
 
     async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
         let entries: Vec<(String, BTreeMap<String, Vec<u8>>)> =
-            self.run(redis::cmd("XRANGE").arg(&self.key).arg(&self.start).arg("+")).await?;
+            self.sink.run(redis::cmd("XRANGE").arg(&self.key).arg(&self.start).arg("+")).await?;
         if let Some((id, _)) = entries.last() {
             self.start = format!("({id}");
         }
@@ -55,6 +46,6 @@ impl Scratch for ScratchStream {
     }
 
     async fn remove(&self) -> Result<(), String> {
-        self.run(redis::cmd("DEL").arg(&self.key)).await
+        self.sink.run(redis::cmd("DEL").arg(&self.key)).await
     }
 }

@@ -19,6 +19,7 @@ pub struct Sns {
 impl Service for Sns {
     type Client = Client;
     const NAME: &'static str = "SNS";
+    const PERMISSIONS: &'static str = "sns:ListTopics and sns:Publish";
 
     fn client(config: &aws_config::SdkConfig) -> Client {
         Client::new(config)

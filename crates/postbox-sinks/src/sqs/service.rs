@@ -26,6 +26,7 @@ fn is_url(destination: &str) -> bool {
 impl Service for Sqs {
     type Client = Client;
     const NAME: &'static str = "SQS";
+    const PERMISSIONS: &'static str = "sqs:GetQueueUrl and sqs:SendMessage";
 
     fn client(config: &aws_config::SdkConfig) -> Client {
         Client::new(config)
@@ -82,6 +83,12 @@ impl Service for Sqs {
         let response = request.send().await?;
         let failed = response.failed().iter().map(|entry| (entry.id(), Fault::of_entry(entry.code(), entry.message())));
         Ok(attributes::results(entries.len(), response.successful().iter().map(|entry| entry.id()), failed))
+    }
+
+    async fn destination_bytes_max(&self, client: &Client, url: &str) -> Option<usize> {
+        let name = QueueAttributeName::MaximumMessageSize;
+        let response = client.get_queue_attributes().queue_url(url).attribute_names(name.clone()).send().await.ok()?;
+        response.attributes()?.get(&name)?.parse().ok()
     }
 
     /// A queue keeps its messages without a consumer, so it only has to exist.

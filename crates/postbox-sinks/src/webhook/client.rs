@@ -13,11 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use url::Url;
 
+/// Someone is waiting for the result of a probe.
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
 pub(super) struct Client {
     http: reqwest::Client,
     has_proxy: bool,
     allow_private: bool,
     connect_timeout: Duration,
+    probe_timeout: Duration,
 }
 
 impl Client {
@@ -50,7 +54,13 @@ impl Client {
         let http = http
             .build()
             .map_err(|e| BuildError { source: Some(e.into()), ..error("cannot create the HTTP client".into()) })?;
-        Ok(Client { http, has_proxy, allow_private, connect_timeout })
+        Ok(Client {
+            http,
+            has_proxy,
+            allow_private,
+            connect_timeout,
+            probe_timeout: options.timeout.min(PROBE_TIMEOUT_MAX),
+        })
     }
 
     pub(super) async fn post(&self, url: &Url, headers: HeaderMap, body: Vec<u8>) -> Result<(), Failure> {
@@ -62,10 +72,11 @@ impl Client {
     /// Sends an `OPTIONS` request, which HTTP defines as free of side effects, to exercise DNS, the address filter, the
     /// proxy and TLS. Any response counts as success, except a proxy's demand for credentials.
     pub(super) async fn probe(&self, url: &Url) -> Result<(), SendError> {
-        let result = match self.send(url, self.http.request(Method::OPTIONS, url.clone())).await {
-            Ok(response) if response.status() == 407 => Origin::of(url).classify_response(response, 0).await,
-            other => other.map(drop),
-        };
+        let result =
+            match self.send(url, self.http.request(Method::OPTIONS, url.clone()).timeout(self.probe_timeout)).await {
+                Ok(response) if response.status() == 407 => Origin::of(url).classify_response(response, 0).await,
+                other => other.map(drop),
+            };
         result.map_err(|Failure { cause, message, .. }| match cause {
             Cause::Unreachable => SendError::new(SendErrorKind::Unavailable, message),
             _ => SendError::new(SendErrorKind::Failed, message),

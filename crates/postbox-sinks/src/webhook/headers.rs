@@ -19,6 +19,9 @@ const RESERVED_HEADERS: [&str; 12] = [
     "user-agent",
 ];
 
+/// What precedes the name of a header that HTTP cannot carry as it is. Many servers drop names with underscores.
+const RENAMED: &str = "row-";
+
 /// A longer `aggregate-id` is omitted, because common servers refuse a request with more than 8 KB of headers.
 const AGGREGATE_ID_BYTES_MAX: usize = 4096;
 
@@ -31,20 +34,19 @@ pub(super) fn is_reserved(name: &str) -> bool {
 /// Converts the message's headers to HTTP headers.
 ///
 /// Many servers drop header names with underscores, so postbox's own names use dashes. This also turns the CloudEvents
-/// `ce_id` into its HTTP form, `ce-id`. Custom header names are only lowercased.
+/// `ce_id` into its HTTP form, `ce-id`. Custom header names are only lowercased, unless the name is reserved or the value
+/// has control characters. Such a header is renamed, and such a value percent-encoded.
 pub(super) fn headers(message: &Message) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     for (name, value) in message.headers.iter() {
         let built_in = Headers::is_own(name) || name.starts_with("ce_");
         let http = if built_in { name.replace('_', "-") } else { name.to_ascii_lowercase() };
-        if is_reserved(&http) {
-            return Err(format!("header {name:?} is reserved in webhook requests; hint: rename or remove it"));
-        }
         let encoded = http.starts_with("ce-").then(|| percent_encoded(value));
-        let value = HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value));
-        let value = value.map_err(|_| {
-            format!("header {name:?} has an invalid HTTP value; hint: remove line breaks and control characters")
-        })?;
+        let (http, value) = match HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value)) {
+            Ok(value) if is_reserved(&http) => (format!("{RENAMED}{http}"), value),
+            Ok(value) => (http, value),
+            Err(_) => (format!("{RENAMED}{http}"), percent_encoded_value(value)),
+        };
         let name =
             HeaderName::try_from(http).map_err(|_| format!("header {name:?} is not a valid HTTP header name"))?;
         headers.append(name, value);
@@ -69,10 +71,14 @@ fn add_aggregate_id(message: &Message, headers: &mut HeaderMap) {
     if has_own || !headers.contains_key("aggregate-type") {
         return;
     }
-    let id = percent_encoded(message.event.aggregate_id().as_bytes());
+    let id = percent_encoded_value(message.event.aggregate_id().as_bytes());
     if id.len() <= AGGREGATE_ID_BYTES_MAX {
-        headers.insert("aggregate-id", HeaderValue::from_bytes(&id).expect("percent-encoded text is printable ASCII"));
+        headers.insert("aggregate-id", id);
     }
+}
+
+fn percent_encoded_value(value: &[u8]) -> HeaderValue {
+    HeaderValue::from_bytes(&percent_encoded(value)).expect("percent-encoded text is printable ASCII")
 }
 
 /// Encodes spaces, quotes, percent signs and bytes outside printable ASCII (CloudEvents HTTP binding, 3.1.3.2).
@@ -138,8 +144,9 @@ mod tests {
             ("Transfer_Encoding", "chunked"),
             ("x", "a\\r\\nhost: evil"),
         ] {
-            let error = headers(&message(Envelope::Plain, &format!("{{\"{name}\":\"{value}\"}}"))).unwrap_err();
-            assert!(error.contains(name) && !error.contains("evil"), "{error}");
+            let all = headers(&message(Envelope::Plain, &format!("{{\"{name}\":\"{value}\"}}"))).unwrap();
+            assert!(name == "content-length" || get(&all, name).is_empty(), "{all:?}");
+            assert_eq!(get(&all, &format!("row-{name}")), [value.replace("\\r\\nhost: ", "%0D%0Ahost:%20")]);
         }
     }
 

@@ -210,8 +210,8 @@ async fn case_o6_a_missing_topic_is_its_events_fault_only() {
         message(&there, 3, "b", b"4"),
     ];
     let outcomes = within(sink.send(&batch)).await;
-    use SendErrorKind::{Behind, Failed, Rejected};
-    assert_eq!(kinds(&outcomes), [None, Some(Failed), Some(Rejected), Some(Behind)]);
+    use SendErrorKind::{Behind, PlaceUnavailable, Rejected};
+    assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(Rejected), Some(Behind)]);
     let text = outcomes[1].clone().unwrap_err().message;
     assert!(
         text.contains(&format!(
@@ -241,7 +241,6 @@ async fn case_o6_a_missing_topic_is_its_events_fault_only() {
 /// They are asked for together: one after another, each with its pauses, they would take three minutes and more.
 #[tokio::test(flavor = "multi_thread")]
 async fn case_o6_hundreds_of_missing_topics_do_not_hold_the_others_up() {
-    use SendErrorKind::Failed;
     let there = topic(1, &[]);
     let sink = sink(&Kafka::shared().bootstrap());
     let missing = |n: u32| message(&format!("{there}-missing-{n}"), n, &format!("k{n}"), b"1");
@@ -251,7 +250,7 @@ async fn case_o6_hundreds_of_missing_topics_do_not_hold_the_others_up() {
     assert_eq!(kinds(std::slice::from_ref(good)), [None]);
     for (outcome, n) in refused.iter().zip(1..) {
         let error = outcome.clone().unwrap_err();
-        assert_eq!(error.kind, Failed);
+        assert_eq!(error.kind, SendErrorKind::PlaceUnavailable);
         assert!(error.message.contains(&format!("--create --topic {there}-missing-{n} ")), "{}", error.message);
     }
     assert_eq!(seen(&there, 1).len(), 1);

@@ -86,6 +86,14 @@ impl AwsTarget {
         AwsTarget::queue_on(Emulator::elasticmq, fifo).await
     }
 
+    /// A standard queue on moto, which enforces its `MaximumMessageSize`.
+    pub async fn small_queue(bytes_max: usize) -> Result<AwsTarget> {
+        let queue = AwsTarget::queue_on(Emulator::moto, false).await?;
+        let request = queue.sqs.set_queue_attributes().queue_url(&queue.queue_url);
+        request.attributes(QueueAttributeName::MaximumMessageSize, bytes_max.to_string()).send().await?;
+        Ok(queue)
+    }
+
     /// A topic with one raw subscription.
     pub async fn topic(fifo: bool) -> Result<AwsTarget> {
         let queue = AwsTarget::queue_on(Emulator::moto, fifo).await?;

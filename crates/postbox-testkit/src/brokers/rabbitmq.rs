@@ -5,7 +5,7 @@
 use super::target::{Target, bare_headers, decode, in_flight};
 use crate::services::shared::{Shared, keep_running};
 use crate::services::supervisor::{ServerSpec, Supervisor, listens};
-use crate::services::{Certificates, cache, free_ports};
+use crate::services::{Certificates, cache, free_port, free_ports};
 use crate::sink_suite::Received;
 use anyhow::{Context, Result, anyhow, ensure};
 use futures_util::StreamExt;
@@ -14,9 +14,11 @@ use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptio
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, Consumer};
 use serde_json::json;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use uuid::Uuid;
 
 /// The server's `max_message_size`.
@@ -35,11 +37,21 @@ pub(crate) static SHARED: Shared = Shared::new("RabbitMQ", || {
     Ok(address)
 });
 
+type Environment = Vec<(&'static str, String)>;
+
+/// What the nodes of a cluster have in common.
+struct Cluster {
+    script: PathBuf,
+    port_mapper: Arc<Supervisor>,
+    env: Environment,
+    settings: String,
+}
+
 /// A running node. Dropping it kills it and removes its folder.
 pub struct RabbitMq {
     server: Supervisor,
     /// Erlang's port mapper and the environment for `rabbitmqctl`. `None` for the shared node.
-    control: Option<(Supervisor, Vec<(&'static str, String)>)>,
+    control: Option<(Arc<Supervisor>, Environment)>,
     pub port: u16,
     /// Requires a client certificate.
     pub tls_port: u16,
@@ -70,14 +82,42 @@ impl RabbitMq {
     pub fn start() -> Result<RabbitMq> {
         let script = program("rabbitmq-server");
         ensure!(script.exists(), "RabbitMQ is not installed; hint: {INSTALL}");
-        let [port, tls_port, mapper_port, distribution_port] = free_ports()?;
+        RabbitMq::start_node(&Cluster::new(script, Vec::new(), String::new())?, free_port()?)
+    }
+
+    /// Starts three nodes of version 4, from conda-forge.
+    pub fn cluster() -> Result<[RabbitMq; 3]> {
+        // The packages have their location built in, so they are installed beside the cache entry.
+        let home = cache::once("rabbitmq-4", |folder| {
+            let mut install = Command::new("micromamba");
+            install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "rabbitmq-server=4", "-p"]);
+            cache::run(install.arg(folder.with_extension("env")), "install micromamba")
+        })?
+        .with_extension("env");
+        let ports: [u16; 3] = free_ports()?;
+        let mut settings = "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
+        for (n, port) in ports.iter().enumerate() {
+            settings += &format!("cluster_formation.classic_config.nodes.{n} = test{port}@localhost\n");
+        }
+        let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH")?);
+        let cluster = Cluster::new(home.join("lib/rabbitmq/sbin/rabbitmq-server"), vec![("PATH", path)], settings)?;
+        std::thread::scope(|scope| {
+            let nodes = ports.map(|port| {
+                let cluster = &cluster;
+                scope.spawn(move || RabbitMq::start_node(cluster, port))
+            });
+            let [first, second, third] = nodes.map(|node| node.join().expect("starting a node does not panic"));
+            Ok([first?, second?, third?])
+        })
+    }
+
+    fn start_node(cluster: &Cluster, port: u16) -> Result<RabbitMq> {
+        let [tls_port, distribution_port] = free_ports()?;
         let folder = cache::server_folder()?;
         let path = |name: &str| folder.join(name).display().to_string();
-        let env = vec![
+        let mut env = vec![
             ("HOME", path("")),
             ("ERL_CRASH_DUMP_SECONDS", "0".into()),
-            ("ERL_EPMD_ADDRESS", "127.0.0.1".into()),
-            ("ERL_EPMD_PORT", mapper_port.to_string()),
             ("RABBITMQ_ALLOW_INPUT", "1".into()), // the script then replaces itself with the Erlang VM
             ("RABBITMQ_CONF_ENV_FILE", "/dev/null".into()),
             ("RABBITMQ_CONFIG_FILE", path("rabbitmq.conf")),
@@ -89,16 +129,17 @@ impl RabbitMq {
             ("RABBITMQ_NODENAME", format!("test{port}@localhost")),
             ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", ERLANG_ARGUMENTS.into()),
         ];
-        let supervise = |name: &str, folder, command| {
-            Supervisor::new(ServerSpec { name: name.into(), folder, command, env: env.clone() })
-        };
-        let mut server = supervise("RabbitMQ", folder, vec![script.display().to_string(), "-noinput".into()])?;
-        // Without a running port mapper, Erlang starts a daemon that outlives the test.
-        let mut port_mapper = supervise("epmd", cache::server_folder()?, vec!["epmd".into()])?;
-        port_mapper.start(|| listens(mapper_port))?;
-        configure(server.folder(), port, tls_port)?;
+        env.extend(cluster.env.clone());
+        let command = vec![cluster.script.display().to_string(), "-noinput".into()];
+        let mut server = Supervisor::new(ServerSpec { name: "RabbitMQ".into(), folder, command, env: env.clone() })?;
+        configure(server.folder(), [port, tls_port], &cluster.settings)?;
         server.start(|| listens(port) && listens(tls_port))?;
-        Ok(RabbitMq { server, control: Some((port_mapper, env)), port, tls_port })
+        Ok(RabbitMq { server, control: Some((cluster.port_mapper.clone(), env)), port, tls_port })
+    }
+
+    /// Sends SIGKILL to the node.
+    pub fn crash(&mut self) -> Result<()> {
+        self.server.kill()
     }
 
     /// Kills the node and starts it again on the same data.
@@ -131,7 +172,21 @@ impl RabbitMq {
     }
 }
 
-fn configure(folder: &Path, port: u16, tls_port: u16) -> Result<()> {
+impl Cluster {
+    fn new(script: PathBuf, mut env: Environment, settings: String) -> Result<Cluster> {
+        let port = free_port()?;
+        env.extend([("ERL_EPMD_ADDRESS", "127.0.0.1".into()), ("ERL_EPMD_PORT", port.to_string())]);
+        // Without a running port mapper, Erlang starts a daemon that outlives the test.
+        let mut port_mapper = Supervisor::in_folder("epmd", &["epmd"], env.clone())?;
+        port_mapper.start_on(port)?;
+        Ok(Cluster { script, port_mapper: Arc::new(port_mapper), env, settings })
+    }
+}
+
+fn configure(folder: &Path, [port, tls_port]: [u16; 2], more: &str) -> Result<()> {
+    let mut cookie =
+        std::fs::File::options().write(true).create_new(true).mode(0o400).open(folder.join(".erlang.cookie"))?;
+    cookie.write_all(b"TEST")?;
     let definitions = json!({
         "vhosts": [{ "name": "/" }],
         "users": [
@@ -162,7 +217,7 @@ fn configure(folder: &Path, port: u16, tls_port: u16) -> Result<()> {
          max_message_size = {MESSAGE_BYTES_MAX}\n\
          vm_memory_high_watermark.absolute = 2GB\n\
          log.console = true\n\
-         log.file = false\n"
+         log.file = false\n{more}"
     );
     Ok(std::fs::write(folder.join("rabbitmq.conf"), settings)?)
 }

@@ -160,8 +160,8 @@ async fn assert_large_arrives(destination: &impl Destination) {
     assert_eq!(sole_delivery(&received(destination, 1).await, &sent[0]).body.as_deref(), sent[0].body());
 }
 
-/// O6. A message for a destination that does not exist, such as a missing topic, gets `Rejected` or `Failed` with the
-/// destination's name in the error. Other messages arrive, and the sink stays usable.
+/// O6. A message for a destination that does not exist, such as a missing topic, gets `PlaceUnavailable`, `Rejected`
+/// or `Failed`, with the destination's name in the error. Other messages arrive, and the sink stays usable.
 pub async fn a_missing_destination_fails_only_its_own_messages<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
@@ -172,7 +172,11 @@ pub async fn a_missing_destination_fails_only_its_own_messages<H: Harness>(harne
     sent[1].destination = missing.as_str().into();
     let outcomes = send(&sink, &sent).await;
     let error = outcomes[1].as_ref().expect_err("a send to a missing destination must fail");
-    assert!(matches!(error.kind, SendErrorKind::Rejected | SendErrorKind::Failed), "{:?}: {error}", error.kind);
+    assert!(
+        matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Rejected | SendErrorKind::Failed),
+        "{:?}: {error}",
+        error.kind
+    );
     assert!(error.message.contains(&missing), "the error must name {missing}: {error}");
     assert_eq!((&outcomes[0], &outcomes[2]), (&Ok(()), &Ok(())));
     let later = messages(&destination.name(), "b2");

@@ -2,7 +2,7 @@
 
 use super::common::*;
 use aws_sdk_sqs::types::MessageSystemAttributeName::MessageGroupId;
-use postbox_engine::SendErrorKind::{Failed, Rejected};
+use postbox_engine::SendErrorKind::{PlaceUnavailable, Rejected};
 use postbox_engine::Sink;
 use postbox_sinks::eventbridge::EventBridgeSink;
 use postbox_sinks::sns::SnsSink;
@@ -101,7 +101,11 @@ fn standard_destinations_take_any_headers_under_each_name() {
         assert_standard(&sqs(queue.port), &queue, &[&queue.topic(), &queue.queue_url, &arn]).await;
         assert_standard(&sns(topic.port), &topic, &[&topic.topic(), &topic.arn]).await;
         assert_standard(&eventbridge(bus.port), &bus, &[&bus.topic(), &bus.arn]).await;
-        assert_error(&send_one(&sns(topic.port), &topic.arn.replace(REGION, "us-west-2")).await, Failed, "region");
+        assert_error(
+            &send_one(&sns(topic.port), &topic.arn.replace(REGION, "us-west-2")).await,
+            PlaceUnavailable,
+            "region",
+        );
     });
 }
 
@@ -125,5 +129,17 @@ fn a_rule_can_match_the_payload() {
         assert_eq!(eventbridge(bus.port).send(&batch).await, [Ok(()), Ok(())]);
         let received = bus.received().await.unwrap();
         assert_eq!(Vec::from_iter(received.iter().map(|message| message.body.as_deref())), [batch[0].body()]);
+    });
+}
+
+#[test]
+fn a_message_above_the_queues_own_limit_is_rejected_alone() {
+    run_rule(async {
+        let queue = Box::pin(AwsTarget::small_queue(1024)).await.unwrap();
+        let batch = [1, 2_000, 1].map(|bytes| message(&queue.topic(), bytes));
+        let outcomes = sqs(queue.port).send(&batch).await;
+        assert_eq!(kinds(&outcomes), [None, Some(Rejected), None]);
+        assert_error(&outcomes[1], Rejected, "MaximumMessageSize");
+        assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
     });
 }

@@ -60,7 +60,7 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
         let puts = Arc::new(AtomicUsize::new(0));
         let counter = puts.clone();
         let port = serve(move |operation, _| {
-            counter.fetch_add(usize::from(operation != "DescribeEventBus"), SeqCst);
+            counter.fetch_add(usize::from(!["DescribeEventBus", "GetQueueAttributes"].contains(&operation)), SeqCst);
             match operation {
                 "DescribeEventBus" => (200, "{}".into()),
                 "PublishBatch" => xml_error(status, code),
@@ -142,7 +142,7 @@ async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
     })
     .await;
     let sink = eventbridge(port);
-    assert_error(&send_one(&sink, "typo").await, Failed, "\"typo\"");
+    assert_error(&send_one(&sink, "typo").await, PlaceUnavailable, "\"typo\"");
     assert!(diagnostics(&sink, "typo").await[0].contains("ResourceNotFound"));
     assert!(diagnostics(&sink, "shop").await[0].contains("has no rule"));
     send_one(&sink, "shop").await.unwrap();
@@ -150,7 +150,7 @@ async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(5)).await;
     tokio::time::resume();
-    assert_error(&send_one(&sink, "shop").await, Failed, "\"shop\"");
+    assert_error(&send_one(&sink, "shop").await, PlaceUnavailable, "\"shop\"");
 }
 
 #[tokio::test]
@@ -162,4 +162,27 @@ async fn a_topic_without_a_confirmed_subscription_fails_the_check() {
     })
     .await;
     assert!(diagnostics(&sns(port), TOPIC).await[0].contains("no confirmed subscription"));
+}
+
+/// AWS does not reveal a queue to a caller who may not look it up.
+#[tokio::test]
+async fn a_queue_that_cannot_be_looked_up_costs_no_attempt() {
+    let sink = sqs(serve(|_, _| json_error(400, "AWS.SimpleQueueService.NonExistentQueue")).await);
+    assert_error(&send_one(&sink, "orders").await, PlaceUnavailable, "sqs:GetQueueUrl");
+    assert!(diagnostics(&sink, "orders").await[0].contains("sqs:GetQueueUrl"));
+}
+
+#[tokio::test]
+async fn an_unexplained_refusal_stops_pausing_the_stream_once_others_are_accepted() {
+    let port = serve(|_, body| match body.contains("spoiled") || !body.contains("Entries") {
+        true => json_error(400, "InvalidParameterValue"),
+        false => (200, json!({ "Successful": [{ "Id": "0", "MessageId": "m", "MD5OfMessageBody": "x" }] }).to_string()),
+    })
+    .await;
+    let (sink, spoiled) = (sqs(port), [event_of("1", QUEUE, b"spoiled")]);
+    for _ in 0..2 {
+        assert_eq!(kinds(&sink.send(&spoiled).await), [Some(Doubtful)]);
+    }
+    send_one(&sink, QUEUE).await.unwrap();
+    assert_eq!(kinds(&sink.send(&spoiled).await), [Some(Failed)]);
 }

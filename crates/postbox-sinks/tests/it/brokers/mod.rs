@@ -2,6 +2,7 @@
 
 mod aws;
 mod aws_scripted;
+mod clusters;
 mod common;
 mod nats;
 mod postgres;

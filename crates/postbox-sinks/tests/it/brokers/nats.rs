@@ -4,7 +4,7 @@ use super::common::*;
 use async_nats::ConnectOptions;
 use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy};
 use futures_util::StreamExt;
-use postbox_engine::SendErrorKind::{Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
+use postbox_engine::SendErrorKind::{PlaceUnavailable, Rejected, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::nats::{NatsConfig, NatsSink};
 use postbox_testkit::brokers::Target;
@@ -65,13 +65,13 @@ fn a_plain_subscriber_is_not_a_stream() {
         let _silent = stream.client.subscribe("silent").await.unwrap();
         let mut service = stream.client.subscribe("service").await.unwrap();
         stream.received().await.unwrap(); // a round trip, after which the server knows the subscriptions
-        assert_error(&send_one(&sink, "silent").await, Failed, "no stream stores");
+        assert_error(&send_one(&sink, "silent").await, PlaceUnavailable, "no stream stores");
         let reply = async {
             let request = service.next().await.unwrap();
             stream.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
         };
         let (outcome, ()) = tokio::join!(send_one(&sink, "service"), reply);
-        assert!(matches!(kinds(&[outcome])[0], Some(PlaceUnavailable | Failed)));
+        assert!(matches!(kinds(&[outcome])[0], Some(PlaceUnavailable)));
     });
 }
 
@@ -179,4 +179,32 @@ fn invalid_options_are_explained_without_the_password() {
         let error = NatsSink::new(&config).err().unwrap().to_string();
         assert!(error.contains(expected) && !format!("{error} {config:?}").contains("%word"), "{error}");
     }
+}
+
+#[test]
+fn a_leaf_node_with_its_own_domain_works_and_an_absent_hub_costs_no_attempt() {
+    run_rule(async {
+        let port = free_port().unwrap();
+        let mut hub = Nats::start_in_domain("hub", &format!("leafnodes {{ listen: 127.0.0.1:{port} }}")).unwrap();
+        let leaf = format!("leafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{port}\" }}] }}");
+        let leaf = Nats::start_in_domain("leaf", &leaf).unwrap();
+        let stream = Box::pin(Stream::create(hub.port, ConnectOptions::new(), Config::default())).await.unwrap();
+        let (url, subject) = (format!("127.0.0.1:{}", leaf.port), stream.topic());
+        let (plain, informed) = (sink(&url, ""), sink(&url, "domain = 'hub'"));
+        let deliver = async || {
+            while let Err(error) = send_one(&plain, &subject).await {
+                assert_eq!(error.kind, PlaceUnavailable, "{error}");
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await; // the step of a wait
+            }
+        };
+        deliver().await;
+        for sink in [&plain, &informed] {
+            assert_eq!(diagnostics(sink, &subject).await, [""; 0]);
+        }
+        assert!(diagnostics(&informed, "missing").await[0].contains("no stream stores"));
+        hub.crash().unwrap();
+        assert_error(&send_one(&plain, &subject).await, PlaceUnavailable, "hub");
+        hub.restart().unwrap();
+        deliver().await;
+    });
 }

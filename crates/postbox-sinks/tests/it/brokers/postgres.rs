@@ -1,7 +1,7 @@
 //! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that are not fit for it.
 
 use super::common::*;
-use postbox_engine::SendErrorKind::{Behind, Failed, Rejected, Unavailable, Unknown};
+use postbox_engine::SendErrorKind::{Behind, Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::postgres::{PostgresConfig, PostgresSink};
 use postbox_testkit::brokers::Target;
@@ -165,5 +165,41 @@ fn tls_and_the_password_are_verified() {
         send_one(&sink(&trusted, "password = 'p@ss'"), "order").await.unwrap();
         assert_error(&send_one(&sink(&trusted, "password = 'wrong'"), "order").await, Unavailable, "password");
         assert_error(&send_one(&sink(&untrusted, "password = 'p@ss'"), "order").await, Unavailable, "certificate");
+    });
+}
+
+#[test]
+fn no_row_is_blamed_while_the_table_accepts_none() {
+    run_rule(async {
+        let table = table_with("ALTER TABLE received_events ALTER topic TYPE varchar(2)").await;
+        let (sink, batch) = (sink(&table.url, ""), Vec::from_iter((0..100).map(|_| message("order", 1))));
+        for _ in 0..2 {
+            let expected = [vec![Some(PlaceUnavailable); 16], vec![Some(Doubtful); 84]].concat();
+            assert_eq!(kinds(&sink.send(&batch).await), expected);
+        }
+        send_one(&sink, "ok").await.unwrap();
+        assert_eq!(kinds(&sink.send(&batch[..1]).await), [Some(Rejected)]);
+    });
+}
+
+#[test]
+fn a_server_that_refuses_writes_to_avoid_wraparound_is_an_outage() {
+    run_rule(async {
+        let server = Postgres::start(PgVersion::V15).unwrap();
+        let table = Table::create(server.admin_url()).await.unwrap();
+        let sink = sink(&table.url, "");
+        send_one(&sink, "order").await.unwrap();
+        // One database looks two billion transactions old, and a lock keeps autovacuum from correcting that.
+        for (database, sql) in [
+            ("postgres", "CREATE DATABASE old"),
+            ("old", "BEGIN; LOCK pg_class; PREPARE TRANSACTION 'lock'"),
+            ("postgres", "UPDATE pg_database SET datfrozenxid = '2148484398' WHERE datname = 'old'"),
+            ("postgres", "VACUUM FREEZE"),
+        ] {
+            server.execute(database, sql).unwrap();
+        }
+        for outcome in sink.send(&Vec::from_iter((0..100).map(|_| message("order", 1)))).await {
+            assert_error(&outcome, Unavailable, "wraparound");
+        }
     });
 }

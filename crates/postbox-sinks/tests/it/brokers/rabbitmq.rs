@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use lapin::ExchangeKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
-use postbox_engine::SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
+use postbox_engine::SendErrorKind::{Doubtful, PlaceUnavailable, Rejected, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::rabbitmq::{RabbitMqConfig, RabbitMqSink};
 use postbox_testkit::brokers::Target;
@@ -57,7 +57,16 @@ fn returns_are_matched_in_large_mixed_batches() {
         let outcomes = join_all(calls).await.concat();
         assert_eq!(
             kinds(&outcomes),
-            [None, Some(Failed), None, Some(Failed), Some(Failed), None, Some(Failed)].repeat(500)
+            [
+                None,
+                Some(PlaceUnavailable),
+                None,
+                Some(PlaceUnavailable),
+                Some(PlaceUnavailable),
+                None,
+                Some(PlaceUnavailable)
+            ]
+            .repeat(500)
         );
         assert_eq!(&arrived(&quorum).await | &arrived(&classic).await, accepted(&batch, &outcomes));
     });
@@ -95,7 +104,7 @@ fn a_deleted_exchange_is_an_outage() {
                 .await
                 .unwrap();
             sink.check().await.unwrap();
-            assert_error(&send_one(&sink, "order.placed").await, Failed, "\"order.placed\" to no queue");
+            assert_error(&send_one(&sink, "order.placed").await, PlaceUnavailable, "\"order.placed\" to no queue");
             bind(&queue, "shop", "order.*").await;
             send_one(&sink, "order.placed").await.unwrap();
             channel.exchange_delete("shop".into(), Default::default()).await.unwrap();
@@ -111,7 +120,7 @@ fn a_lower_limit_on_the_server_rejects_only_oversized_messages() {
     run_rule(async {
         let queue = Queue::shared().await.unwrap();
         let mut batch: Vec<_> = [&queue.name, "missing"].repeat(30).iter().map(|key| message(key, 1)).collect();
-        let mut expected = [None, Some(Failed)].repeat(30);
+        let mut expected = [None, Some(PlaceUnavailable)].repeat(30);
         batch[10] = message(&queue.name, MESSAGE_BYTES_MAX);
         for n in [20, 59] {
             (batch[n], expected[n]) = (message(&queue.name, MESSAGE_BYTES_MAX + 1), Some(Rejected));
@@ -149,7 +158,7 @@ fn limits_of_body_frame_and_routing_key_spare_the_connection() {
         batch.extend([&"k".repeat(255), &"k".repeat(256), "a\0", "amq.rabbitmq.reply-to.a"].map(|key| message(key, 1)));
         let outcomes = sink(&url(server().port), "message_bytes_max = '100KB'").send(&batch).await;
         let dead = Some(Rejected);
-        assert_eq!(kinds(&outcomes), [None, None, dead, None, dead, Some(Failed), dead, dead, dead]);
+        assert_eq!(kinds(&outcomes), [None, None, dead, None, dead, Some(PlaceUnavailable), dead, dead, dead]);
         assert_error(&outcomes[4], Rejected, "frame_max");
         assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
         let small_frames = sink(&format!("{}?frame_max=8192", url(server().port)), "");
@@ -191,7 +200,7 @@ fn a_full_queue_holds_only_its_own_events() {
         let sink = sink(&url(server().port), "");
         send_one(&sink, "full").await.unwrap();
         let outcomes = sink.send(&["full", "missing", &other.name].map(|key| message(key, 1))).await;
-        assert_eq!(kinds(&outcomes), [Some(PlaceUnavailable), Some(Failed), None]);
+        assert_eq!(kinds(&outcomes), [Some(PlaceUnavailable), Some(PlaceUnavailable), None]);
         assert_eq!(full.channel.queue_purge("full".into(), Default::default()).await.unwrap(), 1);
         send_one(&sink, "full").await.unwrap();
     });

@@ -1,7 +1,7 @@
 //! The Redis sink against a real server: the sink suite, and the server's own failures.
 
 use super::common::*;
-use postbox_engine::SendErrorKind::{Failed, PlaceUnavailable, Unavailable, Unknown};
+use postbox_engine::SendErrorKind::{PlaceUnavailable, Unavailable, Unknown};
 use postbox_engine::Sink;
 use postbox_sinks::redis::RedisSink;
 use postbox_testkit::brokers::Target;
@@ -34,7 +34,7 @@ fn a_refused_entry_fails_alone() {
         let mut batch = [&stream.topic(), "allowed:text", "forbidden", "allowed:missing"].map(|key| message(key, 1));
         batch[0].headers.push("payload", b"a header");
         let outcomes = limited.send(&batch).await;
-        assert_eq!(kinds(&outcomes), [None, Some(Failed), Some(PlaceUnavailable), Some(Failed)]);
+        assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(PlaceUnavailable), Some(PlaceUnavailable)]);
         let received = &stream.received().await.unwrap()[0];
         assert!(
             received.body == Some(b"x".into()) && received.headers.contains(&("payload".into(), "a header".into()))
@@ -135,7 +135,7 @@ fn full_tier_waitaof_acknowledges_only_what_survives_a_failover() {
         while sink.check().await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
         }
-        assert_eq!(kinds(&sink.send(&[message(&key, 1), message("missing", 1)]).await), [None, Some(Failed)]);
+        assert_eq!(kinds(&sink.send(&[message(&key, 1), message("missing", 1)]).await), [None, Some(PlaceUnavailable)]);
         replica.crash_and_restart().unwrap(); // it restarts as a primary
         assert_error(&send_one(&sink, &key).await, Unknown, "0 replicas");
         assert_eq!(replica.run::<usize>(&format!("XLEN {key}")).await.unwrap(), 1);

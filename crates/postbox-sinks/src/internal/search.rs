@@ -1,0 +1,168 @@
+//! The events that `postbox reconcile` looks for in one destination. A sink reads the destination, and ticks them off.
+
+use postbox_engine::Message;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use uuid::Uuid;
+
+/// Reading starts this long before the first event, in microseconds, because the clocks of the hosts differ.
+const CLOCK_MARGIN: i64 = 600_000_000;
+
+/// An event that the destination should have.
+#[derive(Clone, Copy, Debug)]
+pub struct Sought {
+    /// The event's id.
+    pub id: [u8; 16],
+    /// When it was written, in microseconds since the Unix epoch. Zero if that is unknown.
+    pub written_at: i64,
+    placement: u32,
+    is_found: bool,
+}
+
+/// The events that one destination should have.
+#[derive(Debug)]
+pub struct Search {
+    /// Sorted by id, if `is_sorted`.
+    events: Vec<Sought>,
+    is_sorted: bool,
+    /// The events whose Kafka record has only Debezium's header `id`, by a hash of its value.
+    aliases: HashMap<u128, [u8; 16]>,
+    earliest: i64,
+    remaining: usize,
+    found: Arc<AtomicU64>,
+}
+
+/// Which messages a destination may have removed by design.
+#[derive(Clone, Debug, Default)]
+pub struct Expiry {
+    /// For each partition: the time up to which messages may be gone, in microseconds since the Unix epoch.
+    horizons: Vec<Option<i64>>,
+    /// Why, as a clause for the operator.
+    pub reason: String,
+}
+
+impl Search {
+    /// `found` counts the events that are ticked off, for a display of progress.
+    pub fn new(found: Arc<AtomicU64>) -> Search {
+        Search { events: Vec::new(), is_sorted: true, aliases: HashMap::new(), earliest: i64::MAX, remaining: 0, found }
+    }
+
+    /// `placement` is from [`Connector::placement`](crate::connector::Connector::placement).
+    pub fn add(&mut self, message: &Message, written_at: i64, placement: u32) {
+        let id = message.event.event_id();
+        let alias = message.event.verbatim_bytes().and_then(|_| message.headers.get("id"));
+        if let Some(alias) = alias.filter(|alias| parse_id(alias) != Some(id)) {
+            self.aliases.insert(xxhash_rust::xxh3::xxh3_128(alias), id);
+        }
+        let stamped_at = message.timestamp_ms().map_or(written_at, |millis| millis.saturating_mul(1_000));
+        self.earliest = self.earliest.min(written_at).min(stamped_at);
+        self.events.push(Sought { id, written_at, placement, is_found: false });
+        (self.is_sorted, self.remaining) = (false, self.remaining + 1);
+    }
+
+    /// The time from which to read, in microseconds since the Unix epoch.
+    pub fn since(&self) -> i64 {
+        self.earliest.saturating_sub(CLOCK_MARGIN).max(0)
+    }
+
+    /// Whether every event is ticked off, so that reading can stop.
+    pub fn is_complete(&self) -> bool {
+        self.remaining == 0
+    }
+
+    /// Ticks off the event that a header's value names, if any.
+    pub fn saw(&mut self, value: &[u8]) {
+        let alias = || self.aliases.get(&xxhash_rust::xxh3::xxh3_128(value)).copied();
+        if let Some(id) = (!self.aliases.is_empty()).then(alias).flatten().or_else(|| parse_id(value)) {
+            self.tick(id);
+        }
+    }
+
+    /// Ticks off the event with this id, if there is one.
+    pub fn tick(&mut self, id: [u8; 16]) {
+        self.sort();
+        let first = self.events.partition_point(|event| event.id < id);
+        for event in self.events[first..].iter_mut().take_while(|event| event.id == id) {
+            if !std::mem::replace(&mut event.is_found, true) {
+                self.remaining -= 1;
+                self.found.fetch_add(1, Relaxed);
+            }
+        }
+    }
+
+    /// The ids of one part of the events, for a destination that looks them up. Empty after the last part.
+    pub fn part(&mut self, number: usize, size: usize) -> Vec<Uuid> {
+        self.sort();
+        self.events
+            .chunks(size)
+            .nth(number)
+            .unwrap_or_default()
+            .iter()
+            .map(|event| Uuid::from_bytes(event.id))
+            .collect()
+    }
+
+    /// The events that were not ticked off.
+    pub fn into_absent(mut self) -> Vec<Sought> {
+        self.events.retain(|event| !event.is_found);
+        self.events.shrink_to_fit();
+        self.events
+    }
+
+    fn sort(&mut self) {
+        if !std::mem::replace(&mut self.is_sorted, true) {
+            self.events.sort_unstable_by_key(|event| event.id);
+        }
+    }
+}
+
+fn parse_id(value: &[u8]) -> Option<[u8; 16]> {
+    Uuid::try_parse_ascii(value).ok().map(Uuid::into_bytes)
+}
+
+impl Expiry {
+    /// Messages up to this time may be gone.
+    pub fn until(time: i64, reason: impl Into<String>) -> Expiry {
+        Expiry::by_partition(vec![Some(time)], reason)
+    }
+
+    /// Any message may be gone.
+    pub fn any(reason: impl Into<String>) -> Expiry {
+        Expiry::until(i64::MAX, reason)
+    }
+
+    pub(crate) fn by_partition(horizons: Vec<Option<i64>>, reason: impl Into<String>) -> Expiry {
+        Expiry { horizons, reason: reason.into() }
+    }
+
+    /// Whether the event's absence proves nothing. An event is sent after it is written, and expires after that.
+    pub fn covers(&self, event: &Sought) -> bool {
+        let partition = (event.placement as usize).checked_rem(self.horizons.len());
+        partition.and_then(|partition| self.horizons[partition]).is_some_and(|horizon| event.written_at <= horizon)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::{Event, EventParts, Headers};
+
+    #[test]
+    fn an_absent_event_is_covered_only_by_the_horizon_of_its_partition() {
+        let mut search = Search::new(Arc::default());
+        for (id, written_at, placement) in [(4, 10, 2), (3, 11, 2), (2, 10, 3), (1, 10, 2)] {
+            let event = Event::new(&EventParts { event_id: [id; 16], ..EventParts::default() });
+            let message = Message { event, destination: "t".into(), headers: Headers::default(), body: None };
+            search.add(&message, written_at, placement);
+        }
+        for value in [Uuid::from_bytes([1; 16]).to_string(), Uuid::from_bytes([9; 16]).to_string(), "1".into()] {
+            search.saw(value.as_bytes());
+            search.saw(value.as_bytes());
+        }
+        assert_eq!((search.remaining, search.found.load(Relaxed)), (3, 1));
+        let (absent, expiry) = (search.into_absent(), Expiry::by_partition(vec![Some(10), None], ""));
+        let covered = absent.iter().map(|event| (event.id[0], expiry.covers(event), Expiry::default().covers(event)));
+        assert_eq!(Vec::from_iter(covered), [(2, false, false), (3, false, false), (4, true, false)]);
+    }
+}

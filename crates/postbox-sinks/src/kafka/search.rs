@@ -1,0 +1,160 @@
+//! Reads a topic for `postbox reconcile`. The consumer joins no group and commits nothing.
+
+use super::KafkaSink;
+use super::side_clients::TIMEOUT;
+use crate::internal::{Expiry, Search};
+use rdkafka::admin::{AdminOptions, ResourceSpecifier};
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::message::{BorrowedMessage, Headers, Message};
+use rdkafka::{Offset, TopicPartitionList};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// librdkafka needs a group's name even for a consumer that never contacts the group.
+const GROUP: &str = "postbox-reconcile";
+/// Reading fails after this time without a message.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SETTINGS: [(&str, &str); 6] = [
+    ("enable.partition.eof", "true"),
+    // An open transaction of another producer must not hide the records after it.
+    ("isolation.level", "read_uncommitted"),
+    ("auto.offset.reset", "earliest"),
+    // These three bound the memory, without long pauses when the queue is full.
+    ("queued.max.messages.kbytes", "8192"),
+    ("queued.min.messages", "20000"),
+    ("fetch.queue.backoff.ms", "5"),
+];
+
+impl KafkaSink {
+    pub(super) async fn search_topic(&self, topic: &str, search: &mut Search) -> Result<Expiry, String> {
+        let failed = |error: KafkaError| {
+            format!("cannot read topic {topic}: {error}; hint: the user needs Read and Describe on the topic")
+        };
+        let consumer = self.consumer_with(GROUP, &SETTINGS).map_err(failed)?;
+        let (name, mut moved) = (topic.to_owned(), std::mem::replace(search, Search::new(Arc::default())));
+        let (horizons, moved) = consumer.call(move |consumer| (read_topic(consumer, &name, &mut moved), moved)).await;
+        *search = moved;
+        let horizons = horizons.map_err(failed)?;
+        if search.is_complete() || horizons.is_empty() {
+            return Ok(Expiry::default());
+        }
+        let policy = self.cleanup_policy(topic).await;
+        Ok(match policy.as_deref() {
+            Some("delete") => Expiry::by_partition(horizons, format!("topic {topic} has deleted its older records")),
+            Some(_) => Expiry::any(format!("topic {topic} is compacted")),
+            None => Expiry::any(format!("topic {topic} may be compacted, and the user lacks DescribeConfigs on it")),
+        })
+    }
+
+    async fn cleanup_policy(&self, topic: &str) -> Option<String> {
+        let (admin, options) = (self.admin().ok()?, AdminOptions::new().request_timeout(Some(TIMEOUT)));
+        let config =
+            admin.client.describe_configs([&ResourceSpecifier::Topic(topic)], &options).await.ok()?.pop()?.ok()?;
+        config.get("cleanup.policy")?.value.clone()
+    }
+}
+
+/// Returns the horizon of each partition, if events remain. A missing topic has no partitions.
+fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> KafkaResult<Vec<Option<i64>>> {
+    let metadata = consumer.fetch_metadata(Some(topic), TIMEOUT)?;
+    let mut times = TopicPartitionList::new();
+    for found in metadata.topics().iter().filter(|found| found.name() == topic) {
+        match found.error().map(RDKafkaErrorCode::from) {
+            None | Some(RDKafkaErrorCode::UnknownTopicOrPartition) => {}
+            Some(code) => return Err(KafkaError::MetadataFetch(code)),
+        }
+        for partition in 0..found.partitions().len() as i32 {
+            times.add_partition_offset(topic, partition, Offset::Offset(search.since() / 1_000))?;
+        }
+    }
+    if times.count() == 0 {
+        return Ok(Vec::new());
+    }
+    let mut ranges = BTreeMap::new();
+    for start in consumer.offsets_for_times(times, TIMEOUT)?.elements() {
+        start.error()?;
+        let (_, end) = consumer.fetch_watermarks(topic, start.partition(), TIMEOUT)?;
+        ranges.insert(start.partition(), (if let Offset::Offset(start) = start.offset() { start } else { end }, end));
+    }
+    read(consumer, topic, &ranges, |message| {
+        tick(message, search);
+        !search.is_complete()
+    })?;
+    if search.is_complete() {
+        return Ok(Vec::new());
+    }
+    ranges.into_keys().map(|partition| horizon(consumer, topic, partition)).collect()
+}
+
+/// The time of the partition's oldest record, if it has deleted any before it.
+fn horizon(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<Option<i64>> {
+    let (first, end) = consumer.fetch_watermarks(topic, partition, TIMEOUT)?;
+    if first == 0 {
+        return Ok(None);
+    }
+    let mut oldest = None;
+    read(consumer, topic, &BTreeMap::from([(partition, (first, end))]), |message| {
+        oldest = message.timestamp().to_millis();
+        false
+    })?;
+    Ok(Some(oldest.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999))))
+}
+
+/// Visits the records in each partition's range of offsets, for as long as `visit` returns true.
+fn read(
+    consumer: &BaseConsumer,
+    topic: &str,
+    ranges: &BTreeMap<i32, (i64, i64)>,
+    mut visit: impl FnMut(&BorrowedMessage<'_>) -> bool,
+) -> KafkaResult<()> {
+    let (mut assignment, mut ends) = (TopicPartitionList::new(), BTreeMap::new());
+    for (partition, (start, end)) in ranges.iter().filter(|(_, (start, end))| start < end) {
+        assignment.add_partition_offset(topic, *partition, Offset::Offset(*start))?;
+        ends.insert(*partition, *end);
+    }
+    consumer.assign(&assignment)?;
+    let (mut heard_at, mut last_error) =
+        (Instant::now(), KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut));
+    while !ends.is_empty() {
+        match consumer.poll(Duration::from_secs(1)) {
+            Some(Ok(message)) if !visit(&message) => break,
+            Some(Ok(message)) => {
+                if ends.get(&message.partition()).is_some_and(|end| message.offset() + 1 >= *end) {
+                    ends.remove(&message.partition());
+                }
+                heard_at = Instant::now();
+            }
+            Some(Err(KafkaError::PartitionEOF(partition))) => _ = ends.remove(&partition),
+            Some(Err(error)) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                return Err(error);
+            }
+            _ if heard_at.elapsed() > SILENCE_MAX => return Err(last_error),
+            Some(Err(error)) => last_error = error, // the client recovers by itself
+            None => {}
+        }
+    }
+    consumer.unassign()
+}
+
+/// Finds the event's id wherever an envelope puts it. A dead letter is not the event.
+fn tick(message: &BorrowedMessage<'_>, search: &mut Search) {
+    #[derive(serde::Deserialize)]
+    struct CloudEvent<'a> {
+        id: &'a str,
+    }
+    let (mut id, mut other_id, mut is_structured) = (None, None, false);
+    for header in message.headers().into_iter().flat_map(Headers::iter) {
+        match header.key {
+            "event_id" => id = header.value,
+            "ce_id" | "id" => other_id = other_id.or(header.value),
+            "content-type" => is_structured = header.value == Some(&b"application/cloudevents+json"[..]),
+            "dead-reason" => return,
+            _ => {}
+        }
+    }
+    let document = message.payload().filter(|_| is_structured).map(serde_json::from_slice::<CloudEvent<'_>>);
+    let in_document = document.and_then(Result::ok).map(|event| event.id.as_bytes());
+    [id, other_id, in_document].into_iter().flatten().for_each(|id| search.saw(id));
+}
