@@ -6,6 +6,7 @@ use super::types::{
 use super::{Attempt, Filter, Pause, PauseChange, SearchIndex};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
+use crate::internal::{LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox::schema::Part;
 use postbox_engine::SourceError;
@@ -68,6 +69,18 @@ pub trait Admin: Send + Sync {
     /// One row for each stream that reads a replication slot.
     async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
         Ok(Vec::new())
+    }
+
+    /// Why the last relay of each shard could not deliver, where it has said so.
+    #[doc(hidden)]
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// Visits every event in the selection's period that the stream counts as published.
+    #[doc(hidden)]
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.name())))
     }
 
     /// The first problem that keeps every relay from working, if there is one.

@@ -8,6 +8,8 @@ use super::error::{Failure, refused};
 use super::lease::{HALT_DETECTION_TIME, HAS_DEAD_EVENT};
 use super::schema::{VERSION, require_intact, with_outbox};
 use crate::admin::{Activity, Finding, StreamActivity, StreamStatus, Trace};
+use crate::crashes::LeaseError;
+use crate::internal::LeaseReport;
 use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::{Closed, SourceError, View};
@@ -254,6 +256,18 @@ fn streams_ahead(database: &Database, c: &Connection, schema: &str) -> Result<Ve
         streams.push((stream, ahead.then_some(remedy)));
     }
     Ok(streams)
+}
+
+pub(super) async fn lease_errors(path: &Path, schema: &str) -> Result<Vec<LeaseReport>, SourceError> {
+    with_outbox(path, schema, "read the leases", |database, c| {
+        let sql = format!("SELECT stream, error FROM \"postbox_lease\" WHERE {}", LeaseError::Delivery.predicate());
+        let mut statement = c.prepare(&database.sql(&sql))?;
+        let reports = statement.query_map([], |r| {
+            Ok(LeaseReport { stream: r.get(0)?, shard: 0, error: r.get(1)?, is_failed_start: false })
+        })?;
+        Ok(reports.collect::<rusqlite::Result<_>>()?)
+    })
+    .await
 }
 
 fn stream_status(r: &Row<'_>) -> rusqlite::Result<StreamStatus> {

@@ -1,12 +1,13 @@
 //! Implements [`Admin`] for SQLite. Each call opens the file on a blocking thread. Opening needs no handshake, and a kept
 //! connection would go on reading a file that a restore has replaced.
 
-use super::{acts, admin, events, indexes, pause, repair, schema};
+use super::{acts, admin, events, indexes, pause, repair, scan, schema};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, RoutingSample, SearchIndex,
     StreamStatus, Trace, find_part, progress,
 };
+use crate::internal::{LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
 use postbox_engine::SourceError;
@@ -55,6 +56,14 @@ impl Admin for SqliteAdmin {
 
     async fn check(&self) -> Vec<Finding> {
         admin::check(&self.path, &self.schema).await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        admin::lease_errors(&self.path, &self.schema).await
+    }
+
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        scan::scan((&self.path, &self.schema), stream, selection, visit).await
     }
 
     async fn install_warning(&self) -> Option<String> {

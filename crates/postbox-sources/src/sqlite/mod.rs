@@ -25,11 +25,13 @@ mod page;
 mod pause;
 mod repair;
 mod retention;
+mod scan;
 mod schema;
 mod worker;
 
 pub(crate) use interface::SqliteAdmin;
 pub use options::Options;
+pub(crate) use scan::SqliteInbox;
 pub use schema::{VERSION, install, install_warning, migrate, script, version};
 
 use postbox_engine::{

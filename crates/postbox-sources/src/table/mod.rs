@@ -4,13 +4,14 @@
 //!
 //! The layers, lowest first: `sql` (connections and dialects), `catalog` (describes the table), `definition` (the
 //! settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
-//! in side tables), `read` (finds new rows), `wal`, `maintenance`, `log`, `group` and `admin`.
+//! in side tables), `read` (finds new rows, and guards against changes), `wal`, `maintenance`, `log`, `group` and `admin`.
 
 mod admin;
 mod catalog;
 mod definition;
 mod group;
 mod ids;
+mod inbox;
 mod log;
 mod maintenance;
 mod mapping;
@@ -26,3 +27,4 @@ pub use options::{TableOptions, WalOptions};
 
 pub(crate) use admin::TableAdmin;
 pub(crate) use group::TableGroup;
+pub(crate) use inbox::SqlInbox;

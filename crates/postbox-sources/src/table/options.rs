@@ -135,6 +135,10 @@ pub struct WalOptions {
     pub spool_bytes_max: u64,
     /// Allows creating a slot on a server without `max_slot_wal_keep_size`.
     pub allow_unbounded_wal: bool,
+    /// Accepts a publication with a row filter, and so drops the other rows.
+    pub allow_row_filter: bool,
+    /// Tables whose inserts are no events, although they are children of the table or look like it.
+    pub ignore_tables: Vec<String>,
     /// Builds the records that Debezium's outbox event router would.
     pub debezium: Option<DebeziumOptions>,
 }
@@ -150,6 +154,8 @@ impl WalOptions {
             wal_bytes_max: 1 << 30,
             spool_bytes_max: 2 << 30,
             allow_unbounded_wal: false,
+            allow_row_filter: false,
+            ignore_tables: Vec::new(),
             debezium: None,
         }
     }

@@ -6,6 +6,7 @@ use super::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::error::refused;
 use crate::size_limit;
 use bytes::Bytes;
+use postbox_engine::internal::ID_HEADER_MARK;
 use postbox_engine::{Event, EventParts, HeldId, PageBuilder, SourceError};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -42,6 +43,8 @@ const PAYLOAD_BINARY: usize = 16;
 // Only in the copies of a WAL source.
 const PROBLEM: usize = 17;
 const VERBATIM: usize = 18;
+// Only in other tables, and only for the first and the last row of a query.
+const DIGEST: usize = 17;
 
 /// How much of a row is selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,10 +70,23 @@ pub(super) struct Fetch {
     pub(super) rows: HashMap<String, Fetched>,
 }
 
+impl Fetch {
+    /// Makes the events with these keys wait, each for its reason.
+    pub(super) fn block(&mut self, reasons: HashMap<String, String>) {
+        for (key, reason) in reasons {
+            if let Some(row) = self.rows.get_mut(&key) {
+                (row.failure, row.is_blocked) = (Some(reason), true);
+            }
+        }
+    }
+}
+
 pub(super) struct Fetched {
     row: Row,
     /// Why only a part of the row could be selected.
     failure: Option<String>,
+    /// Whether the event only has to wait for that failure to end.
+    is_blocked: bool,
 }
 
 impl Fetcher {
@@ -86,9 +102,12 @@ impl Fetcher {
         bytes_max: usize,
     ) -> Result<Fetch, SourceError> {
         let (mut detail, mut failure, mut count) = (self.detail, None, keys.len().min(self.rows_max.load(Relaxed)));
+        let has_expressions =
+            self.mapping.fields.all().iter().any(|(_, field)| field.is_some_and(|field| field.column.is_none()));
         loop {
             count = count.min(bytes_max / 2 / self.row_bytes.load(Relaxed)).max(1);
-            let fetched = connection.query_within("read events", self.select(&keys[..count], detail), bytes_max).await;
+            let sql = self.mapping.guarded(self.select(&keys[..count], detail));
+            let fetched = connection.query_within("read events", sql, bytes_max, has_expressions).await;
             match fetched.map_err(|error| (data_error_code(&error), error)) {
                 Ok((rows, bytes)) => {
                     self.row_bytes.store((bytes / count).max(1), Relaxed);
@@ -135,7 +154,9 @@ impl Fetcher {
     fn by_key(&self, rows: Vec<Row>, failure: Option<&str>) -> Result<HashMap<String, Fetched>, SourceError> {
         let mut found = HashMap::with_capacity(rows.len());
         for row in rows {
-            if let Some(other) = found.insert(row.text(KEY), Fetched { row, failure: failure.map(Into::into) }) {
+            if let Some(other) =
+                found.insert(row.text(KEY), Fetched { row, failure: failure.map(Into::into), is_blocked: false })
+            {
                 return Err(self.duplicate_key(&other.row.text(KEY)));
             }
         }
@@ -186,15 +207,30 @@ impl Fetcher {
                     .map(|field| at(Detail::Full, content(field))),
             );
         let size = join((HEADERS..=PAYLOAD_BINARY).map(|n| format!("coalesce(octet_length(c{n}), 0)")), " + ");
-        let (max, more) = (self.event_bytes_max, if mapping.table.wal.is_some() { ", problem, verbatim" } else { "" });
+        let max = self.event_bytes_max;
+        let (more, selected) = match mapping.table.wal {
+            Some(_) => ("problem, verbatim", "problem, verbatim".into()),
+            None => ("digest", format!("{} AS digest", at(Detail::Full, self.digest(keys)))),
+        };
         format!(
-            "SELECT {}, CASE WHEN {size} > {max} THEN {size} END, {}{more} FROM (SELECT {}{more} FROM {}{}) postbox_rows",
+            "SELECT {}, CASE WHEN {size} > {max} THEN {size} END, {}, {more} FROM (SELECT {}, {selected} FROM {}{}) postbox_rows",
             join((KEY..SIZE).map(|n| format!("c{n}")), ", "),
             join((HEADERS..=PAYLOAD_BINARY).map(|n| format!("CASE WHEN {size} <= {max} THEN c{n} END")), ", "),
             join(columns.enumerate().map(|(n, sql)| format!("{sql} AS c{n}")), ", "),
             mapping.rows_with(keys),
             mapping.dialect.evaluate_once(),
         )
+    }
+
+    fn digest(&self, keys: &[impl AsRef<str>]) -> String {
+        let (mapping, key) = (&self.mapping, &self.mapping.key);
+        match keys.first().zip(keys.last()).filter(|_| mapping.has_numbered_keys()) {
+            Some((first, last)) => {
+                let is_end = mapping.dialect.one_of(&key.sql, key.kind, &[first.as_ref(), last.as_ref()]);
+                format!("CASE WHEN {is_end} THEN {} END", mapping.digest_sql())
+            }
+            None => "NULL".into(),
+        }
     }
 }
 
@@ -231,7 +267,7 @@ impl Fetched {
         let mut row = vec![None; PAYLOAD_BINARY + 1];
         row[KEY] = Some(key.into());
         cells.into_iter().for_each(|(cell, value)| row[cell] = value);
-        Fetched { row: Row::Cells(row), failure }
+        Fetched { row: Row::Cells(row), failure, is_blocked: false }
     }
 
     /// Gives a received row an event type if it has none.
@@ -243,6 +279,11 @@ impl Fetched {
 
     pub(super) fn key(&self) -> Cow<'_, str> {
         self.row.optional_text(KEY).unwrap_or_default()
+    }
+
+    /// See [`Mapping::digest_sql`]. Not for the copies of a WAL source.
+    pub(super) fn digest(&self) -> Option<String> {
+        self.row.optional_string(DIGEST)
     }
 
     pub(super) fn available_at(&self) -> Option<i64> {
@@ -263,6 +304,9 @@ impl Fetched {
     pub(super) fn push(&self, mapping: &Mapping, page: &mut PageBuilder, held: HeldId, first_read_at: Option<i64>) {
         self.with_parts(mapping, held, first_read_at, |parts| page.push(&parts));
         page.set_last_origin(&self.key());
+        if self.is_blocked {
+            postbox_engine::internal::block_last(page);
+        }
         if let Some(Ok(Some(verbatim))) = mapping.table.wal.as_ref().map(|_| self.row.cell(VERBATIM)) {
             page.set_last_verbatim(&decode_hex(verbatim));
         }
@@ -303,7 +347,10 @@ impl Fetched {
         let headers = std::str::from_utf8(&headers).unwrap_or_else(|_| cells.fail("headers", "is not valid UTF-8"));
         let header = mapping.table.options.id_header.as_deref();
         let is_canonical = id == *event_id.hyphenated().encode_lower(&mut [0; 36]);
-        let headers = with_id(headers, header.or((!is_canonical).then_some(DEFAULT_ID_HEADER)), &id);
+        let headers = match mapping.table.wal {
+            Some(_) => headers.into(), // a copy has the headers of its event
+            None => with_id(headers, header.or((!is_canonical).then_some(DEFAULT_ID_HEADER)), &id),
+        };
         let time = self.row.micros(CREATED_AT).or(first_read_at).or(self.row.optional_int(NOW));
         use_parts(EventParts {
             id: held.0,
@@ -370,7 +417,7 @@ impl<'a> Cells<'a> {
 }
 
 /// Decodes bytea in PostgreSQL's `hex` output format, which the session selects.
-fn decode_hex(text: &[u8]) -> Vec<u8> {
+pub(super) fn decode_hex(text: &[u8]) -> Vec<u8> {
     let digit = |byte: u8| (byte & 0xf) + 9 * (byte >> 6);
     text.chunks_exact(2).skip(1).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
 }
@@ -385,7 +432,7 @@ fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow<'a, str> {
     let (Some(name), Some(members)) = (name, headers.strip_prefix('{')) else { return headers.into() };
     let separator = if members.trim_start().starts_with('}') { "" } else { "," };
     let id = serde_json::to_string(id).expect("a string always serializes");
-    format!("{{\"{name}\":{id}{separator}{members}").into()
+    format!("{ID_HEADER_MARK}{{\"{name}\":{id}{separator}{members}").into()
 }
 
 #[cfg(test)]
@@ -395,8 +442,8 @@ mod tests {
     #[test]
     fn the_original_id_joins_the_headers() {
         let add = |headers| with_id(headers, Some("id"), "a\"b");
-        assert_eq!(["", "null", " { } "].map(add), [r#"{"id":"a\"b"}"#, r#"{"id":"a\"b"}"#, r#"{"id":"a\"b" }"#]);
-        assert_eq!(add(r#"{"n": 1}"#), r#"{"id":"a\"b","n": 1}"#);
+        assert_eq!(["", "null", " { } "].map(add), [r#" {"id":"a\"b"}"#, r#" {"id":"a\"b"}"#, r#" {"id":"a\"b" }"#]);
+        assert_eq!(add(r#"{"n": 1}"#), r#" {"id":"a\"b","n": 1}"#);
         assert_eq!(add("[1]"), "[1]");
     }
 }

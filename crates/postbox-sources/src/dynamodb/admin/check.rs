@@ -26,6 +26,7 @@ pub(super) async fn run(connector: &Connector) -> Vec<Finding> {
     findings.dedup();
     if findings.iter().all(|finding| finding.ok) {
         findings.push(finding(check_items(aws).await));
+        findings.extend(check_replicas(aws).await.unwrap_or_else(|error| Some(finding(Err(error)))));
         findings.extend(check_positions(aws).await.unwrap_or_else(|error| vec![finding(Err(error))]));
     }
     findings
@@ -49,6 +50,21 @@ async fn check_stream(aws: &Aws) -> Result<String, SourceError> {
         Err(ReadError::Failed(error)) => Err(error),
         Err(ReadError::Lost(reason)) => Err(refused(format!("table {table}: {reason}; hint: run the check again"))),
     }
+}
+
+/// Replication between regions keeps only the last version of an item, so its stream may lack the versions before.
+async fn check_replicas(aws: &Aws) -> Result<Option<Finding>, SourceError> {
+    let name = &aws.options.table;
+    let table = call("DescribeTable", name, aws.tables.describe_table().table_name(name).send()).await?.table;
+    let is_global = table.is_some_and(|table| !table.replicas().is_empty() || table.global_table_version.is_some());
+    Ok(is_global.then(|| Finding {
+        ok: true,
+        what: format!(
+            "warning: table {name} has replicas, and replication can merge two writes of one item, which loses an event \
+             of item_per_aggregate"
+        ),
+        remedy: Some("write with item_per_event, or write only in the relay's region".into()),
+    }))
 }
 
 /// Sends each kind of request that a relay sends. The writes have a condition that fails.

@@ -8,12 +8,14 @@ mod tables;
 
 use super::DynamodbOptions;
 use super::client::{Aws, Connector};
+use super::state::lease;
 use super::state::store::Store;
 use super::stream::shards::RECORDS_MAX;
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
 };
+use crate::internal::LeaseReport;
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 
@@ -52,6 +54,13 @@ impl Admin for DynamodbAdmin {
 
     async fn check(&self) -> Vec<Finding> {
         check::run(&self.0).await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        let report = |stored: lease::Stored| {
+            Some(LeaseReport { stream: stored.stream, shard: 0, error: stored.error?, is_failed_start: false })
+        };
+        Ok(lease::all(self.aws().await?).await?.into_iter().filter_map(report).collect())
     }
 
     async fn routing_samples(&self, _stream: &str) -> Result<Vec<RoutingSample>, SourceError> {

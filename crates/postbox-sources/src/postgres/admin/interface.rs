@@ -2,13 +2,14 @@
 //! because connecting is part of what it tests. So do the rare schema tasks, which change session settings.
 
 use super::pool::Pool;
-use super::{check, commands, events, indexes, operations, pause, rebase, repair, reshard, search, status};
+use super::{check, commands, events, indexes, operations, pause, rebase, repair, reshard, scan, search, status};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Roles, RoutingSample,
     SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
 };
 use crate::error::refused;
+use crate::internal::{LeaseReport, Scanned, Visit};
 use crate::postgres::schema::{migrate, roles};
 use async_trait::async_trait;
 use postbox::schema::POSTGRES;
@@ -43,6 +44,14 @@ impl Admin for PostgresAdmin {
 
     async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
         status::poll(&self.pool).await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        status::lease_errors(&self.pool).await
+    }
+
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        scan::scan(&self.pool, stream, selection, visit).await
     }
 
     async fn blocking_problem(&self) -> Option<Finding> {

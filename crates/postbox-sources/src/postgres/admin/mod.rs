@@ -16,6 +16,7 @@ pub(super) mod rebase;
 mod renumber;
 mod repair;
 pub(super) mod reshard;
+mod scan;
 mod search;
 mod session;
 pub(super) mod standalone;

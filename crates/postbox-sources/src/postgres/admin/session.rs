@@ -211,7 +211,7 @@ impl AdminSession {
              AND NOT EXISTS (SELECT FROM {s}.held r WHERE r.stream = a.stream AND r.id = o.id AND r.replay > 0 AND r.state <> 'discarded') THEN 'skipped' \
              WHEN o.bin < 6 * a.generation OR pg_visible_in_snapshot(o.txid, a.since) \
              OR pg_visible_in_snapshot(o.txid, a.until) AND o.id <= a.last_id THEN 'published' ELSE 'pending' END AS state, \
-             o.event_id, o.event_type, o.aggregate_type, o.aggregate_id, o.created_at, coalesce(h.attempts, 0) AS attempts, \
+             o.event_id, o.event_type, o.aggregate_type, o.aggregate_id, o.destination, o.created_at, coalesce(h.attempts, 0) AS attempts, \
              CASE WHEN h.state <> 'done' THEN h.error END AS error \
              FROM (SELECT * FROM {s}.outbox o WHERE {condition}) o \
              LEFT JOIN at a ON {s}.slot(o.aggregate_type, o.aggregate_id) % a.shards = a.shard \

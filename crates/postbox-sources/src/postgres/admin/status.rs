@@ -3,6 +3,8 @@
 use super::pool::Pool;
 use super::session::rfc3339;
 use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
+use crate::crashes::LeaseError;
+use crate::internal::LeaseReport;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{READ_ONLY_SQL, Session};
 use crate::postgres::state::identity::verify_identity;
@@ -32,6 +34,27 @@ pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> 
         pool.release(session);
     }
     Ok(streams)
+}
+
+pub(super) async fn lease_errors(pool: &Pool) -> Result<Vec<LeaseReport>, SourceError> {
+    let session = pool.for_polling().await?;
+    let sql = format!(
+        "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE \
+         FROM {}.lease WHERE {}",
+        quote(&pool.schema),
+        LeaseError::Delivery.predicate()
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&sql, &[])).await?;
+    pool.release(session);
+    Ok(rows
+        .iter()
+        .map(|row| LeaseReport {
+            stream: row.get(0),
+            shard: row.get(1),
+            error: row.get(2),
+            is_failed_start: row.get(3),
+        })
+        .collect())
 }
 
 /// Reads the view `lag` and, in the same statement, whether the server accepts writes.

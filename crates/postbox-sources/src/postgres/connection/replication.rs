@@ -2,13 +2,13 @@
 //!
 //! A task of its own reports the confirmed position, so the connection stays alive while the caller reads nothing.
 
-use super::error::{STATEMENT_TIMEOUT, server_error, unavailable};
+use super::error::{STATEMENT_TIMEOUT, server_error, unavailable, with_timeout};
 use super::session::Session;
 use super::transport::Stream;
 use super::wire::{HEADER_BYTES, MESSAGE_BYTES_MAX, code_and_message};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use postbox_engine::SourceError;
-use postgres_protocol::message::{backend, frontend};
+use postgres_protocol::message::backend;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
@@ -20,6 +20,7 @@ const ACTION: &str = "read the WAL";
 const READ_BYTES: usize = 1 << 20;
 /// Far below the session's `wal_sender_timeout`, so the server's requests for a reply need no handling.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const QUERY_TAG: u8 = b'Q';
 const COPY_BOTH_RESPONSE_TAG: u8 = b'W';
 /// 2000-01-01, from which the protocol counts, in microseconds since the Unix epoch.
 const EPOCH: i64 = 946_684_800_000_000;
@@ -29,8 +30,11 @@ pub(crate) enum Received {
     Data { sent_at: i64, body: Bytes },
     /// The server has sent everything before this WAL position.
     Keepalive(u64),
-    /// The publication did not exist when the next change was written. Nothing after this message can be trusted.
+    /// The publication did not exist when the next change was written, so the server cannot read the slot any further.
+    /// PostgreSQL 18 only warns instead, and skips such changes.
     PublicationMissing,
+    /// A warning, with its SQLSTATE. One code has several meanings, so the relay only logs it.
+    Warning(String),
 }
 
 pub(crate) struct Replication {
@@ -42,17 +46,18 @@ pub(crate) struct Replication {
 
 impl Replication {
     /// Runs a `START_REPLICATION` command. From then on, the server learns each value of `confirmed`, and may remove the
-    /// WAL before it. Zero confirms nothing.
+    /// WAL before it. Zero confirms nothing. The command and all received text are in the database's encoding.
     pub(crate) async fn start(
         session: Session,
-        command: &str,
+        command: &[u8],
         confirmed: watch::Receiver<u64>,
     ) -> Result<Replication, SourceError> {
+        with_timeout(STATEMENT_TIMEOUT, ACTION, session.set(&["client_encoding = SQL_ASCII"])).await?;
         let (reader, mut writer) = tokio::io::split(session.into_stream().await?);
         let mut replication = Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() };
         let starting = async {
-            let mut query = BytesMut::new();
-            frontend::query(command, &mut query).map_err(lost)?;
+            let length = (HEADER_BYTES + command.len()) as u32; // counts the final NUL, but not the tag
+            let query = [&[QUERY_TAG][..], &length.to_be_bytes(), command, b"\0"].concat();
             send(&mut writer, &query).await.map_err(lost)?;
             loop {
                 match replication.frame()? {
@@ -98,14 +103,11 @@ impl Replication {
                 backend::COPY_DATA_TAG => return copy_data(body).map(Some).ok_or_else(|| lost("invalid message")),
                 backend::ERROR_RESPONSE_TAG | backend::NOTICE_RESPONSE_TAG => {
                     let (code, message) = code_and_message(&body);
-                    match (tag, &*code) {
-                        // PostgreSQL 18 only warns, and then skips the changes.
-                        (backend::ERROR_RESPONSE_TAG, "42704") | (backend::NOTICE_RESPONSE_TAG, "55000") => {
-                            return Ok(Some(Received::PublicationMissing));
-                        }
-                        (backend::ERROR_RESPONSE_TAG, _) => return Err(server_error(ACTION, &code, &message)),
-                        _ => {}
-                    }
+                    return match (tag, &*code) {
+                        (backend::ERROR_RESPONSE_TAG, "42704") => Ok(Some(Received::PublicationMissing)),
+                        (backend::ERROR_RESPONSE_TAG, _) => Err(server_error(ACTION, &code, &message)),
+                        _ => Ok(Some(Received::Warning(format!("{message} (SQLSTATE {code})")))),
+                    };
                 }
                 backend::PARAMETER_STATUS_TAG => {}
                 _ => return Err(lost("the server ended the replication")),

@@ -174,7 +174,10 @@ impl PostgresLog {
                         Ok(Ok(self.options.ttl))
                     }
                     Err(error) => {
-                        let _ = self.release_lease(&settler, epoch).await; // let another relay try
+                        let (o, cause) = (&self.options, LeaseError::Delivery.encode(&error.message));
+                        let values: [&(dyn ToSql + Sync); 4] = [&&*o.stream, &o.shard, &epoch, &cause];
+                        let give_up = settler.execute(&self.lease_sql.give_up, &values);
+                        let _ = with_timeout(o.ttl, "release the lease", give_up).await; // let another relay try
                         Err(error)
                     }
                 }

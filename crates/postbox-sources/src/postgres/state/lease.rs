@@ -144,6 +144,8 @@ pub(crate) struct LeaseSql {
     pub(crate) renew_with_window: String,
     pub(crate) suspect: String,
     pub(crate) release: String,
+    /// Releases the lease after a term has failed to start. `until` tells when that was.
+    pub(crate) give_up: String,
 }
 
 impl LeaseSql {
@@ -206,6 +208,10 @@ impl LeaseSql {
             ),
             release: format!(
                 "UPDATE {schema}.lease SET until = NULL, owner = NULL, error = $4 WHERE stream = $1 AND shard = $2 AND epoch = $3"
+            ),
+            give_up: format!(
+                "UPDATE {schema}.lease SET until = clock_timestamp(), owner = NULL, error = $4 \
+                 WHERE stream = $1 AND shard = $2 AND epoch = $3"
             ),
         }
     }

@@ -2,14 +2,16 @@
 //! tests the relay's privileges. It changes no row.
 
 use crate::admin::Finding;
+use crate::table::catalog;
 use crate::table::definition::Table;
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::mapping::{Guarantee, Mapping, Marker, Progress};
 use crate::table::read::checkpoint::Checkpoint;
-use crate::table::read::{pending, positions};
+use crate::table::read::marking::{self, Rehearsals};
+use crate::table::read::{baseline, pending, positions};
 use crate::table::rows::{DEFAULT_ID_HEADER, Detail, Fetcher};
 use crate::table::sql::{ColumnKind, Connection, Dialect, Purpose, join};
-use crate::table::state::{lease, record, schema};
+use crate::table::state::{lease, schema};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
@@ -37,15 +39,14 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
             "pausing and the history of attempts need version 2 of the side tables",
             "upgrade all relays, then run: postbox migrate".into(),
         ),
-        Ok(installed) if !installed.is_current => warning(
-            "early takeover needs version 3 of the side tables",
-            "run `postbox migrate`, then restart the relays".into(),
-        ),
+        Ok(installed) if !installed.has_baseline => without_baseline(),
         Ok(_) => passed(format!("schema {}: postbox's tables are installed", table.location.schema)),
         Err(error) => failed(error),
     });
     let namespace = installed.as_ref().map_or("", |installed| &installed.namespace);
-    let mapping = Arc::new(Mapping::load(&connection, table, namespace).await?);
+    let mut mapping = Mapping::load(&connection, table, namespace).await?;
+    mapping.has_baseline = installed.as_ref().is_ok_and(|installed| installed.has_baseline);
+    let mapping = Arc::new(mapping);
     if !table.is_own {
         findings.extend(describe(&mapping));
         findings.push(order(&mapping));
@@ -58,18 +59,28 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
         Progress::Marker(marker) => {
             findings.push(index(&mapping, marker));
             findings.extend(other_statuses(&connection, &mapping, marker).await?);
-            record::rehearse(&connection, &mapping, &[]).await?;
+            findings.extend(zero_markers(&connection, &mapping, marker).await?);
+            marking::rehearse(&connection, &mapping, &[]).await?;
         }
         Progress::Position(sequence) => {
-            positions::verify_sequence(&connection, sequence, &Checkpoint::parse(None)?).await?
+            positions::verify_sequence(&connection, &mapping, sequence, &Checkpoint::parse(None)?).await?;
+            findings.extend(table.options.sequence.as_ref().map(|_| {
+                warning(
+                    "sequence is set by hand, so writers may draw a position before the transaction that inserts its row; such \
+                     a row is sent late, and is missed after 10 minutes",
+                    "draw each position in the transaction that inserts it, or add a done marker and use type = \"table\"".into(),
+                )
+            }));
         }
     }
+    findings.extend(storage(&connection, &mapping).await?);
     if installed.is_ok() {
         for stored in lease::streams(&connection, &mapping).await? {
             stored.verify(&mapping)?;
-            if let Progress::Position(sequence) = &mapping.progress {
-                positions::verify_sequence(&connection, sequence, &Checkpoint::parse(stored.checkpoint.as_deref())?)
-                    .await?;
+            baseline::verify(&connection, &mapping, &stored).await?.require_safe()?;
+            // A rehearsal fires the table's triggers, so it needs a reason.
+            if stored.error.is_some() && stored.live_owner().is_none() {
+                Rehearsals::open(&connection, &mapping, &stored.stream, true).await?;
             }
         }
         check_privileges(&connection, &mapping).await?;
@@ -93,6 +104,13 @@ pub(super) fn passed(what: String) -> Finding {
 
 pub(super) fn warning(what: &str, remedy: String) -> Finding {
     Finding { ok: true, what: format!("warning: {what}"), remedy: Some(remedy) }
+}
+
+pub(super) fn without_baseline() -> Finding {
+    warning(
+        "the side tables are out of date: relays notice changes to the table only while they run, and may lack early takeover",
+        "run `postbox migrate`, then restart the relays".into(),
+    )
 }
 
 pub(super) fn failed(error: &SourceError) -> Finding {
@@ -269,6 +287,55 @@ async fn other_statuses(
         );
         warning(&what, "to send them, add their values to pending_values in [source.table]".into())
     }))
+}
+
+/// Reports rows whose writer has left a zero time in the marker instead of NULL.
+async fn zero_markers(
+    connection: &Connection,
+    mapping: &Mapping,
+    marker: &Marker,
+) -> Result<Option<Finding>, SourceError> {
+    let (Some(is_zero), Some(field), false) = (mapping.has_zero_marker(), &marker.field, mapping.table.is_own) else {
+        return Ok(None);
+    };
+    let sql = format!("SELECT 1 FROM {} WHERE {is_zero} AND ({}) IS NOT TRUE LIMIT 1", mapping.name, marker.pending);
+    let pending = format!("{} IS NULL OR {is_zero}", field.sql);
+    Ok(connection.query("look for zero times", sql).await?.first().map(|_| {
+        let what = format!(
+            "rows with a zero time in {}, such as 0001-01-01, count as published and are not sent",
+            field.label
+        );
+        warning(&what, format!("to send them, set pending = {pending:?} in [source.table]"))
+    }))
+}
+
+/// Reports what PostgreSQL itself may lose, and a sequence whose reset the relay could overlook.
+async fn storage(connection: &Connection, mapping: &Mapping) -> Result<Vec<Finding>, SourceError> {
+    if mapping.dialect != Dialect::Postgres {
+        return Ok(Vec::new());
+    }
+    let sequence = mapping.key_sequence().map_or(0, |sequence| sequence.id);
+    let sql = format!(
+        "{} SELECT oid::regclass, relkind, relpersistence FROM pg_class WHERE oid IN (SELECT id FROM members UNION SELECT {sequence})
+           AND CASE relkind WHEN 'S' THEN NOT has_sequence_privilege(oid, 'SELECT') ELSE relkind = 'r' AND relpersistence <> 'p' END",
+        catalog::members_sql(&mapping.dialect.literal(&mapping.name))
+    );
+    let finding = |name: String, is_sequence| match is_sequence {
+        true => warning(
+            &format!("the relay may not read the sequence {name}, so it can overlook a reset"),
+            format!("GRANT SELECT ON SEQUENCE {name} to the relay's role"),
+        ),
+        false => warning(
+            &format!("a crash of the server empties the unlogged table {name}"),
+            format!("ALTER TABLE {name} SET LOGGED"),
+        ),
+    };
+    Ok(connection
+        .query("read the table's storage", sql)
+        .await?
+        .iter()
+        .map(|row| finding(row.text(0), row.text(1) == "S"))
+        .collect())
 }
 
 /// Runs each kind of write on no rows.

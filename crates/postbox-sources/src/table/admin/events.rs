@@ -225,7 +225,7 @@ impl Session {
             aggregate_seq: event.aggregate_seq(),
             schema_version: event.schema_version(),
             content_type: event.content_type().into(),
-            headers: event.headers().into(),
+            headers: event.headers().trim_start().into(),
             destination: event.destination().map(Into::into),
             written_at: self.written_at(&event),
             payload,

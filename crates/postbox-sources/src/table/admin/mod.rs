@@ -5,6 +5,7 @@ mod events;
 mod filter;
 mod operations;
 mod pause;
+mod scan;
 mod status;
 mod streams;
 mod wal;
@@ -20,6 +21,7 @@ use crate::admin::{
     SlotStatus, StreamStatus, Trace, rfc3339,
 };
 use crate::error::refused;
+use crate::internal::{LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -110,6 +112,23 @@ impl Admin for TableAdmin {
 
     async fn check(&self) -> Vec<Finding> {
         Box::pin(check::check(&self.table)).await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        let session = self.open().await?;
+        let report = |stored: &Stored| {
+            Some(LeaseReport {
+                stream: stored.stream.clone(),
+                shard: 0,
+                error: stored.error.clone()?,
+                is_failed_start: false,
+            })
+        };
+        self.finish(Ok(session.streams.iter().filter_map(report).collect()), session)
+    }
+
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        in_session!(self.scan(stream, selection, visit))
     }
 
     async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {

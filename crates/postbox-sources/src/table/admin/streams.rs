@@ -1,11 +1,10 @@
-//! Commands that change a whole stream: `retire`, and `rebase` for an event store that was emptied.
+//! Commands that change a whole stream: `retire`, and `rebase` for a table whose keys have started over.
 
 use super::Session;
 use crate::error::refused;
-use crate::table::mapping::Progress;
+use crate::table::read::baseline::{self, Verdict};
 use crate::table::read::checkpoint::Checkpoint;
-use crate::table::read::positions;
-use crate::table::state::lease::{self, Stored};
+use crate::table::state::lease;
 use postbox_engine::SourceError;
 
 impl Session {
@@ -36,25 +35,34 @@ impl Session {
         Ok(unsent)
     }
 
-    /// Restarts all streams if one's checkpoint is ahead of the sequence. Positions then belong to other events, so the
-    /// held rows are deleted, and derived ids get a new namespace. Consumers would drop an event with an old id.
+    /// Restarts all streams if the table reuses keys. Those then belong to other events, so the held rows are deleted, and
+    /// derived ids get a new namespace. Consumers would drop an event with an old id.
     pub(super) async fn rebase(&self) -> Result<Option<u64>, SourceError> {
-        let Progress::Position(sequence) = &self.mapping.progress else { return Ok(None) };
-        let drawn = positions::last_drawn(&self.connection, sequence).await?;
-        let is_valid =
-            |stored: &Stored| Checkpoint::parse(stored.checkpoint.as_deref()).is_ok_and(|at| at.highest <= drawn);
-        if self.streams.iter().all(is_valid) {
+        if self.is_wal() {
+            return self.rebase_wal().await;
+        }
+        let (mapping, mut is_needed) = (&*self.mapping, false);
+        for stored in &self.streams {
+            is_needed |= Checkpoint::parse(stored.checkpoint.as_deref()).is_err()
+                || matches!(baseline::verify(&self.connection, mapping, stored).await?, Verdict::KeysReused(_));
+        }
+        if !is_needed {
             return Ok(None);
         }
-        let (table, streams) = (&self.mapping.table, self.mapping.dialect.literals(self.stream_names(None)?));
+        let (table, streams) = (&mapping.table, mapping.dialect.literals(self.stream_names(None)?));
+        let baseline = if mapping.has_baseline { ", baseline = NULL" } else { "" };
         let statements = vec![
             format!(
-                "UPDATE {} SET checkpoint = NULL, start_position = NULL, epoch = epoch + 1 WHERE stream IN {streams}",
+                "UPDATE {} SET checkpoint = NULL, start_position = NULL, epoch = epoch + 1{baseline} WHERE stream IN {streams}",
                 table.side_table("lease")
             ),
             format!("DELETE FROM {} WHERE stream IN {streams}", table.side_table("held")),
-            format!("UPDATE {} SET namespace = gen_random_uuid()", table.side_table("identity")),
-            format!("SELECT count(*) FROM {}", self.mapping.name),
+            format!("UPDATE {} SET namespace = '{}'", table.side_table("identity"), uuid::Uuid::now_v7()),
+            format!(
+                "SELECT count(*) FROM {} WHERE {}",
+                mapping.name,
+                mapping.marker().map_or("true", |marker| &marker.pending)
+            ),
         ];
         let pending = self.connection.transaction("rebase the streams", statements).await?;
         Ok(pending.first().map(|row| row.int(0).unsigned_abs()))

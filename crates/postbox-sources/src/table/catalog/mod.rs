@@ -3,7 +3,7 @@
 mod mysql;
 mod postgres;
 
-pub(super) use postgres::{kind as postgres_kind, named_sequence};
+pub(super) use postgres::{base_type_sql, kind as postgres_kind, members_sql, named_sequence};
 
 use super::sql::{ColumnKind, Connection, Dialect, Row, join};
 use crate::error::refused;
@@ -18,6 +18,8 @@ pub(super) struct Description {
     pub(super) name: String,
     /// PostgreSQL only.
     pub(super) is_partitioned: bool,
+    /// The result of [`version_sql`] before the columns were read.
+    pub(super) version: String,
     pub(super) columns: Vec<Column>,
     pub(super) indexes: Vec<Index>,
 }
@@ -47,6 +49,8 @@ impl Column {
 
 #[derive(Clone, Debug)]
 pub(super) struct Sequence {
+    /// Zero on MySQL.
+    pub(super) id: u32,
     /// Quoted for SQL. Empty on MySQL.
     pub(super) name: String,
     pub(super) cache: i64,
@@ -124,11 +128,22 @@ pub(super) async fn describe(
     if let Some(problem) = found.optional_text(3) {
         return Err(refused(format!("{schema}.{name} {problem}")));
     }
+    let version =
+        connection.query_one(ACTION, format!("SELECT {}", version_sql(dialect, &schema, &name))).await?.text(0);
     let (columns, indexes) = match dialect {
         Dialect::Postgres => postgres::columns_and_indexes(connection, &schema, &name).await?,
         Dialect::MySql => mysql::columns_and_indexes(connection, &schema, &name).await?,
     };
-    Ok(Description { schema, name, is_partitioned: found.flag(4), columns, indexes })
+    Ok(Description { schema, name, is_partitioned: found.flag(4), version, columns, indexes })
+}
+
+/// SQL for a text that changes with the table's columns. On PostgreSQL, it also changes if the table is truncated or
+/// replaced.
+pub(super) fn version_sql(dialect: Dialect, schema: &str, table: &str) -> String {
+    match dialect {
+        Dialect::Postgres => postgres::version_sql(schema, table),
+        Dialect::MySql => mysql::version_sql(schema, table),
+    }
 }
 
 /// Picks from rows of (schema, name, whether an unqualified name reaches it, why it is unsuitable, whether it is

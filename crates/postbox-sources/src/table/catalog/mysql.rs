@@ -21,6 +21,15 @@ pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
     })
 }
 
+pub(super) fn version_sql(schema: &str, table: &str) -> String {
+    let table = format!("table_schema = {} AND table_name = {}", SQL.literal(schema), SQL.literal(table));
+    format!(
+        "(SELECT concat((SELECT engine FROM information_schema.tables WHERE {table}), ' ',
+           sum(crc32(concat_ws(' ', column_name, column_type, is_nullable, extra))))
+         FROM information_schema.columns WHERE {table})"
+    )
+}
+
 pub(super) async fn columns_and_indexes(
     connection: &Connection,
     schema: &str,
@@ -63,6 +72,6 @@ fn column(row: &Row) -> Column {
         nullable: row.flag(3),
         default: row.optional_string(4).and_then(|text| if is_expression { constant(&text) } else { Some(text) }),
         chars_max: row.optional_int(5).and_then(|max| usize::try_from(max).ok()),
-        sequence: row.flag(6).then(|| Sequence { name: String::new(), cache: 1, increment: 1 }),
+        sequence: row.flag(6).then(|| Sequence { id: 0, name: String::new(), cache: 1, increment: 1 }),
     }
 }

@@ -6,7 +6,7 @@ use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 /// The columns of `sequence`, from `pg_sequence s`.
-const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement";
+const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement, s.seqrelid::oid";
 
 /// The queries for tables with exactly this name, and with a similar name.
 pub(super) fn tables_sql(table: &str) -> [String; 2] {
@@ -22,18 +22,48 @@ pub(super) fn tables_sql(table: &str) -> [String; 2] {
     })
 }
 
+/// Each change of a column gives its catalog row a new transaction id.
+pub(super) fn version_sql(schema: &str, table: &str) -> String {
+    format!(
+        "(SELECT concat(attrelid, ' ', pg_relation_filenode(attrelid), ' ', sum(xmin::text::bigint)) FROM pg_catalog.pg_attribute
+          WHERE attrelid = to_regclass({}) AND attnum > 0 GROUP BY attrelid)",
+        SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table)))
+    )
+}
+
+/// A `WITH` clause that defines `members (id, depth)`: a table, and its partitions and inheritance children. `table` is SQL
+/// for its name.
+pub(in crate::table) fn members_sql(table: &str) -> String {
+    format!(
+        "WITH RECURSIVE members (id, depth) AS (
+           SELECT to_regclass({table})::oid, 0
+           UNION SELECT inhrelid, depth + 1 FROM pg_inherits JOIN members ON inhparent = id WHERE NOT inhdetachpending)"
+    )
+}
+
+/// SQL for the id of the type that a type resolves to, through any number of domains.
+pub(in crate::table) fn base_type_sql(type_id: &str) -> String {
+    format!(
+        "(WITH RECURSIVE chain (id, base) AS (
+            SELECT oid, typbasetype FROM pg_type WHERE oid = {type_id}
+            UNION ALL SELECT oid, typbasetype FROM pg_type JOIN chain ON oid = base)
+          SELECT id FROM chain WHERE base = 0)"
+    )
+}
+
 pub(super) async fn columns_and_indexes(
     connection: &Connection,
     schema: &str,
     table: &str,
 ) -> Result<(Vec<Column>, Vec<Index>), SourceError> {
     let table = format!("{}::regclass", SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table))));
+    let base_type = base_type_sql("own.oid");
     let columns = format!(
         "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
            pg_get_expr(d.adbin, d.adrelid), greatest(a.atttypmod, own.typtypmod), {SEQUENCE},
            (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
          FROM pg_attribute a JOIN pg_type own ON own.oid = a.atttypid
-         JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
+         JOIN pg_type t ON t.oid = {base_type}
          LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
          LEFT JOIN LATERAL (SELECT * FROM pg_sequence WHERE seqrelid IN (
            SELECT refobjid FROM pg_depend WHERE classid = 'pg_attrdef'::regclass AND objid = d.oid
@@ -76,13 +106,14 @@ fn column(row: &Row) -> Column {
         default: row.optional_text(5).and_then(|default| constant(&default)),
         // The modifier of varchar(n) is n plus a header of four bytes.
         chars_max: usize::try_from(row.int(6) - 4).ok().filter(|_| kind == ColumnKind::Text),
-        labels: row.optional_string(10),
+        labels: row.optional_string(11),
         sequence: sequence(row, 7).filter(|_| kind == ColumnKind::Integer),
     }
 }
 
 fn sequence(row: &Row, first: usize) -> Option<Sequence> {
-    Some(Sequence { name: row.optional_string(first)?, cache: row.int(first + 1), increment: row.int(first + 2) })
+    let (name, id) = (row.optional_string(first)?, row.int(first + 3) as u32);
+    Some(Sequence { id, name, cache: row.int(first + 1), increment: row.int(first + 2) })
 }
 
 /// Describes the sequence with this SQL name, if it exists.

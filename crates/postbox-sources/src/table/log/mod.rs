@@ -1,15 +1,15 @@
 //! The engine's [`Log`] for a table. This file acquires the lease, and `term` does the work while the lease is held.
 
+mod polled;
 mod term;
 
 use super::definition::{Table, TableKind};
-use super::mapping::{Mapping, Progress};
-use super::read::checkpoint::Checkpoint;
-use super::read::{Mark, pending, positions};
+use super::mapping::Mapping;
+use super::read::{Mark, marking, positions};
 use super::rows::{Detail, Fetcher};
 use super::sql::{Connection, Purpose};
-use super::state::lease::{self, Candidate, Lease, Stored};
-use super::state::{record, schema};
+use super::state::lease::{self, Candidate, Lease, Remembered, Stored};
+use super::state::schema;
 use crate::SourceConfig;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
@@ -21,8 +21,6 @@ use std::time::Duration;
 use term::Term;
 use tokio::time::Instant;
 
-/// The pending rows on which marking is rehearsed before a lease term.
-const REHEARSED_ROWS: usize = 1_000;
 /// The pause before the next attempt, after losing a race for the lease or while the stream is halted.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -41,6 +39,9 @@ pub(crate) struct TableLog {
     may_hold_lease: AtomicBool,
     /// Whether the connection for the lease holds this relay's advisory lock.
     early_takeover: AtomicBool,
+    /// Whether the last write of results has failed. One of its rows may be the cause.
+    has_failed_write: AtomicBool,
+    remembered: Remembered,
     meter: Arc<SourceMeter>,
     /// What a standby keeps between its attempts.
     standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
@@ -57,6 +58,8 @@ impl TableLog {
             holder: uuid::Uuid::now_v7().to_string(),
             may_hold_lease: AtomicBool::new(false),
             early_takeover: AtomicBool::new(false),
+            has_failed_write: AtomicBool::new(false),
+            remembered: Remembered::default(),
             meter: Arc::default(),
             standby: Mutex::default(),
             term: Mutex::default(),
@@ -69,12 +72,18 @@ impl TableLog {
     }
 
     fn candidate<'a>(&'a self, connection: &'a Connection, mapping: &'a Mapping) -> Candidate<'a> {
-        Candidate { connection, mapping, config: &self.settings.config, holder: &self.holder }
+        Candidate {
+            connection,
+            mapping,
+            config: &self.settings.config,
+            holder: &self.holder,
+            remembered: &self.remembered,
+        }
     }
 
     /// Reads the stream's lease row, and creates it for a new stream.
     async fn find_or_register(&self, candidate: &Candidate<'_>) -> Result<Option<Stored>, SourceError> {
-        if let Some(stored) = candidate.find().await? {
+        if let Some(stored) = reported(candidate, candidate.find().await).await? {
             return Ok(Some(stored));
         }
         let start = match self.settings.config.begin.filter(|_| self.settings.table.kind == TableKind::EventStore) {
@@ -94,11 +103,7 @@ impl TableLog {
     ) -> Result<(), SourceError> {
         stored.verify(mapping)?;
         Fetcher::new(mapping.clone(), Detail::Full, 0).check(connection).await?;
-        if let Progress::Position(sequence) = &mapping.progress {
-            positions::verify_sequence(connection, sequence, &Checkpoint::parse(stored.checkpoint.as_deref())?).await?;
-        }
-        let oldest = pending::list(connection, mapping, &stored.stream, REHEARSED_ROWS).await?;
-        record::rehearse(connection, mapping, &oldest).await
+        marking::rehearse(connection, mapping, &[]).await.map(drop)
     }
 
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
@@ -139,7 +144,7 @@ impl TableLog {
         if !is_fresh {
             mapping = schema::open(&connection, table).await?;
         }
-        self.verify(&connection, &mapping, &stored).await?;
+        reported(&self.candidate(&connection, &mapping), self.verify(&connection, &mapping, &stored).await).await?;
         let reading = table.connect(Purpose::Relay).await?;
         self.may_hold_lease.store(true, Relaxed);
         let Some((lease, stored)) = self.candidate(&connection, &mapping).take(&stored).await? else {
@@ -262,8 +267,18 @@ impl Log for TableLog {
 
     async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
         let term = self.term()?;
-        term.guard(term.record(changes).await)
+        let recorded = Box::pin(term.record(changes)).await;
+        self.has_failed_write.store(recorded.is_err(), Relaxed);
+        term.guard(recorded)
     }
+}
+
+/// Stores an error with the stream, so that `postbox status` shows it.
+async fn reported<T>(candidate: &Candidate<'_>, result: Result<T, SourceError>) -> Result<T, SourceError> {
+    if let Err(error) = &result {
+        lease::store_error(candidate, error).await;
+    }
+    result
 }
 
 /// Whether the stream has a dead event, which halts it under that policy.

@@ -1,24 +1,22 @@
 //! One lease term of a table: its two connections, its reader, and the write that records results. Losing either
 //! connection ends the term, because after a failover the same keys can belong to other rows.
 
-use super::TableLog;
+use super::{TableLog, polled};
 use crate::table::maintenance::Maintenance;
-use crate::table::mapping::{Mapping, Progress};
-use crate::table::read::checkpoint::Checkpoint;
-use crate::table::read::positions::Positions;
-use crate::table::read::{Mark, Numbering, PageRequest, Reader, Shared, Unrecorded};
+use crate::table::mapping::Mapping;
+use crate::table::read::{Mark, Numbering, PageRequest, Reader, Shared};
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::sql::Connection;
 use crate::table::state::held::HeldRows;
 use crate::table::state::lease::{Lease, Stored};
-use crate::table::state::record::{HeldWriter, write_back_failures};
+use crate::table::state::record::HeldWriter;
 use crate::table::wal;
 use crate::{SourceConfig, crashes};
 use postbox_engine::{
-    Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, HeldState, LogPage, SourceError, SourceErrorKind,
+    Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, LogPage, SourceError, SourceErrorKind,
 };
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -51,7 +49,7 @@ pub(super) struct Term {
 
 /// Where new events come from.
 enum Input {
-    Table(Arc<Unrecorded>),
+    Table(Arc<Shared>),
     Wal(wal::Feed),
 }
 
@@ -75,7 +73,7 @@ impl Term {
             let (writing, reading) = (writing.clone(), reading.clone());
             let context = wal::Context { copies, config, lease, writing, reading, event_bytes_max };
             let limit = ClaimLimit { events_max: WAL_PAGE_EVENTS_MAX.min(log.window.events_max), bytes_max };
-            Input::Wal(wal::Feed::start(context, limit, requests, &mut tasks).await?)
+            Input::Wal(wal::Feed::start(context, stored.baseline(&mapping)?, limit, requests, &mut tasks).await?)
         } else {
             let first_id =
                 HeldRows { connection: &reading, mapping: &mapping, stream: &config.stream }.next_id().await?;
@@ -83,28 +81,17 @@ impl Term {
             if suspect.is_some() {
                 crashes.suspect = Some((first_id, 0));
             }
-            let positions = match &mapping.progress {
-                Progress::Position(sequence) => {
-                    Some(Positions::new(sequence.clone(), Checkpoint::parse(stored.checkpoint.as_deref())?))
-                }
-                Progress::Marker(_) => None,
-            };
-            let unrecorded = Arc::<Unrecorded>::default();
-            let shared = Shared {
-                connection: reading.clone(),
-                mapping: mapping.clone(),
-                stream: config.stream.clone(),
-                unrecorded: unrecorded.clone(),
-                meter: log.meter.clone(),
-            };
+            let has_failed = log.has_failed_write.load(Relaxed);
+            let (shared, positions) = Box::pin(polled::open((&reading, &mapping), &lease, stored, has_failed)).await?;
+            let shared = Arc::new(shared);
             let ids = Numbering { next: first_id + 1, reserved: suspect.map(|key| (key.to_owned(), first_id)) };
-            let mut reader = Reader::new(shared, fetcher(), positions, ids, bytes_max);
+            let mut reader = Reader::new((shared.clone(), log.meter.clone()), fetcher(), positions, ids, bytes_max);
             tasks.spawn(async move {
                 while let Some((events_max, reply)) = requests.recv().await {
                     let _ = reply.send(reader.next_page(events_max).await); // the receiver lives as long as the term
                 }
             });
-            Input::Table(unrecorded)
+            Input::Table(shared)
         };
         let (orphans, reported) = mpsc::channel(1);
         tasks.spawn(Maintenance::new(mapping.clone(), config.clone()).run(reported, log.meter.clone()));
@@ -163,7 +150,12 @@ impl Term {
     }
 
     pub(super) async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        let (mut page, orphans) = self.held_rows().page(&self.held_fetcher, query).await?;
+        let obstacles = |keys: Vec<String>| async move {
+            let Input::Table(shared) = &self.input else { return Ok(Default::default()) };
+            let doubted = shared.rehearsals.doubted(keys.iter().map(String::as_str));
+            shared.rehearsals.obstacles(&self.reading, doubted).await
+        };
+        let (mut page, orphans) = self.held_rows().page(&self.held_fetcher, query, obstacles).await?;
         if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
             page.next_due =
                 Some(page.next_due.map_or(crate::orphans::INTERVAL, |due| due.min(crate::orphans::INTERVAL)));
@@ -180,7 +172,7 @@ impl Term {
             None => "in_flight = NULL, crashes = 0, suspect = NULL, suspect_crashes = 0".into(),
             Some(id) => {
                 let key = match &self.input {
-                    Input::Table(unrecorded) if id.1 == 0 => unrecorded.key_of(id.0),
+                    Input::Table(shared) if id.1 == 0 => shared.unrecorded.key_of(id.0),
                     _ => None,
                 };
                 let stored = key.map_or_else(|| crashes::format_id(id), |key| format!("{ROW_PREFIX}{key}"));
@@ -192,43 +184,12 @@ impl Term {
             .await
     }
 
-    /// Marks the published rows and writes the held rows, in one transaction.
     pub(super) async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
-        let unrecorded = match &self.input {
-            Input::Table(unrecorded) => unrecorded,
-            Input::Wal(feed) => return feed.record(changes).await,
-        };
-        let (mapping, last_page) = (&*self.mapping, changes.mark.as_ref().map(|mark| mark.page));
-        let pages = last_page.map(|last| unrecorded.through(last)).unwrap_or_default();
-        let passed = || pages.iter().flat_map(|page| page.iter());
-        let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
-        let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
-        let published: Vec<&str> = passed()
-            .filter(|row| !held.contains(&row.id))
-            .map(|row| &*row.key)
-            .chain(
-                first_deliveries()
-                    .filter(|change| change.state == HeldState::Done)
-                    .filter_map(|change| change.event.origin()),
-            )
-            .collect();
-        let due_times: HashMap<i64, i64> = passed().filter_map(|row| Some((row.id, row.delayed_until?))).collect();
-        let writer = HeldWriter { mapping, stream: &self.config.stream, relay: Some(&self.config.relay) };
-        let statements = [
-            mapping.mark_published(&published),
-            write_back_failures(mapping, &changes.held),
-            writer.upsert(&changes.held, &due_times),
-        ];
-        let mut assignments = match &changes.mark {
-            Some(_) => format!("settled_at = {}", mapping.dialect.now()),
-            None => "epoch = epoch".into(),
-        };
-        if let Some(checkpoint) = changes.mark.as_ref().and_then(|mark| mark.checkpoint.as_ref()) {
-            assignments += &format!(", checkpoint = '{checkpoint}'");
+        let writer =
+            HeldWriter { mapping: &self.mapping, stream: &self.config.stream, relay: Some(&self.config.relay) };
+        match &self.input {
+            Input::Table(shared) => polled::record(shared, (&self.writing, &self.lease), writer, changes).await,
+            Input::Wal(feed) => feed.record(changes).await,
         }
-        let statements = statements.into_iter().flatten().collect();
-        self.lease.write(&self.writing, "record delivery progress", &assignments, statements).await?;
-        unrecorded.recorded(last_page, published.first().copied());
-        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 //! again at the start of each lease term, so it follows schema changes or refuses them.
 
 mod columns;
+mod guard;
 mod key;
 mod marker;
 mod names;
@@ -42,6 +43,8 @@ pub(super) struct Mapping {
     pub(super) stores_unicode: bool,
     /// Whether the side tables support pauses and the history of attempts.
     pub(super) has_operations: bool,
+    /// Whether they can store a stream's baseline.
+    pub(super) has_baseline: bool,
 }
 
 /// How the published rows are known.
@@ -137,6 +140,7 @@ impl Mapping {
             progress,
             stores_unicode: true,
             has_operations: false,
+            has_baseline: false,
         })
     }
 
@@ -164,16 +168,33 @@ impl Mapping {
                 .await
                 .map_err(|error| connection.blame(error, key, &hint))?;
         }
-        // As text, bytea would be sent in hexadecimal.
+        self.resolve_payload_type(connection, &self.name.clone()).await
+    }
+
+    /// Asks the server whether a payload expression on `rows` is binary. As text, bytea would be sent in hexadecimal.
+    pub(super) async fn resolve_payload_type(
+        &mut self,
+        connection: &Connection,
+        rows: &str,
+    ) -> Result<(), SourceError> {
         if let (Dialect::Postgres, Some(payload @ Field { column: None, .. })) =
             (self.dialect, &mut self.fields.payload)
         {
-            let sql = format!("SELECT pg_typeof((SELECT {} FROM {} LIMIT 0))::text", payload.sql, self.name);
+            // coalesce() resolves a domain to its base type.
+            let sql = format!("SELECT pg_typeof(coalesce((SELECT {} FROM {rows} LIMIT 0), NULL))::text", payload.sql);
             if connection.query_one("find the payload's type", sql).await?.text(0) == "bytea" {
                 payload.kind = ColumnKind::Binary;
             }
         }
         Ok(())
+    }
+
+    /// The sequence that generates the keys, if one is known.
+    pub(super) fn key_sequence(&self) -> Option<&Sequence> {
+        match &self.progress {
+            Progress::Position(sequence) => Some(sequence),
+            Progress::Marker(_) => self.key.column.as_ref()?.sequence.as_ref(),
+        }
     }
 
     /// `None` for an event store.
@@ -220,7 +241,7 @@ async fn position_sequence(
 
 /// A position from a cached block can commit long after its gap was given up.
 pub(super) fn require_monotonic(sequence: &Sequence) -> Result<(), SourceError> {
-    let Sequence { name, cache, increment } = sequence;
+    let Sequence { name, cache, increment, .. } = sequence;
     match sequence.is_monotonic() {
         true => Ok(()),
         false => Err(refused(format!(

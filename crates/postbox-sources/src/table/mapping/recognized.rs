@@ -14,6 +14,23 @@ impl Mapping {
         join(recognized.map(|(key, _)| key), " ")
     }
 
+    /// The first of this mapping's fields that `other` does not have.
+    pub(in crate::table) fn field_missing_from(&self, other: &Mapping) -> Option<&'static str> {
+        let mut pairs = self.fields.all().into_iter().zip(other.fields.all());
+        pairs.find(|((_, own), (_, others))| own.is_some() && others.is_none()).map(|((key, _), _)| key)
+    }
+
+    /// The columns by which another table looks like this one: those of the id, the aggregate and the payload. All columns
+    /// if those fields are expressions.
+    pub(in crate::table) fn identifying_columns(&self) -> Vec<&str> {
+        let fields = [Some(self.id_field()), self.fields.aggregate_id.as_ref(), self.fields.payload.as_ref()];
+        let is_mapped =
+            |name: &&str| fields.iter().flatten().any(|field| field.column.is_some() && field.label == *name);
+        let all = self.description.columns.iter().map(|column| &*column.name);
+        let mapped = Vec::from_iter(all.clone().filter(is_mapped));
+        if mapped.is_empty() { all.collect() } else { mapped }
+    }
+
     /// Refuses a mapping that lacks one of the fields that `recognized_fields` returned earlier.
     pub(in crate::table) fn require_fields(&self, earlier: &str) -> Result<(), SourceError> {
         let is_lost = |(key, field): &(&str, Option<_>)| {

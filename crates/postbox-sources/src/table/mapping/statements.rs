@@ -120,7 +120,14 @@ impl Mapping {
             )));
         };
         let before = self.dialect.timestamp(Moment::Ago(age).micros(now));
-        Ok(Some(format!("{published} AND ({}) IS NOT TRUE AND {} < {before}", marker.pending, time.sql)))
+        let is_real = self.has_zero_marker().map(|zero| format!(" AND NOT {zero}")).unwrap_or_default();
+        Ok(Some(format!("{published}{is_real} AND ({}) IS NOT TRUE AND {} < {before}", marker.pending, time.sql)))
+    }
+
+    /// The condition that a row's time of publication is what some languages write instead of NULL, such as Go's year 1.
+    /// Such a row was probably never sent. `None` unless the marker is a timestamp.
+    pub(in crate::table) fn has_zero_marker(&self) -> Option<String> {
+        Some(format!("({} < '1970-01-03')", self.marker()?.timestamp()?.sql))
     }
 }
 

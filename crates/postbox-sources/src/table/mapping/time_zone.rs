@@ -2,7 +2,7 @@
 //! but most ORMs write UTC. The two differ unless the server's zone is UTC.
 
 use super::{Field, Mapping};
-use crate::table::sql::{Connection, Dialect, join};
+use crate::table::sql::{Connection, Dialect, Zone, join};
 use postbox_engine::SourceError;
 
 /// One date in each half of the year, because of daylight saving time, with its Unix time in UTC.
@@ -37,10 +37,17 @@ pub(in crate::table) async fn ambiguity(
     let sql = format!("SELECT {zone}, {}", mapping.dialect.flag(&is_utc.join(" AND ")));
     let row = connection.query_one("read the time zone", sql).await?;
     let (zone, section) = (row.text(0), mapping.table.section());
+    // PostgreSQL's own setting counts westwards, unlike `time_zone`.
+    let own = match (mapping.dialect, Zone::parse(&zone)) {
+        (Dialect::Postgres, Ok(Zone::Offset(offset))) => {
+            format!("{}{}", if offset.starts_with('+') { '-' } else { '+' }, &offset[1..])
+        }
+        _ => zone.clone(),
+    };
     Ok((!row.flag(1)).then(|| Ambiguity {
         problem: format!("the times in {} have no zone, and the server's zone ({zone}) is not UTC", join(&names, ", ")),
         hint: format!(
-            "in {section}, set time_zone = \"UTC\" if the application writes UTC, as most ORMs do, or else {zone:?}"
+            "in {section}, set time_zone = \"UTC\" if the application writes UTC, as most ORMs do, or else {own:?}"
         ),
         needs_answer: due.is_some() || names.iter().any(|name| name.to_lowercase().ends_with("utc")),
     }))

@@ -45,21 +45,26 @@ impl Checkpoint {
         }
     }
 
-    fn add_gap(&mut self, first: i64, last: i64) {
+    pub(super) fn is_unread(&self, position: i64) -> bool {
+        position > self.highest || self.gaps.range(..=position).next_back().is_some_and(|gap| position <= *gap.1)
+    }
+
+    /// Makes positions below the highest one unread. No gap may have any of them.
+    pub(super) fn add_gap(&mut self, first: i64, last: i64) {
         if first <= last {
             self.gaps.insert(first, last);
         }
     }
 
-    /// Gives up all positions through `through`, which can no longer commit. Returns whether there were any.
-    pub(super) fn close_gaps(&mut self, through: i64) -> bool {
-        let mut changed = false;
+    /// Gives up all positions through `through`, which can no longer commit. Returns those ranges.
+    pub(super) fn close_gaps(&mut self, through: i64) -> Vec<(i64, i64)> {
+        let mut closed = Vec::new();
         while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() <= through) {
-            let last = gap.remove();
+            let (first, last) = gap.remove_entry();
             self.add_gap(through.saturating_add(1), last);
-            changed = true;
+            closed.push((first, last.min(through)));
         }
-        changed
+        closed
     }
 
     /// The SQL condition for the positions that are not read yet.

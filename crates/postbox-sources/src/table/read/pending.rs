@@ -3,12 +3,12 @@
 //! Every list starts at the oldest pending row and takes no locks. There is no watermark for a late commit to fall
 //! behind, so a committed row cannot be missed while it is pending.
 
-use super::Unrecorded;
+use super::{Unrecorded, marking};
 use crate::error::refused;
 use crate::table::catalog::Index;
 use crate::table::mapping::{Guarantee, Mapping, Marker};
 use crate::table::sql::{Connection, Dialect};
-use crate::table::state::{held, record};
+use crate::table::state::held;
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 
@@ -26,8 +26,10 @@ pub(super) async fn list_new(
     let mut keys = list(connection, mapping, stream, limit + read.len()).await?;
     keys.retain(|key| !read.contains(&**key));
     // Either someone made the row pending again, or marking it had no effect.
-    if let Some(marked) = marked.filter(|marked| keys.contains(marked)) {
-        record::rehearse(connection, mapping, &[marked]).await?;
+    if let Some(marked) = marked.filter(|marked| keys.contains(marked))
+        && let Some(key) = marking::rehearse(connection, mapping, &[marked]).await?.first()
+    {
+        return Err(marking::no_effect(mapping, key));
     }
     Ok(keys)
 }

@@ -5,10 +5,11 @@
 //! snapshot's xmin is not enough, because a transaction can draw a position before it has a transaction id.
 
 use super::checkpoint::{Checkpoint, START};
+use super::closed::ClosedGaps;
 use crate::error::refused;
 use crate::table::catalog::{self, Sequence};
 use crate::table::mapping::{Mapping, require_monotonic};
-use crate::table::sql::{Connection, Dialect, join};
+use crate::table::sql::{Connection, Dialect, join, table_changed};
 use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub(in crate::table) struct Positions {
     sequence: Sequence,
     checkpoint: Checkpoint,
-    /// Whether `checkpoint` has changed since it was last taken.
+    closed: Arc<ClosedGaps>,
+    /// Whether `checkpoint` or `closed` has changed since they were last taken.
     changed: bool,
     barrier: Option<Barrier>,
     /// The gaps through this position can be closed once the current list is read.
@@ -40,10 +42,28 @@ struct Barrier {
 }
 
 impl Positions {
-    pub(in crate::table) fn new(sequence: Sequence, checkpoint: Checkpoint) -> Positions {
+    pub(in crate::table) fn new(sequence: Sequence, checkpoint: Checkpoint, closed: ClosedGaps) -> Positions {
         let now = Instant::now();
         let next_warning = now + 5 * CHECK_INTERVAL;
-        Positions { sequence, checkpoint, changed: false, barrier: None, closable: None, next_check: now, next_warning }
+        Positions {
+            sequence,
+            checkpoint,
+            closed: Arc::new(closed),
+            changed: false,
+            barrier: None,
+            closable: None,
+            next_check: now,
+            next_warning,
+        }
+    }
+
+    pub(super) fn highest(&self) -> i64 {
+        self.checkpoint.highest
+    }
+
+    /// Whether the next list may close gaps. The table must be checked before that.
+    pub(super) fn is_check_due(&self) -> bool {
+        self.checkpoint.gaps.len() >= GAPS_MAX || self.next_check <= Instant::now()
     }
 
     /// The unread positions, in ascending order.
@@ -52,34 +72,48 @@ impl Positions {
         connection: &Connection,
         mapping: &Mapping,
         limit: usize,
+        is_checked: bool,
     ) -> Result<Vec<String>, SourceError> {
         let (mut closable, is_full) = (None, self.checkpoint.gaps.len() >= GAPS_MAX);
-        if is_full || self.next_check <= Instant::now() {
+        if is_checked {
             self.next_check = Instant::now() + CHECK_INTERVAL;
-            verify_sequence(connection, &self.sequence, &self.checkpoint).await?;
+            if verify_sequence(connection, mapping, &self.sequence, &self.checkpoint).await?.is_some() {
+                return Err(table_changed());
+            }
+            self.reopen_late_rows(connection, mapping).await?;
             closable = self.check_barrier(connection, is_full).await?;
         }
-        let (table, position, gaps) = (&mapping.name, &mapping.key.sql, &self.checkpoint.gaps);
-        let select = |condition: String| {
-            format!(
-                "(SELECT {position}::bigint AS postbox_position FROM {table} WHERE {condition} ORDER BY {position} LIMIT {limit})"
-            )
-        };
-        let in_gaps = format!(
-            "SELECT postbox_position FROM unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[]) gap (postbox_first, postbox_last), LATERAL {} found",
-            join(gaps.keys(), ","),
-            join(gaps.values(), ","),
-            select(format!("{position} BETWEEN postbox_first AND postbox_last")),
-        );
-        let above = select(format!("{position} > {}", self.checkpoint.highest));
+        let gaps = &self.checkpoint.gaps;
+        let in_gaps = rows_in(mapping, gaps.iter().map(|(first, last)| (*first, *last)), limit);
+        let above = select(mapping, &format!("{} > {}", mapping.key.sql, self.checkpoint.highest), limit);
         let parts = [(!gaps.is_empty()).then_some(in_gaps), (!is_full || closable.is_some()).then_some(above)];
         let sql =
             format!("SELECT * FROM ({}) unread ORDER BY 1 LIMIT {limit}", join(parts.iter().flatten(), " UNION ALL "));
-        let rows = connection.query("list new events", sql).await?;
+        let rows = connection.query("list new events", mapping.guarded(sql)).await?;
         // A list that was cut says nothing about the positions after its end.
         let end = rows.last().filter(|_| rows.len() == limit).map_or(i64::MAX, |row| row.int(0));
         self.closable = closable.map(|through| through.min(end));
         Ok(rows.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// Makes the rows unread that have appeared in a closed gap.
+    async fn reopen_late_rows(&mut self, connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
+        let mut closed = ClosedGaps::clone(&self.closed);
+        let late = closed.take_late_rows(connection, mapping).await?;
+        late.iter().for_each(|position| self.checkpoint.add_gap(*position, *position));
+        if let Some(first_position) = late.first() {
+            tracing::warn!(
+                table = mapping.description.label(),
+                rows = late.len(),
+                first_position,
+                "rows have appeared after their gap was closed, and are sent late; hint: draw each position in the transaction \
+                 that inserts its row, or use type = \"table\""
+            );
+        }
+        if closed != *self.closed {
+            (self.closed, self.changed) = (Arc::new(closed), true);
+        }
+        Ok(())
     }
 
     /// Returns the position through which no running transaction can add an event, if the barrier has cleared.
@@ -133,39 +167,73 @@ impl Positions {
         self.changed = true;
     }
 
-    /// The checkpoint in its stored form, if it has changed.
-    pub(super) fn take_checkpoint(&mut self, is_list_done: bool) -> Option<Arc<str>> {
+    /// The checkpoint in its stored form and the closed gaps, if they have changed or a page needs them anyway.
+    pub(super) fn take_checkpoint(
+        &mut self,
+        is_list_done: bool,
+        is_needed: bool,
+    ) -> Option<(Arc<str>, Arc<ClosedGaps>)> {
         if let Some(through) = self.closable.take_if(|_| is_list_done) {
-            self.changed |= self.checkpoint.close_gaps(through);
+            let closed = self.checkpoint.close_gaps(through);
+            if !closed.is_empty() {
+                Arc::make_mut(&mut self.closed).add(closed);
+                self.changed = true;
+            }
         }
-        std::mem::take(&mut self.changed).then(|| self.checkpoint.to_string().into())
+        (std::mem::take(&mut self.changed) || is_needed)
+            .then(|| (self.checkpoint.to_string().into(), self.closed.clone()))
     }
 }
 
-/// Refuses a sequence that could hand out a position that the checkpoint has passed.
+fn select(mapping: &Mapping, condition: &str, limit: usize) -> String {
+    let (table, position) = (&mapping.name, &mapping.key.sql);
+    format!(
+        "(SELECT {position}::bigint AS postbox_position FROM {table} WHERE {condition} ORDER BY {position} LIMIT {limit})"
+    )
+}
+
+/// The query for the positions that have a row in these ranges, with at most `limit` from each.
+pub(super) fn rows_in(mapping: &Mapping, ranges: impl Iterator<Item = (i64, i64)> + Clone, limit: usize) -> String {
+    format!(
+        "SELECT postbox_position FROM unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[]) gap (postbox_first, postbox_last), LATERAL {} found",
+        join(ranges.clone().map(|range| range.0), ","),
+        join(ranges.map(|range| range.1), ","),
+        select(mapping, &format!("{} BETWEEN postbox_first AND postbox_last", mapping.key.sql), limit),
+    )
+}
+
+/// Refuses a sequence that hands out positions in blocks. Returns the problem if it is behind the checkpoint.
 pub(in crate::table) async fn verify_sequence(
     connection: &Connection,
+    mapping: &Mapping,
     sequence: &Sequence,
     checkpoint: &Checkpoint,
-) -> Result<(), SourceError> {
+) -> Result<Option<String>, SourceError> {
     let name = &sequence.name;
     let Some(current) = catalog::named_sequence(connection, name).await? else {
         return Err(refused(format!("the sequence {name} was dropped or renamed; hint: run `postbox check`")));
     };
     require_monotonic(&current)?;
     let (drawn, highest) = (last_drawn(connection, sequence).await?, checkpoint.highest);
-    if drawn < highest {
-        return Err(refused(format!(
-            "the sequence {name} is at {drawn}, but position {highest} was already read, so new events would be skipped; \
-             hint: if the table was emptied, run `postbox rebase` to send it from the start; otherwise run SELECT \
-             setval({}, {highest})",
-            Dialect::Postgres.literal(name)
-        )));
+    if drawn >= highest {
+        return Ok(None);
     }
-    Ok(())
+    let sql = format!("SELECT coalesce(max({}), 0) FROM {}", mapping.key.sql, mapping.name);
+    let in_table = connection.query_one("read the highest position", sql).await?.int(0);
+    // Rows beyond the sequence are earlier ones, which a rebase would send again with new ids.
+    let rebase = match in_table > drawn {
+        true => "",
+        false => "if the table was emptied, run `postbox rebase` to send it from the start; otherwise ",
+    };
+    Ok(Some(format!(
+        "the sequence {name} is at {drawn}, but position {highest} was already read, so new events would be skipped; \
+         hint: {rebase}run SELECT setval({}, {})",
+        Dialect::Postgres.literal(name),
+        highest.max(in_table)
+    )))
 }
 
-pub(in crate::table) async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64, SourceError> {
+async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64, SourceError> {
     let sql = format!("SELECT last_value - (NOT is_called)::int FROM {}", sequence.name);
     Ok(connection.query_one("read the sequence", sql).await?.int(0))
 }

@@ -1,6 +1,7 @@
 //! Remembers the rows of the pages that were read and whose results are not persisted yet. Those rows are still pending
 //! in the table, so the reader must leave them out, and the writer must know their keys.
 
+use super::baseline::Witness;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -8,6 +9,14 @@ pub(in crate::table) struct ReadRow {
     pub(in crate::table) id: i64,
     pub(in crate::table) key: String,
     pub(in crate::table) delayed_until: Option<i64>,
+    /// Only a few rows of each page have one.
+    pub(super) digest: Option<String>,
+}
+
+impl ReadRow {
+    pub(in crate::table) fn witness(&self) -> Option<Witness> {
+        Some((self.digest.as_ref().and_then(|_| self.key.parse().ok())?, self.digest.clone()?))
+    }
 }
 
 #[derive(Default)]

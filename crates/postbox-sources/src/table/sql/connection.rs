@@ -6,6 +6,7 @@ use super::dialect::Dialect;
 use super::mysql;
 use super::postgres;
 use super::row::{Row, Rows};
+use super::zone::Zone;
 use crate::error::refused;
 use crate::location::{Database, Location};
 use postbox_engine::{SourceError, SourceErrorKind};
@@ -87,7 +88,8 @@ struct Request {
     action: &'static str,
     /// Each part takes one round trip.
     parts: Vec<String>,
-    bytes_max: Option<usize>,
+    /// Collects the result.
+    rows: Rows,
     reply: oneshot::Sender<Result<Rows, SourceError>>,
 }
 
@@ -106,6 +108,7 @@ impl Connection {
         purpose: Purpose,
         time_zone: Option<&str>,
     ) -> Result<Connection, SourceError> {
+        let time_zone = time_zone.map(Zone::parse).transpose()?;
         match server {
             Server::Postgres(url) => {
                 let session = Box::pin(postgres::connect(url, purpose, time_zone)).await?;
@@ -119,7 +122,11 @@ impl Connection {
                 connection.query("configure the connection", mysql::settings(purpose)).await?;
                 if let Some(zone) = time_zone {
                     // MySQL knows zones by name only if their tables were loaded.
-                    let zone = Dialect::MySql.literal(if zone.eq_ignore_ascii_case("utc") { "+00:00" } else { zone });
+                    let zone = Dialect::MySql.literal(match &zone {
+                        Zone::Offset(offset) => offset,
+                        Zone::Name(name) if name.eq_ignore_ascii_case("utc") => "+00:00",
+                        Zone::Name(name) => name,
+                    });
                     let set = connection.query("set the time zone", format!("SET time_zone = {zone}")).await;
                     set.map_err(|error| if connection.is_closed() { error } else { invalid_time_zone(error) })?;
                 }
@@ -145,7 +152,7 @@ impl Connection {
     /// Runs statements that are separated by semicolons, and returns the rows of all of them. `action` completes
     /// "could not ...". An error rolls back an open transaction.
     pub(in crate::table) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
-        Ok(self.request(action, vec![sql], None).await?.rows)
+        Ok(self.request(action, vec![sql], Rows::default()).await?.rows)
     }
 
     /// Runs a query that returns exactly one row.
@@ -155,14 +162,17 @@ impl Connection {
     }
 
     /// Like `query`, but keeps at most `bytes_max` in memory. Also returns the size of all rows. The rows are `None` if
-    /// there were several and they did not fit.
+    /// there were several and they did not fit. With `is_strict`, a warning about a value that MariaDB has replaced by
+    /// NULL is an error.
     pub(in crate::table) async fn query_within(
         &self,
         action: &'static str,
         sql: String,
         bytes_max: usize,
+        is_strict: bool,
     ) -> Result<(Option<Vec<Row>>, usize), SourceError> {
-        let Rows { rows, bytes, overflowed, .. } = self.request(action, vec![sql], Some(bytes_max)).await?;
+        let Rows { rows, bytes, overflowed, .. } =
+            self.request(action, vec![sql], Rows::within(bytes_max, is_strict)).await?;
         Ok(((!overflowed).then_some(rows), bytes))
     }
 
@@ -181,7 +191,7 @@ impl Connection {
                 _ => parts.push(statement),
             }
         }
-        Ok(self.request(action, parts, None).await?.rows)
+        Ok(self.request(action, parts, Rows::default()).await?.rows)
     }
 
     /// Like `batch`, in one transaction.
@@ -213,14 +223,9 @@ impl Connection {
         Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
     }
 
-    async fn request(
-        &self,
-        action: &'static str,
-        parts: Vec<String>,
-        bytes_max: Option<usize>,
-    ) -> Result<Rows, SourceError> {
+    async fn request(&self, action: &'static str, parts: Vec<String>, rows: Rows) -> Result<Rows, SourceError> {
         let (reply, receiver) = oneshot::channel();
-        let _ = self.requests.send(Request { action, parts, bytes_max, reply }); // a failure drops `reply`
+        let _ = self.requests.send(Request { action, parts, rows, reply }); // a failure drops `reply`
         receiver.await.unwrap_or_else(|_| {
             let message = format!("could not {action}: the connection to the database was lost");
             Err(SourceError::new(SourceErrorKind::Unavailable, message))
@@ -247,15 +252,15 @@ async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedReceiver<Request
     // Longer than the server's own timeout, whose error is more useful.
     let limit = purpose.statement_timeout() + Duration::from_secs(5);
     loop {
-        let Request { action, parts, bytes_max, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
+        let Request { action, parts, rows, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
             Ok(Some(request)) => request,
             Ok(None) => return,
             Err(_) => {
                 let parts = vec!["SELECT 1".into()];
-                Request { action: "ping the server", parts, bytes_max: None, reply: oneshot::channel().0 }
+                Request { action: "ping the server", parts, rows: Rows::default(), reply: oneshot::channel().0 }
             }
         };
-        let result = timeout(limit, driver.run_all(action, parts, bytes_max)).await.unwrap_or_else(|_| {
+        let result = timeout(limit, driver.run_all(action, parts, rows)).await.unwrap_or_else(|_| {
             let message = format!("could not {action}: the database did not respond within {limit:?}");
             Err(Failure { error: SourceError::new(SourceErrorKind::Unavailable, message), is_rejection: false })
         });
@@ -271,8 +276,7 @@ async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedReceiver<Request
 }
 
 impl Driver {
-    async fn run_all(&mut self, action: &str, parts: Vec<String>, bytes_max: Option<usize>) -> Result<Rows, Failure> {
-        let mut rows = Rows::new(bytes_max);
+    async fn run_all(&mut self, action: &str, parts: Vec<String>, mut rows: Rows) -> Result<Rows, Failure> {
         for part in parts {
             if let Err(mut failure) = self.run(action, &part, &mut rows).await {
                 failure.is_rejection = failure.is_rejection && self.run(action, "ROLLBACK", &mut rows).await.is_ok();

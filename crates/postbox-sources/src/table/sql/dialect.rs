@@ -124,13 +124,18 @@ impl Dialect {
             let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
             return format!("{column} = ANY ({})", self.literal(&format!("{{{}}}", join(keys.map(element), ","))));
         }
-        let value = |key: &str| match kind {
+        format!("{column} IN ({})", join(keys.map(|key| self.key_value(kind, key)), ","))
+    }
+
+    /// The inverse of [`Dialect::key_text`].
+    pub(in crate::table) fn key_value(self, kind: ColumnKind, key: &str) -> String {
+        match kind {
+            _ if self == Dialect::Postgres => self.literal(key),
             // MySQL would compare a quoted number as a floating-point value.
             ColumnKind::Integer if key.parse::<i128>().is_ok() => key.to_owned(),
             ColumnKind::Binary | ColumnKind::BinaryUuid => format!("X{}", self.literal(&key.replace('-', ""))),
             _ => self.literal(key),
-        };
-        format!("{column} IN ({})", join(keys.map(value), ","))
+        }
     }
 
     /// Follows a derived table's query, so that each of its expressions is evaluated once.

@@ -3,6 +3,7 @@
 use super::connection::{Failure, Purpose, invalid_time_zone};
 use super::dialect::Dialect;
 use super::row::{Row, Rows};
+use super::zone::Zone;
 use crate::error::refused;
 use crate::postgres::{self, Role, Session, with_timeout};
 use futures_util::TryStreamExt;
@@ -10,7 +11,11 @@ use postbox_engine::SourceError;
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 
-pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<&str>) -> Result<Session, SourceError> {
+/// What a guard raises. Plain SQL cannot choose a SQLSTATE, so the statement casts this token to a number, and the server
+/// quotes it in the error, in every locale.
+pub(in crate::table) const TABLE_CHANGED: &str = "postbox_table_changed";
+
+pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<'_>>) -> Result<Session, SourceError> {
     let session = match purpose {
         Purpose::Relay => postgres::connect(url, Role::Table, |_| ()).await?,
         Purpose::Admin => postgres::connect_admin(url).await?,
@@ -23,9 +28,9 @@ pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<&str>
     settings.extend((purpose == Purpose::Relay).then_some("synchronous_commit = off"));
     with_timeout(purpose.statement_timeout(), "configure the connection", session.set(&settings)).await?;
     if let Some(zone) = time_zone {
-        let setting = match Dialect::Postgres.literal(zone) {
-            offset if zone.starts_with(['+', '-']) => format!("TIME ZONE INTERVAL {offset} HOUR TO MINUTE"),
-            name => format!("TIME ZONE {name}"),
+        let setting = match zone {
+            Zone::Offset(offset) => format!("TIME ZONE INTERVAL '{offset}' HOUR TO MINUTE"),
+            Zone::Name(name) => format!("TIME ZONE {}", Dialect::Postgres.literal(name)),
         };
         let set = with_timeout(purpose.statement_timeout(), "set the time zone", session.set(&[&setting])).await;
         set.map_err(|error| if postgres::sqlstate(&error).is_some() { invalid_time_zone(error) } else { error })?;
@@ -51,6 +56,12 @@ pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut R
 
 /// The hints of the log source are about postbox's own outbox, so this replaces them.
 fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
+    if error
+        .as_db_error()
+        .is_some_and(|db| *db.code() == SqlState::INVALID_TEXT_REPRESENTATION && db.message().contains(TABLE_CHANGED))
+    {
+        return super::table_changed();
+    }
     let Some(db) = error.as_db_error().filter(|db| db.code().code().starts_with("42")) else {
         return postgres::failed(action, error);
     };

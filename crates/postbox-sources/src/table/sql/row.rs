@@ -73,16 +73,20 @@ impl Row {
 }
 
 /// The rows of one request. Once several rows exceed `bytes_max` together, all rows are dropped as they arrive.
+#[derive(Default)]
 pub(super) struct Rows {
     pub(super) rows: Vec<Row>,
     bytes_max: Option<usize>,
     pub(super) bytes: usize,
     pub(super) overflowed: bool,
+    /// See [`Connection::query_within`](super::Connection::query_within).
+    #[cfg_attr(not(feature = "mysql"), expect(dead_code, reason = "PostgreSQL has no such warnings"))]
+    pub(super) is_strict: bool,
 }
 
 impl Rows {
-    pub(super) fn new(bytes_max: Option<usize>) -> Rows {
-        Rows { rows: Vec::new(), bytes_max, bytes: 0, overflowed: false }
+    pub(super) fn within(bytes_max: usize, is_strict: bool) -> Rows {
+        Rows { bytes_max: Some(bytes_max), is_strict, ..Rows::default() }
     }
 
     pub(super) fn push(&mut self, row: Row) {

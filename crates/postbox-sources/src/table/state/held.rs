@@ -101,19 +101,25 @@ impl HeldRows<'_> {
         })
     }
 
-    /// Also returns the ready rows whose event was deleted, or was marked as published by someone else.
-    pub(in crate::table) async fn page(
+    /// Also returns the ready rows whose event was deleted, or was marked as published by someone else. `obstacles` tells
+    /// which of some pending rows cannot be marked, and why.
+    pub(in crate::table) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
         &self,
         fetcher: &Fetcher,
         query: &HeldQuery,
+        obstacles: impl FnOnce(Vec<String>) -> F,
     ) -> Result<(HeldPage, Vec<HeldId>), SourceError> {
         let now = self.connection.now().await?;
         let (ready, later) = self.ready(query, now).await?;
         let (mut events, mut orphans, mut taken) = (Vec::new(), Vec::new(), 0);
         let keys: Vec<&str> = ready.iter().take(query.limit.events_max).map(|held| &*held.row_key).collect();
         if !keys.is_empty() {
-            let fetch = fetcher.fetch(self.connection, &keys, query.limit.bytes_max).await?;
+            let mut fetch = fetcher.fetch(self.connection, &keys, query.limit.bytes_max).await?;
             taken = fetch.keys;
+            let is_pending =
+                |held: &&Ready| held.id.1 == 0 && fetch.rows.get(&held.row_key).is_some_and(Fetched::is_pending);
+            let pending = ready[..taken].iter().filter(is_pending).map(|held| held.row_key.clone()).collect();
+            fetch.block(obstacles(pending).await?);
             for Ready { id, row_key, state, row, .. } in &ready[..taken] {
                 let is_wanted = |fetched: &&Fetched| id.1 != 0 || row.flag(9) || fetched.is_pending();
                 let Some(fetched) = fetch.rows.get(row_key).filter(is_wanted) else {

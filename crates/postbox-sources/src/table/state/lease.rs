@@ -10,6 +10,9 @@ use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Dialect, Row};
 use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// A lease row as it was read.
@@ -33,7 +36,11 @@ pub(in crate::table) struct Stored {
     pub(in crate::table) checkpoint: Option<String>,
     crashes: CrashHistory,
     in_flight: Option<String>,
+    baseline: Option<String>,
 }
+
+/// A stream's baseline and the namespace that it applies to, for side tables that cannot store it yet.
+pub(in crate::table) type Remembered = Arc<Mutex<Option<(String, String)>>>;
 
 /// See [`postbox_engine::Crashes`]. The suspect is in its stored form.
 #[derive(Clone, Debug, Default)]
@@ -51,9 +58,10 @@ pub(in crate::table) async fn read(
 ) -> Result<Vec<Stored>, SourceError> {
     let sql = format!(
         "SELECT stream, source_table, marker, mapped_fields, has_sink, epoch, owner, holder, {}, error, settled_at,
-           start_position, checkpoint, crashes, suspect, suspect_crashes, in_flight, pending, deletes
+           start_position, checkpoint, crashes, suspect, suspect_crashes, in_flight, pending, deletes, {}
          FROM {} WHERE {condition} ORDER BY stream",
         remaining(mapping),
+        if mapping.has_baseline { "baseline" } else { "NULL" },
         mapping.table.side_table("lease")
     );
     let stored = |row: &Row| Stored {
@@ -78,6 +86,7 @@ pub(in crate::table) async fn read(
         in_flight: row.optional_string(16),
         pending: row.optional_string(17),
         deletes: row.flag(18),
+        baseline: row.optional_string(19),
     };
     Ok(connection.query("read the lease", sql).await?.iter().map(stored).collect())
 }
@@ -165,6 +174,19 @@ pub(in crate::table) async fn release(
     connection.query("release the lease", sql).await.map(drop)
 }
 
+/// Shows why this process cannot start the stream, unless another relay is running it.
+pub(in crate::table) async fn store_error(candidate: &Candidate<'_>, error: &SourceError) {
+    let Candidate { connection, mapping, config, holder, .. } = candidate;
+    let sql = format!(
+        "UPDATE {} SET error = {} WHERE stream = {} AND (holder = '{holder}' OR {} IS NULL)",
+        mapping.table.side_table("lease"),
+        mapping.stored(&error.message),
+        mapping.dialect.literal(&config.stream),
+        remaining(mapping),
+    );
+    let _ = connection.query("store the error", sql).await; // the caller reports the more useful error
+}
+
 /// Whether an operator has paused the stream.
 pub(in crate::table) async fn is_paused(
     connection: &Connection,
@@ -207,6 +229,19 @@ impl Stored {
         self.stream != stream && self.source_table.starts_with(&format!("{} (", mapping.description.label()))
     }
 
+    /// What the stream relies on, in the form that its kind of source stores. `None` until a relay has stored it.
+    pub(in crate::table) fn baseline<T: DeserializeOwned>(&self, mapping: &Mapping) -> Result<Option<T>, SourceError> {
+        self.baseline.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
+            refused(format!(
+                "the baseline of stream {} is damaged ({error}); hint: restore it or, to accept the table as it is, run UPDATE \
+                 {} SET baseline = NULL WHERE stream = {}",
+                self.stream,
+                mapping.table.side_table("lease"),
+                mapping.dialect.literal(&self.stream)
+            ))
+        })
+    }
+
     /// The relay that holds the lease now.
     pub(in crate::table) fn live_owner(&self) -> Option<&str> {
         self.remaining.and(self.owner.as_deref())
@@ -236,6 +271,7 @@ pub(in crate::table) struct Candidate<'a> {
     pub(in crate::table) config: &'a SourceConfig,
     /// Identifies this process, because two relays may have the same name.
     pub(in crate::table) holder: &'a str,
+    pub(in crate::table) remembered: &'a Remembered,
 }
 
 /// An acquired lease.
@@ -246,6 +282,9 @@ pub(in crate::table) struct Lease {
     now: &'static str,
     duration: i64,
     pub(in crate::table) crashes: CrashHistory,
+    dialect: Dialect,
+    /// Where the baseline goes, and with which namespace, if the lease table has no column for it.
+    remembered: Option<(Remembered, String)>,
 }
 
 impl Candidate<'_> {
@@ -318,12 +357,23 @@ impl Candidate<'_> {
             now: dialect.now(),
             duration: self.config.lease.as_micros() as i64,
             crashes: self.count_crash(stored),
+            dialect,
+            remembered: (!mapping.has_baseline).then(|| (self.remembered.clone(), mapping.namespace.clone())),
         };
+        // `postbox rebase` changes the namespace. After `postbox migrate`, the baseline moves into the table.
+        let remembered = {
+            let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
+            let kept = if mapping.has_baseline { remembered.take() } else { remembered.clone() };
+            kept.filter(|(_, namespace)| *namespace == mapping.namespace).map(|(baseline, _)| baseline)
+        };
+        let moved = remembered.as_ref().filter(|_| mapping.has_baseline);
+        let moved =
+            moved.map(|json| format!(", baseline = coalesce(baseline, {})", dialect.literal(json))).unwrap_or_default();
         let Lease { table, now, duration, crashes, .. } = &lease;
         let sql = format!(
             "UPDATE {table} SET epoch = {}, owner = {}, holder = {holder}, expires_at = {now} + {duration}, duration = {duration},
                marker = {}, pending = {}, deletes = {}, mapped_fields = '{}', has_sink = {},
-               crashes = {}, suspect = {}, suspect_crashes = {}, in_flight = NULL
+               crashes = {}, suspect = {}, suspect_crashes = {}, in_flight = NULL{moved}
              WHERE stream = {stream} AND epoch = {} AND ({} IS NULL OR holder = {holder} OR {})",
             stored.epoch + 1,
             mapping.stored(&self.config.relay),
@@ -341,7 +391,7 @@ impl Candidate<'_> {
         );
         self.connection.query("acquire the lease", sql).await?;
         let taken = read(self.connection, mapping, &lease.owned).await?.pop();
-        Ok(taken.map(|stored| (lease, stored)))
+        Ok(taken.map(|stored| (lease, Stored { baseline: stored.baseline.clone().or(remembered), ..stored })))
     }
 
     /// A crash is blamed on the only event in flight, unless the sink was unavailable: relays are then killed for
@@ -379,6 +429,22 @@ impl Lease {
         Ok((row.int(0), row.int(1)))
     }
 
+    /// The statement that stores a baseline, for [`Lease::write`]. `None` if it is kept in memory instead.
+    pub(in crate::table) fn store_baseline(&self, baseline: &impl Serialize) -> Option<String> {
+        let json = serde_json::to_string(baseline).expect("strings and numbers always serialize");
+        if let Some((remembered, namespace)) = &self.remembered {
+            *remembered.lock().unwrap_or_else(PoisonError::into_inner) = Some((json, namespace.clone()));
+            return None;
+        }
+        Some(format!("UPDATE {} SET baseline = {} WHERE {}", self.table, self.dialect.literal(&json), self.owned))
+    }
+
+    /// A statement that fails if `rows`, which follows `FROM`, selects any. Plain SQL cannot raise an error, so it violates
+    /// a constraint instead.
+    pub(in crate::table) fn fail_if_any(&self, rows: &str) -> String {
+        format!("INSERT INTO {} (stream) SELECT NULL FROM {rows}", self.table)
+    }
+
     /// Applies `assignments` to the lease row and runs `statements`, in one transaction that fails unless this term still
     /// owns the lease.
     pub(in crate::table) async fn write(
@@ -390,12 +456,9 @@ impl Lease {
     ) -> Result<(), SourceError> {
         let Lease { table, owned, .. } = self;
         let owns = format!("SELECT 1 FROM {table} WHERE {owned}");
-        // The UPDATE locks the row. Plain SQL cannot raise an error, so the INSERT violates a constraint instead.
         let fence = vec![
-            format!("UPDATE {table} SET {assignments} WHERE {owned}"),
-            format!(
-                "INSERT INTO {table} (stream) SELECT NULL FROM (SELECT 1 AS one) lease_lost WHERE NOT EXISTS ({owns})"
-            ),
+            format!("UPDATE {table} SET {assignments} WHERE {owned}"), // locks the row
+            self.fail_if_any(&format!("(SELECT 1 AS one) lease_lost WHERE NOT EXISTS ({owns})")),
         ];
         let Err(error) = connection.transaction(action, [fence, statements].concat()).await else { return Ok(()) };
         match connection.query("read the lease", owns).await {

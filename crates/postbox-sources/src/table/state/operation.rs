@@ -205,7 +205,8 @@ impl Operation<'_> {
     async fn source_rows(&self, targets: &[Target], value: &str) -> Result<HashMap<String, Row>, SourceError> {
         let keys: Vec<&str> = targets.iter().map(|target| &*target.row_key).collect();
         let sql = format!("SELECT {}, {value} FROM {}", self.mapping.key_text(), self.mapping.rows_with(&keys));
-        Ok(self.connection.query(ACTION, sql).await?.into_iter().map(|row| (row.text(0), row)).collect())
+        let rows = self.connection.query(ACTION, self.mapping.guarded(sql)).await?;
+        Ok(rows.into_iter().map(|row| (row.text(0), row)).collect())
     }
 
     fn discard(&self, id: i64, targets: &[Target]) -> String {

@@ -1,10 +1,9 @@
-//! The statements that persist delivery results, and a rehearsal that proves that marking a row works.
+//! The statements that persist delivery results.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
-use crate::error::refused;
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Dialect, join};
-use postbox_engine::{HeldChange, HeldState, SourceError};
+use crate::table::sql::{Dialect, join};
+use postbox_engine::{HeldChange, HeldState};
 use std::collections::{BTreeMap, HashMap};
 
 /// Held rows per INSERT, which keeps a statement far below MySQL's packet size.
@@ -107,47 +106,16 @@ impl HeldWriter<'_> {
     }
 }
 
-/// Copies the failures of first deliveries into the source table's own columns.
+/// Copies the failures of first deliveries into the source table's own columns. A blocked row cannot be written.
 pub(in crate::table) fn write_back_failures(mapping: &Mapping, changes: &[HeldChange]) -> Vec<String> {
     let mut failures: BTreeMap<(u32, &str), Vec<&str>> = BTreeMap::new();
-    for change in changes.iter().filter(|change| change.event.replay() == 0) {
+    for change in changes
+        .iter()
+        .filter(|change| change.event.replay() == 0 && !postbox_engine::internal::is_blocked(&change.event))
+    {
         if let (Some(error), Some(key)) = (&change.error, change.event.origin()) {
             failures.entry((change.attempts, error)).or_default().push(key);
         }
     }
     failures.into_iter().flat_map(|((attempts, error), keys)| mapping.record_failure(attempts, error, &keys)).collect()
-}
-
-/// Marks these pending rows in a transaction that is rolled back. If a privilege, a constraint or a trigger kept the
-/// relay from marking rows, it would otherwise send them again and again.
-pub(in crate::table) async fn rehearse(
-    connection: &Connection,
-    mapping: &Mapping,
-    keys: &[String],
-) -> Result<(), SourceError> {
-    let Some(marker) = mapping.marker() else { return Ok(()) };
-    let marking = match (keys, &marker.assignments) {
-        ([], Some(assignments)) => vec![mapping.update(assignments, keys)],
-        ([], None) => vec![format!("DELETE FROM {} WHERE false", mapping.name)],
-        _ => mapping.mark_published(keys),
-    };
-    let written = [&mapping.fields.attempts, &mapping.fields.last_error].into_iter().flatten();
-    let writing = written.map(|field| mapping.update(&format!("{0} = {0}", field.sql), &[""; 0]));
-    let still_pending = format!(
-        "SELECT {} FROM {} AND ({}) IS TRUE LIMIT 1",
-        mapping.key_text(),
-        mapping.rows_with(keys),
-        marker.pending
-    );
-    let statements =
-        ["BEGIN".into()].into_iter().chain(marking).chain(writing).chain([still_pending, "ROLLBACK".into()]);
-    match connection.batch("mark rows as published", statements.collect::<Vec<_>>()).await?.first() {
-        None => Ok(()),
-        Some(row) => Err(refused(format!(
-            "table {}: the row {} is still pending after it is marked as published, so it would be sent forever; hint: \
-             check done, done_set and pending in [source.table], and the table's triggers",
-            mapping.description.label(),
-            row.text(0)
-        ))),
-    }
 }

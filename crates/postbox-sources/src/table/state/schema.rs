@@ -18,6 +18,7 @@ const POSTGRES: Part = Part {
         Migration { version: 1, template: include_str!("../../../schema/postgres/0001_table_source.sql") },
         Migration { version: 2, template: include_str!("../../../schema/postgres/0002_table_history.sql") },
         Migration { version: 3, template: include_str!("../../../schema/postgres/0003_table_takeover.sql") },
+        Migration { version: 4, template: include_str!("../../../schema/postgres/0004_table_baseline.sql") },
     ],
 };
 const WAL: Part = Part {
@@ -29,6 +30,7 @@ const MYSQL: Part = Part {
     steps: &[
         Migration { version: 1, template: include_str!("../../../schema/mysql/0001_table_source.sql") },
         Migration { version: 2, template: include_str!("../../../schema/mysql/0002_table_history.sql") },
+        Migration { version: 3, template: include_str!("../../../schema/mysql/0003_table_baseline.sql") },
     ],
 };
 
@@ -77,19 +79,21 @@ pub(in crate::table) fn script(table: &Table, name: &str, installed: i32) -> Res
 
 /// The script for the side tables, in a form that skips what exists. MySQL has no `ADD COLUMN IF NOT EXISTS`.
 fn repeatable_mysql_script(schema: &str) -> String {
-    let alter = format!("ALTER TABLE {}.table_held ADD COLUMN history text", Dialect::MySql.identifier(schema));
     // Base64 means the same in every `sql_mode` of the client.
     let text = |text: &str| format!("CONVERT({} USING utf8mb4)", Dialect::MySql.bytes(text.as_bytes()));
-    let guarded = format!(
-        "-- Adds the column history to table_held, unless it exists.\n\
-         SET @postbox_sql = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE CAST(table_schema AS BINARY) = {} \
-         AND table_name = 'table_held' AND column_name = 'history'), 'DO 0', {});\n\
-         PREPARE postbox_statement FROM @postbox_sql;\nEXECUTE postbox_statement",
-        Dialect::MySql.bytes(schema.as_bytes()),
-        text(&alter),
-    );
-    let script = crate::mysql::script(schema, &MYSQL, 0);
-    script.replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `").replace(&alter, &guarded)
+    let script = crate::mysql::script(schema, &MYSQL, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
+    [("table_held", "history"), ("table_lease", "baseline")].into_iter().fold(script, |script, (table, column)| {
+        let alter = format!("ALTER TABLE {}.{table} ADD COLUMN {column} text", Dialect::MySql.identifier(schema));
+        let guarded = format!(
+            "-- Adds the column {column} to {table}, unless it exists.\n\
+             SET @postbox_sql = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE CAST(table_schema AS BINARY) = {} \
+             AND table_name = '{table}' AND column_name = '{column}'), 'DO 0', {});\n\
+             PREPARE postbox_statement FROM @postbox_sql;\nEXECUTE postbox_statement",
+            Dialect::MySql.bytes(schema.as_bytes()),
+            text(&alter),
+        );
+        script.replace(&alter, &guarded)
+    })
 }
 
 /// What [`require`] finds in the side tables.
@@ -98,15 +102,16 @@ pub(in crate::table) struct Installed {
     pub(in crate::table) namespace: String,
     /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
     pub(in crate::table) has_operations: bool,
-    /// Whether `postbox migrate` has nothing to add.
-    pub(in crate::table) is_current: bool,
+    /// Whether the lease table has the column `baseline`.
+    pub(in crate::table) has_baseline: bool,
 }
 
 /// Checks the side tables, and maps the source table.
 pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
-    let Installed { namespace, has_operations, .. } = require(connection, table).await?;
+    let Installed { namespace, has_operations, has_baseline } = require(connection, table).await?;
     let mut mapping = Box::pin(Mapping::load(connection, table, &namespace)).await?;
     mapping.has_operations = has_operations;
+    mapping.has_baseline = has_baseline;
     Ok(Arc::new(mapping))
 }
 
@@ -121,7 +126,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let existing =
         connection.query("find postbox's tables", format!("{existing} = {}", dialect.literal(schema))).await?;
     let exists = |name: &str| existing.iter().any(|row| row.text(0) == name);
-    let (mut has_operations, mut is_current) = (false, true);
+    let (mut has_operations, mut has_baseline) = (false, false);
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { applied(connection, table, part).await? } else { Vec::new() };
         let checksum = match dialect {
@@ -130,7 +135,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
         };
         let version = ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))?;
         has_operations |= part.name == POSTGRES.name && version >= 2;
-        is_current &= version >= part.steps.len() as i32;
+        has_baseline |= part.name == POSTGRES.name && version >= if dialect == Dialect::Postgres { 4 } else { 3 };
         if version == 0 {
             return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
         }
@@ -141,7 +146,7 @@ pub(in crate::table) async fn require(connection: &Connection, table: &Table) ->
     let identity =
         connection.query("read postbox's tables", format!("SELECT namespace FROM {}", table.side_table("identity")));
     match &identity.await?[..] {
-        [row] => Ok(Installed { namespace: row.text(0), has_operations, is_current }),
+        [row] => Ok(Installed { namespace: row.text(0), has_operations, has_baseline }),
         _ => Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table)))),
     }
 }
@@ -208,7 +213,7 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
     };
     let name = catalog::sql_name(dialect, &options.name);
     lines.push(format!("GRANT {privileges} ON {name} TO {relay};"));
-    if table.kind == TableKind::EventStore {
+    if dialect == Dialect::Postgres {
         let sequences = match &options.sequence {
             Some(sequence) => format!("SELECT {}", dialect.literal(sequence)),
             None => format!(
@@ -217,7 +222,7 @@ pub(in crate::table) fn grants(table: &Table, part: &str, roles: &Roles) -> Resu
             ),
         };
         lines.push(format!(
-            "DO $postbox$ DECLARE name text; BEGIN -- the sequence of the positions\nFOR name IN {sequences} LOOP\n  \
+            "DO $postbox$ DECLARE name text; BEGIN -- the sequence of the keys\nFOR name IN {sequences} LOOP\n  \
              CONTINUE WHEN name IS NULL;\n  EXECUTE format('GRANT SELECT ON SEQUENCE %s TO %s', name, {});\nEND LOOP;\nEND $postbox$;",
             dialect.literal(&relay)
         ));

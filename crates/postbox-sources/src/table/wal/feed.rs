@@ -1,6 +1,7 @@
 //! The WAL source as one lease term sees it.
 
 use super::Context;
+use super::baseline::Baseline;
 use super::copies::Copies;
 use super::decode::Decoder;
 use super::pump::Pump;
@@ -25,13 +26,14 @@ impl Feed {
     /// Starts replication, and spawns the task that answers `requests` with pages within `limit`.
     pub(in crate::table) async fn start(
         context: Context,
+        baseline: Option<Baseline>,
         limit: ClaimLimit,
         mut requests: mpsc::UnboundedReceiver<PageRequest>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Feed, SourceError> {
         let (context, (confirm, confirmed)) = (Arc::new(context), watch::channel(0));
         let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
-        let started = Box::pin(start::start(&context, confirmed)).await?;
+        let started = Box::pin(start::start(&context, baseline, confirmed)).await?;
         let spool_bytes = copies.spool_bytes(&context.reading).await?;
         let unrecorded = Arc::new(Unrecorded::new(context.clone(), confirm, started.position.lsn, spool_bytes));
         let mut pump = Box::new(Pump::new(context.clone(), started, unrecorded.clone(), limit));

@@ -4,22 +4,29 @@
 //! like any other, so leases, held events, retention and admin operations are those of the table source.
 //!
 //! The layers, lowest first: `position`, `pgoutput` (the wire format), `decode` (changes to events), `copies` (writes
-//! `wal_event`), `scan` (existing rows), `publication`, `slot`, `plan` (what a stream's start would do), `unrecorded`
-//! (checkpoints), `start`, `receiver`, `pump` (the reading task) and `feed`.
+//! `wal_event`), `scan` (existing rows), `slot`, `standbys`, `publication`, `baseline` (what the stream relies on),
+//! `keys`, `tracker`, `plan` (what a stream's start would do), `unrecorded` (checkpoints), `receiver`, `reread`, `start`, `pump`
+//! (the reading task) and `feed`. Only commands use `unsent`.
 
+pub(super) mod baseline;
 pub(super) mod copies;
 pub(super) mod decode;
 mod feed;
+pub(super) mod keys;
 mod pgoutput;
 pub(super) mod plan;
 mod position;
 pub(super) mod publication;
 mod pump;
 mod receiver;
+mod reread;
 pub(super) mod scan;
 pub(super) mod slot;
+pub(super) mod standbys;
 mod start;
+pub(super) mod tracker;
 mod unrecorded;
+pub(super) mod unsent;
 
 pub(super) use feed::Feed;
 
@@ -30,6 +37,7 @@ use crate::SourceConfig;
 use position::Position;
 use postbox_engine::SourceError;
 use std::sync::Arc;
+use tracker::Tracker;
 
 /// What the parts of one lease term share.
 pub(super) struct Context {
@@ -67,6 +75,11 @@ impl Context {
         let settled_at = if has_settled { self.copies.dialect.now() } else { "settled_at" };
         let assignments = format!("checkpoint = {checkpoint}, settled_at = {settled_at}");
         self.lease.write(&self.writing, action, &assignments, statements).await
+    }
+
+    /// The statement that stores a tracker's baseline. A baseline with a problem must not replace the last safe one.
+    fn store_baseline(&self, tracker: &Tracker) -> Option<String> {
+        tracker.problem.is_none().then(|| self.lease.store_baseline(&tracker.baseline))?
     }
 
     /// The statement that changes the stream's row in `wal_slot`.

@@ -10,6 +10,7 @@ pub(super) enum Output {
     Begin {
         commit: Lsn,
         committed_at: i64,
+        xid: u32,
     },
     Commit {
         end: Lsn,
@@ -17,7 +18,7 @@ pub(super) enum Output {
     /// Precedes the first insert into a table, and the first after each change of its definition.
     Relation {
         id: u32,
-        relation: Relation,
+        relation: EncodedRelation,
     },
     /// `tuple` is for [`values`].
     Insert {
@@ -26,7 +27,7 @@ pub(super) enum Output {
     },
     Message {
         is_transactional: bool,
-        prefix: String,
+        prefix: Bytes,
         content: Bytes,
     },
     /// An update, delete, truncation, origin or type.
@@ -39,6 +40,30 @@ pub(in crate::table) struct Relation {
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) columns: Vec<Attribute>,
+    /// Why the relation's rows must not be sent without an operator's decision.
+    pub(super) doubt: Option<String>,
+}
+
+/// A [`Relation`] whose names are in the database's encoding.
+pub(super) struct EncodedRelation {
+    /// The schema, the table and its columns.
+    pub(super) names: Vec<Bytes>,
+    /// The type and the type modifier of each column.
+    types: Vec<(u32, i32)>,
+}
+
+impl EncodedRelation {
+    /// For names that have been converted to UTF-8.
+    pub(super) fn finish(self) -> Relation {
+        let name = |n: usize| String::from_utf8_lossy(&self.names[n]).into_owned();
+        let column = |(&(type_id, type_modifier), n)| Attribute { name: name(n), type_id, type_modifier };
+        Relation {
+            schema: name(0),
+            name: name(1),
+            columns: self.types.iter().zip(2..).map(column).collect(),
+            doubt: None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -54,6 +79,7 @@ pub(super) fn parse(mut body: Bytes) -> Option<Output> {
         b'B' => Output::Begin {
             commit: Lsn(body.try_get_u64().ok()?),
             committed_at: Replication::unix_micros(body.try_get_i64().ok()?),
+            xid: body.try_get_u32().ok()?,
         },
         b'C' => {
             take(&mut body, 9)?; // the flags, and the start of the commit record
@@ -87,15 +113,15 @@ pub(super) fn values(mut tuple: Bytes) -> Option<Vec<Option<Bytes>>> {
     Some(values)
 }
 
-fn relation(body: &mut Bytes) -> Option<Relation> {
-    let (schema, name) = (string(body)?, string(body)?);
+fn relation(body: &mut Bytes) -> Option<EncodedRelation> {
+    let mut relation = EncodedRelation { names: vec![string(body)?, string(body)?], types: Vec::new() };
     take(body, 1)?; // the replica identity
-    let columns = (0..body.try_get_u16().ok()?).map(|_| {
+    for _ in 0..body.try_get_u16().ok()? {
         take(body, 1)?; // whether the column is part of that identity
-        let name = string(body)?;
-        Some(Attribute { name, type_id: body.try_get_u32().ok()?, type_modifier: body.try_get_i32().ok()? })
-    });
-    Some(Relation { schema, name, columns: columns.collect::<Option<_>>()? })
+        relation.names.push(string(body)?);
+        relation.types.push((body.try_get_u32().ok()?, body.try_get_i32().ok()?));
+    }
+    Some(relation)
 }
 
 fn take(body: &mut Bytes, length: usize) -> Option<Bytes> {
@@ -107,9 +133,9 @@ fn counted(body: &mut Bytes) -> Option<Bytes> {
     take(body, length as usize)
 }
 
-fn string(body: &mut Bytes) -> Option<String> {
+fn string(body: &mut Bytes) -> Option<Bytes> {
     let length = body.iter().position(|byte| *byte == 0)?;
-    Some(String::from_utf8_lossy(&take(body, length + 1)?[..length]).into_owned())
+    Some(take(body, length + 1)?.slice(..length))
 }
 
 #[cfg(test)]

@@ -1,15 +1,18 @@
 //! Decides how a stream starts to read the WAL, or why it must not. It changes nothing, so `postbox check` uses it too.
 
 use super::decode::Decoder;
-use super::publication::{Membership, Publication};
-use super::slot::Slot;
+use super::position::Lsn;
+use super::publication::Publication;
+use super::slot::{IS_AMAZON_SQL, Slot};
+use super::standbys;
 use crate::error::refused;
-use crate::postgres::{self, Role, Session};
+use crate::postgres::{self, Replication, Role, Session};
 use crate::table::definition::Table;
 use crate::table::mapping::Mapping;
-use crate::table::sql::Connection;
+use crate::table::sql::{Connection, Dialect};
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::sync::Arc;
+use tokio::sync::watch;
 
 pub(in crate::table) struct Plan {
     pub(in crate::table) decoder: Decoder,
@@ -26,6 +29,8 @@ pub(in crate::table) enum Start {
     TakeOver,
     /// From a new slot, after the existing rows.
     Create,
+    /// After `postbox recover`, with what the slot still has and then the existing rows.
+    Recover,
 }
 
 impl Plan {
@@ -39,11 +44,12 @@ impl Plan {
         let decoder = Decoder::open(connection, copies, event_bytes_max).await?;
         let slot = Slot::read(connection, copies, stream).await?;
         let stored = slot.stored.as_ref().map(|stored| &*stored.publication);
-        let publication =
-            Publication::new(&decoder.wal, decoder.outbox.as_ref().map(|outbox| &*outbox.mapping), stored);
+        let outbox = decoder.outbox.as_ref().map(|outbox| &outbox.mapping);
+        let publication = Publication::new(&decoder.wal, outbox, stored, &slot.server);
         let start = match (&slot.stored, &slot.live) {
             (Some(stored), _) if stored.existing.is_none() => Start::Resume,
             (None, Some(_)) => Start::TakeOver,
+            _ if slot.is_recovering() && slot.is_readable() => Start::Recover,
             _ => Start::Create,
         };
         Ok(Plan { decoder, publication, slot, start })
@@ -56,13 +62,56 @@ impl Plan {
         if let (Some(outbox), Some(stored)) = (&self.decoder.outbox, &self.slot.stored) {
             outbox.mapping.require_fields(&stored.mapped_fields)?;
         }
-        match (self.start, self.publication.membership(connection).await?) {
-            // The relay first saves the events that the slot has.
-            (Start::Resume, _) => Ok(()),
-            (Start::TakeOver, membership) => self.verify_takeover().and(self.publication.require(membership).map(drop)),
-            (Start::Create, Membership::NoPublication) => self.require_bounded(),
-            (Start::Create, membership) => self.publication.require(membership).and(self.require_bounded()),
+        match self.start {
+            Start::Resume => {} // whatever has happened to the publication, the relay first saves what the slot has
+            Start::TakeOver => {
+                self.verify_takeover()?;
+                self.publication.require(connection).await?;
+                if let Some((problem, hint)) = self.publication.other_outboxes(connection).await? {
+                    return Err(refused(format!("{problem}; hint: {hint}")));
+                }
+            }
+            Start::Create | Start::Recover => {
+                if self.publication.coverage(connection).await?.is_some() {
+                    self.publication.require(connection).await?;
+                }
+                self.require_bounded()?;
+            }
         }
+        standbys::require_running(connection, &self.slot.name).await
+    }
+
+    /// What a new stream would be refused for, as problems and hints. A stream that has run so far keeps running.
+    pub(in crate::table) async fn warnings(
+        &self,
+        connection: &Connection,
+    ) -> Result<Vec<(String, String)>, SourceError> {
+        let Some(stored) = self.slot.stored.as_ref().filter(|_| self.start == Start::Resume) else {
+            return Ok(Vec::new());
+        };
+        let coverage = self.publication.coverage(connection).await?;
+        let hint = "to drop the other rows on purpose, set allow_row_filter = true in [source.wal]; otherwise remove the \
+                    filter, and run `postbox recover`";
+        let filter = coverage.as_ref().and_then(|coverage| coverage.unaccepted_filter());
+        let others = if stored.is_own { None } else { self.publication.other_outboxes(connection).await? };
+        Ok(filter.map(|problem| (problem.into(), hint.into())).into_iter().chain(others).collect())
+    }
+
+    /// Starts to receive the slot's changes. See [`Replication::start`] for `confirmed`.
+    pub(super) async fn replicate(
+        &self,
+        connection: &Connection,
+        session: Session,
+        from: Lsn,
+        confirmed: watch::Receiver<u64>,
+    ) -> Result<Replication, SourceError> {
+        let sql = Dialect::Postgres;
+        let command = format!(
+            "START_REPLICATION SLOT {} LOGICAL {from} (proto_version '1', messages 'true', publication_names {})",
+            sql.identifier(&self.slot.name),
+            sql.literal(&sql.identifier(&self.publication.name)),
+        );
+        Replication::start(session, &self.decoder.encoding.encode(connection, &command).await?, confirmed).await
     }
 
     async fn verify_names(&self, connection: &Connection, copies: &Mapping) -> Result<(), SourceError> {
@@ -106,25 +155,39 @@ impl Plan {
 
     /// Applies only to a new slot. Refusing to read an existing one would make it grow.
     pub(in crate::table) fn require_bounded(&self) -> Result<(), SourceError> {
-        if self.slot.server.keep_bytes.is_some() || self.decoder.wal.options.allow_unbounded_wal {
+        let is_kept = self.slot.is_readable() && self.start != Start::Create;
+        if is_kept || self.slot.server.keep_bytes.is_some() || self.decoder.wal.options.allow_unbounded_wal {
             return Ok(());
         }
-        Err(refused(
-            "max_slot_wal_keep_size is not set, so a stopped relay's slot could fill the server's disk; hint: run ALTER \
-             SYSTEM SET max_slot_wal_keep_size = '10GB' (or what the disk can spare) and SELECT pg_reload_conf(), or set \
-             allow_unbounded_wal = true in [source.wal]",
-        ))
+        let fix = match self.slot.server.is_amazon {
+            true => {
+                "set max_slot_wal_keep_size to 10240 (or the megabytes that the disk can spare) in the parameter group"
+            }
+            false => {
+                "run ALTER SYSTEM SET max_slot_wal_keep_size = '10GB' (or what the disk can spare) and SELECT pg_reload_conf()"
+            }
+        };
+        Err(refused(format!(
+            "max_slot_wal_keep_size is not set, so a stopped relay's slot could fill the server's disk; hint: {fix}, or set \
+             allow_unbounded_wal = true in [source.wal]"
+        )))
     }
 }
 
 /// Checks the server's settings, and opens a replication connection.
 pub(in crate::table) async fn connect(connection: &Connection, table: &Table) -> Result<Session, SourceError> {
-    let sql = "SELECT current_setting('wal_level'), current_setting('synchronous_standby_names')";
-    let settings = connection.query_one("read the server's settings", sql.into()).await?;
+    let sql =
+        format!("SELECT current_setting('wal_level'), current_setting('synchronous_standby_names'), {IS_AMAZON_SQL}");
+    let settings = connection.query_one("read the server's settings", sql).await?;
     if settings.text(0) != "logical" {
+        let fix = match settings.flag(2) {
+            true => {
+                "set rds.logical_replication to 1 in the parameter group (on Aurora, the DB cluster parameter group)"
+            }
+            false => "run ALTER SYSTEM SET wal_level = logical",
+        };
         return Err(refused(format!(
-            "wal_level is {}, which does not allow logical decoding; hint: run ALTER SYSTEM SET wal_level = logical, and \
-             restart the server",
+            "wal_level is {}, which does not allow logical decoding; hint: {fix}, and restart the server",
             settings.text(0)
         )));
     }

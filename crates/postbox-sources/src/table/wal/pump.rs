@@ -7,9 +7,9 @@ use super::Context;
 use super::copies::Copies;
 use super::decode::Page;
 use super::position::{Lsn, Position};
-use super::publication::Publication;
 use super::receiver::Receiver;
 use super::slot;
+use super::standbys;
 use super::start::Started;
 use super::unrecorded::{Place, Read, Unrecorded};
 use crate::table::read::{Mark, PageRequest};
@@ -27,6 +27,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// It follows sooner once this much WAL has passed, which is one segment by default.
 const IDLE_BYTES: u64 = 16 << 20;
+/// A standby may be stopped for this many checks, as during a restart, before the lease term ends.
+const STANDBY_FAILURES_MAX: u32 = 2;
 
 pub(super) struct Pump {
     context: Arc<Context>,
@@ -34,8 +36,10 @@ pub(super) struct Pump {
     unrecorded: Arc<Unrecorded>,
     fetcher: Fetcher,
     limit: ClaimLimit,
-    publication: Publication,
-    membership: String,
+    /// The slot's name, if standbys can hold it back.
+    failover_slot: Option<String>,
+    /// The checks in a row that found such a standby stopped.
+    standby_failures: u32,
     /// Half of `max_slot_wal_keep_size` at most, so that spooling begins before the slot is in danger.
     wal_bytes_max: u64,
     request: Option<PageRequest>,
@@ -55,17 +59,17 @@ pub(super) struct Pump {
 
 impl Pump {
     pub(super) fn new(context: Arc<Context>, started: Started, unrecorded: Arc<Unrecorded>, limit: ClaimLimit) -> Pump {
-        let Started { plan, replication, position, membership } = started;
+        let Started { plan, replication, position, tracker } = started;
         let kept = plan.slot.server.keep_bytes.map_or(u64::MAX, |bytes| bytes / 2);
         Pump {
             fetcher: Fetcher::new(context.copies.clone(), Detail::Full, context.event_bytes_max),
             wal_bytes_max: plan.decoder.wal.options.wal_bytes_max.min(kept),
-            receiver: Receiver::new(context.clone(), (replication, plan.decoder), position, limit),
+            receiver: Receiver::new(context.clone(), (replication, plan.decoder, tracker), position, limit),
             context,
             unrecorded,
             limit,
-            publication: plan.publication,
-            membership,
+            failover_slot: plan.slot.server.has_failover_slots.then_some(plan.slot.name),
+            standby_failures: 0,
             request: None,
             pages: 0,
             passed: (position, Instant::now()),
@@ -90,6 +94,10 @@ impl Pump {
                 watch_at = Instant::now() + WATCH_INTERVAL;
             }
             self.receiver.process().await?;
+            if self.problem.is_none() && self.receiver.tracker.problem.is_some() {
+                watch_at = Instant::now(); // before anything else is sent
+                continue;
+            }
             self.request = self.request.take().or_else(|| requests.try_recv().ok());
             let has_spooled = Box::pin(self.spool()).await?;
             if Box::pin(self.serve()).await? || has_spooled {
@@ -129,7 +137,7 @@ impl Pump {
             return Ok(true);
         }
         self.pages += 1;
-        let mark = Mark { page: self.pages, checkpoint: None };
+        let mark = Mark { page: self.pages, checkpoint: None, closed: None };
         let reply = LogPage { events: page.events.clone(), delays: page.delays.clone(), mark };
         self.unrecorded.push(Read { number: self.pages, page, place });
         if let Some((_, requester)) = self.request.take() {
@@ -141,7 +149,7 @@ impl Pump {
     async fn take_batch(&mut self) -> Result<Page, SourceError> {
         let changes = self.receiver.take();
         self.passed = (self.receiver.position, Instant::now());
-        Ok(self.receiver.decoder.decode(&self.context.reading, &changes).await?.finish())
+        Ok(self.receiver.decoder.decode(&self.context.reading, changes).await?.finish())
     }
 
     async fn read_spool(&mut self, events_max: usize) -> Result<(Page, Place), SourceError> {
@@ -174,8 +182,8 @@ impl Pump {
     async fn spool(&mut self) -> Result<bool, SourceError> {
         let end = self.receiver.position;
         if self.receiver.is_stuck {
-            let problem =
-                format!("publication {} did not exist when the next changes were written", self.publication.name);
+            let name = &self.receiver.tracker.publication.name;
+            let problem = format!("publication {name} did not exist when the next changes were written");
             self.problem.get_or_insert(problem);
             self.spool_until = Some(end.lsn);
         }
@@ -208,17 +216,31 @@ impl Pump {
         !is_full
     }
 
+    async fn watch_standbys(&mut self) -> Result<(), SourceError> {
+        let Some(slot) = &self.failover_slot else { return Ok(()) };
+        let checked = standbys::require_running(&self.context.reading, slot).await;
+        self.standby_failures = if checked.is_ok() { 0 } else { self.standby_failures + 1 };
+        if self.standby_failures > STANDBY_FAILURES_MAX { checked } else { Ok(()) }
+    }
+
     async fn watch(&mut self) -> Result<(), SourceError> {
-        let (context, membership) = (self.context.clone(), self.publication.membership(&self.context.reading).await?);
+        // Read first, so that the baseline's snapshot shows every transaction before the position that is confirmed.
+        let (context, stored) = (self.context.clone(), self.unrecorded.stored());
+        self.receiver.refresh().await?;
+        self.watch_standbys().await?;
         let sql = format!("SELECT pg_current_wal_flush_lsn(), {}", context.copies.dialect.now());
         let server = context.reading.query_one("read the WAL position", sql).await?;
         let (current, now) = (slot::lsn(&server, 0).unwrap_or_default(), server.int(1));
-        // Recovery drops the slot, so everything that it still has is saved before the stream stops.
-        if let (None, Some(problem)) = (&self.problem, self.publication.change(&membership, &self.membership)) {
-            (self.problem, self.spool_until) = (Some(problem), Some(current));
+        // The slot of a stopped stream grows until it is lost, so what it has is saved first.
+        if let (None, Some(problem)) = (&self.problem, &self.receiver.tracker.problem) {
+            (self.problem, self.spool_until) = (Some(problem.clone()), Some(current));
         }
         let waiting = self.unrecorded.waiting().await;
-        let unconfirmed = current.bytes_since(self.unrecorded.confirm().await?);
+        self.receiver.tracker.baseline.pass(stored);
+        if self.problem.is_none() {
+            self.unrecorded.confirm(stored, &self.receiver.tracker).await?;
+        }
+        let unconfirmed = current.bytes_since(stored);
         let is_growing = unconfirmed >= std::mem::replace(&mut self.unconfirmed_bytes, unconfirmed);
         let is_engine_behind = self.request.is_none()
             || self.handed_out < self.passed.0.events

@@ -3,8 +3,9 @@
 use super::Context;
 use super::copies::Copies;
 use super::decode::{Change, Content, Decoder};
-use super::pgoutput::{self, Output, Relation};
+use super::pgoutput::{self, EncodedRelation, Output, Relation};
 use super::position::{Lsn, Position};
+use super::tracker::{Origin, Tracker};
 use crate::postgres::{Received, Replication};
 use bytes::Bytes;
 use postbox_engine::{ClaimLimit, SourceError, SourceErrorKind};
@@ -26,8 +27,9 @@ pub(super) struct Receiver {
     context: Arc<Context>,
     replication: Replication,
     pub(super) decoder: Decoder,
-    /// By their ids. `None` for a table that is not the outbox.
-    relations: HashMap<u32, Option<Arc<Relation>>>,
+    pub(super) tracker: Tracker,
+    /// Each announced relation by its id, with the position before which its inserts are events.
+    relations: HashMap<u32, (Arc<Relation>, Lsn)>,
     transaction: Option<Transaction>,
     /// The position after the batch.
     pub(super) position: Position,
@@ -40,18 +42,21 @@ pub(super) struct Receiver {
     /// The publication did not exist at `position`, so the slot cannot be read any further.
     pub(super) is_stuck: bool,
     has_warned: bool,
+    /// The server repeats a warning for as long as its cause lasts.
+    last_warning: String,
 }
 
 struct Transaction {
     commit: Lsn,
     committed_at: i64,
+    xid: u32,
     changes: u64,
 }
 
 impl Receiver {
     pub(super) fn new(
         context: Arc<Context>,
-        (replication, decoder): (Replication, Decoder),
+        (replication, decoder, tracker): (Replication, Decoder, Tracker),
         position: Position,
         limit: ClaimLimit,
     ) -> Receiver {
@@ -59,6 +64,7 @@ impl Receiver {
             context,
             replication,
             decoder,
+            tracker,
             relations: HashMap::new(),
             transaction: None,
             position,
@@ -69,6 +75,7 @@ impl Receiver {
             next_read_at: None,
             is_stuck: false,
             has_warned: false,
+            last_warning: String::new(),
         }
     }
 
@@ -98,13 +105,15 @@ impl Receiver {
             match self.replication.buffered()? {
                 None => break,
                 Some(Received::PublicationMissing) => self.is_stuck = true,
+                Some(Received::Warning(warning)) if warning == self.last_warning => {}
+                Some(Received::Warning(warning)) => {
+                    tracing::warn!(stream = %self.context.config.stream, warning, "PostgreSQL sent a warning");
+                    self.last_warning = warning;
+                }
                 Some(Received::Keepalive(lsn)) if self.transaction.is_none() => self.position.advance(Lsn(lsn)),
                 Some(Received::Keepalive(_)) => {}
                 Some(Received::Data { sent_at, body }) => match pgoutput::parse(body).ok_or_else(malformed)? {
-                    Output::Relation { id, relation } => {
-                        let is_outbox = Box::pin(self.decoder.recognize(&self.context.reading, id, &relation)).await?;
-                        self.relations.insert(id, is_outbox.then(|| Arc::new(relation)));
-                    }
+                    Output::Relation { id, relation } => Box::pin(self.recognize(id, relation)).await?,
                     output => self.apply(output, sent_at)?,
                 },
             }
@@ -117,19 +126,60 @@ impl Receiver {
         Ok(())
     }
 
+    /// Compares the catalog with what the stream relies on. See [`Tracker::refresh`].
+    pub(super) async fn refresh(&mut self) -> Result<(), SourceError> {
+        let outbox = self.decoder.outbox.as_ref().map(|outbox| &*outbox.mapping);
+        self.tracker.refresh(&self.context.reading, outbox).await?;
+        self.distrust_after_problem();
+        Ok(())
+    }
+
+    /// The problem may have been a column list, even if the publication no longer has it.
+    fn distrust_after_problem(&mut self) {
+        if self.tracker.problem.is_some() {
+            self.decoder.require_all_columns();
+        }
+    }
+
+    /// Decides whether the inserts into an announced relation are events, and follows a change of its columns.
+    async fn recognize(&mut self, id: u32, mut encoded: EncodedRelation) -> Result<(), SourceError> {
+        let connection = &self.context.reading;
+        self.decoder.encoding.decode(connection, encoded.names.iter_mut().collect()).await?;
+        let (mut relation, xid) = (encoded.finish(), self.transaction.as_ref().ok_or_else(malformed)?.xid);
+        let origin = match &self.decoder.outbox {
+            Some(outbox) => self.tracker.classify(connection, &outbox.mapping, (id, &relation), xid).await?,
+            None => Origin::Other,
+        };
+        let events_until = match origin {
+            Origin::Outbox => {
+                self.decoder.follow(connection, &relation).await?;
+                Lsn(u64::MAX)
+            }
+            Origin::Former(lsn) => lsn,
+            Origin::Unknown(doubt) => {
+                relation.doubt = Some(doubt);
+                Lsn(u64::MAX)
+            }
+            Origin::Other => Lsn(0),
+        };
+        self.relations.insert(id, (Arc::new(relation), events_until));
+        self.distrust_after_problem();
+        Ok(())
+    }
+
     fn apply(&mut self, output: Output, sent_at: i64) -> Result<(), SourceError> {
-        let is_wanted = |prefix: &String| self.decoder.wal.options.message_prefix.as_ref() == Some(prefix);
+        let is_wanted = |prefix: &Bytes| self.decoder.message_prefix.as_deref() == Some(&prefix[..]);
         match output {
-            Output::Begin { commit, committed_at } => {
-                self.transaction = Some(Transaction { commit, committed_at, changes: 0 })
+            Output::Begin { commit, committed_at, xid } => {
+                self.transaction = Some(Transaction { commit, committed_at, xid, changes: 0 })
             }
             Output::Commit { end } => {
                 self.transaction = None;
                 self.position.advance(end);
             }
             Output::Insert { relation, tuple } => {
-                let relation = self.relations.get(&relation).ok_or_else(malformed)?.clone();
-                if let (Some(committed_at), Some(relation)) = (self.pass_change()?, relation) {
+                let (relation, events_until) = self.relations.get(&relation).ok_or_else(malformed)?.clone();
+                if let Some(committed_at) = self.pass_change()?.filter(|_| self.position.lsn < events_until) {
                     let values =
                         pgoutput::values(detach(tuple)).filter(|values| values.len() == relation.columns.len());
                     self.add(Content::Row { values: values.ok_or_else(malformed)?, relation }, committed_at, sent_at);

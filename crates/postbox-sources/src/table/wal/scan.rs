@@ -6,6 +6,7 @@ use super::pgoutput::Relation;
 use crate::acts::Moment;
 use crate::error::refused;
 use crate::table::mapping::{Guarantee, Mapping};
+use crate::table::rows::decode_hex;
 use crate::table::sql::{ColumnKind, Connection, Purpose, Row, join};
 use bytes::Bytes;
 use postbox_engine::{HeldId, SourceError};
@@ -20,6 +21,8 @@ const BYTES: usize = 2 << 20;
 pub(in crate::table) struct Scan {
     connection: Connection,
     relation: Arc<Relation>,
+    /// Whether the values are selected as bytes, because they may not be convertible to UTF-8.
+    is_hex: bool,
     rows: usize,
     /// The server's time when the scan began.
     now: i64,
@@ -70,12 +73,18 @@ impl Scan {
         // The session's zone is that of the table's zoneless times, but the WAL has other times in UTC.
         let columns = outbox.relation.columns.iter().enumerate().map(|(n, attribute)| {
             let name = dialect.identifier(&attribute.name);
-            match mapping.description.column(&attribute.name).map_or("", |column| &column.type_name) {
-                type_name if type_name.starts_with("timestamp") && type_name.ends_with("with time zone") => format!(
-                    "regexp_replace(({name} AT TIME ZONE 'UTC')::text, '([0-9])( BC)?$', '\\1+00\\2') AS postbox_{n}"
-                ),
-                _ => format!("{name} AS postbox_{n}"),
+            let value = match mapping.description.column(&attribute.name).map_or("", |column| &column.type_name) {
+                type_name if type_name.starts_with("timestamp") && type_name.ends_with("with time zone") => {
+                    format!("regexp_replace(({name} AT TIME ZONE 'UTC')::text, '([0-9])( BC)?$', '\\1+00\\2')")
+                }
+                _ => name,
+            };
+            if outbox.encoding.is_utf8() {
+                return format!("{value} AS postbox_{n}");
             }
+            // Unlike a cast, concat() gives the same text as the WAL.
+            let bytes = outbox.encoding.stored_bytes_sql(&format!("concat({value})"));
+            format!("CASE WHEN num_nulls({value}) = 0 THEN {bytes} END AS postbox_{n}")
         });
         let import = snapshot.map(|name| format!("SET TRANSACTION SNAPSHOT {};", dialect.literal(name)));
         let sql = format!(
@@ -86,7 +95,7 @@ impl Scan {
             mapping.name,
         );
         connection.query(ACTION, sql).await?;
-        Ok(Scan { connection, relation: outbox.relation.clone(), rows: 8, now })
+        Ok(Scan { connection, relation: outbox.relation.clone(), is_hex: !outbox.encoding.is_utf8(), rows: 8, now })
     }
 
     /// The next rows, or none at the end. `identify` gives each its id and the key of its copy.
@@ -98,8 +107,9 @@ impl Scan {
         let bytes: usize = rows.iter().map(Row::bytes).sum();
         self.rows = (BYTES * rows.len() / bytes.max(1)).clamp(1, ROWS_MAX.min(8 * self.rows));
         let change = |row: &Row| {
-            // The driver withholds text that is not UTF-8. The substitute is just as invalid, so the event becomes dead.
-            let value = |n| row.cell(n).unwrap_or(Some(b"\xff")).map(Bytes::copy_from_slice);
+            let stored =
+                |text: String| if self.is_hex { decode_hex(text.as_bytes()).into() } else { Bytes::from(text) };
+            let value = |n| row.optional_string(n).map(stored);
             let values = (0..self.relation.columns.len()).map(value).collect();
             let ((id, key), content) = (identify(), Content::Row { relation: self.relation.clone(), values });
             Change { id, key, committed_at: self.now, read_at: self.now, content }

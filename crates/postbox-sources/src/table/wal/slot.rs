@@ -7,6 +7,8 @@ use crate::table::sql::{Connection, Row};
 use postbox_engine::SourceError;
 
 const ACTION: &str = "read the replication slot";
+/// Whether the server is Amazon RDS or Aurora, which take their settings from a parameter group.
+pub(super) const IS_AMAZON_SQL: &str = "(current_setting('rds.logical_replication', true) IS NOT NULL)::int";
 
 pub(in crate::table) struct Slot {
     pub(in crate::table) stream: String,
@@ -28,8 +30,12 @@ pub(in crate::table) struct Server {
     pub(super) timeline: String,
     pub(in crate::table) current: Lsn,
     pub(in crate::table) is_standby: bool,
+    /// As in `server_version_num`.
+    pub(super) version: i64,
     /// Whether slots can be synchronized to standbys, which needs PostgreSQL 17.
     pub(in crate::table) has_failover_slots: bool,
+    /// See [`IS_AMAZON_SQL`].
+    pub(super) is_amazon: bool,
     /// `max_slot_wal_keep_size`. `None` is unlimited.
     pub(in crate::table) keep_bytes: Option<u64>,
 }
@@ -53,7 +59,7 @@ pub(in crate::table) struct Stored {
     pub(in crate::table) is_own: bool,
     pub(in crate::table) existing: Option<String>,
     problem: Option<String>,
-    cluster: String,
+    pub(super) cluster: String,
     timeline: String,
     pub(in crate::table) membership: String,
     pub(super) mapped_fields: String,
@@ -91,7 +97,8 @@ impl Slot {
                (SELECT system_identifier FROM pg_control_system()), pg_is_in_recovery()::int,
                CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
                CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
-               current_setting('server_version_num'), pg_size_bytes(current_setting('max_slot_wal_keep_size'))"
+               current_setting('server_version_num'), pg_size_bytes(current_setting('max_slot_wal_keep_size')),
+               {IS_AMAZON_SQL}"
         );
         let row = connection.query_one(ACTION, sql).await?;
         // Slot names are shared by all databases of a server.
@@ -105,6 +112,8 @@ impl Slot {
             is_standby: row.flag(4),
             timeline: row.text(5),
             current: lsn(&row, 6).unwrap_or_default(),
+            version: row.int(7),
+            is_amazon: row.flag(9),
             has_failover_slots: row.int(7) >= 170_000,
             keep_bytes: u64::try_from(row.int(8)).ok(),
         };
@@ -156,7 +165,17 @@ impl Slot {
             && self.stored.as_ref().is_some_and(|stored| stored.timeline != self.server.timeline)
     }
 
-    /// Whether `postbox recover` has run, and no relay has created the new slot yet.
+    /// Whether the server still has the slot and its WAL.
+    pub(in crate::table) fn is_readable(&self) -> bool {
+        self.live.as_ref().is_some_and(|live| live.is_usable && live.restart.is_some())
+    }
+
+    /// The position from which the server can send the slot.
+    pub(super) fn confirmed(&self) -> Lsn {
+        self.live.as_ref().map(|live| live.confirmed).unwrap_or_default()
+    }
+
+    /// Whether `postbox recover` has run, and no relay has finished the recovery yet.
     pub(in crate::table) fn is_recovering(&self) -> bool {
         self.stored.as_ref().is_some_and(|stored| stored.existing.is_some() && stored.position != Position::default())
     }

@@ -4,15 +4,21 @@
 //! count only once the first checkpoint is stored. After a crash in between, the next relay starts over.
 
 use super::Context;
+use super::baseline::Baseline;
 use super::copies::{Copies, Reason, spool_bytes};
+use super::keys;
 use super::plan::{self, Plan, Start};
 use super::position::{Lsn, Position};
+use super::publication::Coverage;
+use super::reread;
 use super::scan::{self, Scan};
 use super::slot::Slot;
+use super::tracker::{self, Tracker};
 use crate::acts::Moment;
 use crate::error::refused;
 use crate::postgres::{self, Replication, Session};
 use postbox_engine::SourceError;
+use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -20,63 +26,143 @@ pub(super) struct Started {
     pub(super) plan: Plan,
     pub(super) replication: Replication,
     pub(super) position: Position,
-    /// See [`Membership::Intact`](super::publication::Membership::Intact).
-    pub(super) membership: String,
+    pub(super) tracker: Tracker,
 }
 
-pub(super) async fn start(context: &Context, confirmed: watch::Receiver<u64>) -> Result<Started, SourceError> {
-    let Context { copies, reading, config, .. } = context;
+/// `baseline` is the stored one, which a stream lacks until a relay that knows baselines has run it.
+pub(super) async fn start(
+    context: &Arc<Context>,
+    baseline: Option<Baseline>,
+    confirmed: watch::Receiver<u64>,
+) -> Result<Started, SourceError> {
+    let Context { copies, reading, config, .. } = &**context;
     let session = plan::connect(reading, &copies.table).await?;
     let mut plan = Plan::read(reading, copies, &config.stream, context.event_bytes_max).await?;
     plan.verify(reading, copies).await?;
+    keys::require_unique(reading, plan.decoder.outbox.as_ref().map(|outbox| &*outbox.mapping), baseline.as_ref())
+        .await?;
     let mut position = plan.slot.stored.as_ref().map(|stored| stored.position).unwrap_or_default();
     // The previous relay may be frozen, or may have failed before it could store a checkpoint for its last copies.
     let spool = Copies { mapping: copies, stream: &config.stream }.spool();
     let mut clean_up = vec![format!("DELETE FROM {spool} AND number > {}", position.events)];
     clean_up.extend(plan.slot.stored.as_ref().map(|_| plan.slot.terminate_reader()));
     context.write("take over from the previous relay", None, clean_up).await?;
-    let confirmed_before = plan.slot.live.as_ref().map(|live| live.confirmed).unwrap_or_default();
-    let membership = match plan.start {
+    let tracker = match plan.start {
         Start::Resume => {
-            if plan.slot.has_failed_over() && confirmed_before > position.lsn {
-                tracing::warn!(
-                    stream = %config.stream, checkpoint = %position.lsn, slot = %confirmed_before,
-                    "the failover lost the last checkpoint; an event that failed between these positions has lost its copy"
-                );
-                position.advance(confirmed_before);
+            let rows = baseline.as_ref().and_then(|baseline| baseline.resend.clone());
+            let tracker = Box::pin(resume(context, &mut plan, baseline, &mut position)).await?;
+            if let Some(rows) = rows.filter(|_| tracker.problem.is_none()) {
+                Box::pin(resend(context, &mut plan, &tracker, &rows, &mut position)).await?;
             }
-            plan.slot.stored.as_ref().map(|stored| stored.membership.clone()).unwrap_or_default()
+            tracker
         }
         Start::TakeOver => {
             tracing::info!(stream = %config.stream, slot = %plan.slot.name, "taking over the replication slot");
-            position.advance(confirmed_before);
-            plan.publication.require(plan.publication.membership(reading).await?)?
+            position.advance(plan.slot.confirmed());
+            trust(&plan, &Baseline::default(), &plan.publication.require(reading).await?)
         }
-        Start::Create => {
-            let membership = plan.publication.create(reading).await?;
-            position = Box::pin(create(context, &mut plan, &session, position)).await?;
-            membership
-        }
+        Start::Create => Box::pin(create(context, &mut plan, &session, &mut position)).await?,
+        Start::Recover => Box::pin(recover(context, &mut plan, &session, baseline, &mut position)).await?,
     };
-    let (dialect, server) = (copies.dialect, &plan.slot.server);
+    let server = &plan.slot.server;
     let finish = context.update_slot(&format!(
-        "existing = NULL, cluster = '{}', timeline = '{}', membership = '{membership}', mapped_fields = '{}'",
+        "existing = NULL, cluster = '{}', timeline = '{}', membership = '{}', mapped_fields = '{}'",
         server.cluster,
         server.timeline,
+        tracker.membership,
         plan.decoder.outbox.as_ref().map(|outbox| outbox.mapping.recognized_fields()).unwrap_or_default(),
     ));
-    let register = register(context, &plan, plan.slot.name == plan.slot.derived_name, None);
-    context.write("store the slot's position", Some(position), vec![register, finish]).await?;
-    let command = format!(
-        "START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', messages 'true', publication_names {})",
-        dialect.identifier(&plan.slot.name),
-        position.lsn,
-        dialect.literal(&dialect.identifier(&plan.publication.name)),
-    );
-    let replication = Replication::start(session, &command, confirmed).await?;
+    let mut statements = vec![register(context, &plan, plan.slot.name == plan.slot.derived_name, None), finish];
+    statements.extend(context.store_baseline(&tracker));
+    context.write("store the slot's position", Some(position), statements).await?;
+    for (problem, hint) in plan.warnings(reading).await? {
+        tracing::warn!(stream = %config.stream, "{problem}; hint: {hint}");
+    }
+    let replication = plan.replicate(reading, session, position.lsn, confirmed).await?;
     // Only now can no other client move the slot. The server would silently start from there.
     Slot::read(reading, copies, &config.stream).await?.require_intact()?;
-    Ok(Started { plan, replication, position, membership })
+    Ok(Started { plan, replication, position, tracker })
+}
+
+/// A tracker for a stream that has missed nothing up to `now`.
+fn trust(plan: &Plan, earlier: &Baseline, now: &Coverage) -> Tracker {
+    Tracker {
+        publication: plan.publication.clone(),
+        membership: now.membership.clone(),
+        baseline: earlier.advance(now),
+        problem: None,
+        is_fixed: false,
+    }
+}
+
+/// Judges what has changed since the stream last ran.
+async fn resume(
+    context: &Arc<Context>,
+    plan: &mut Plan,
+    baseline: Option<Baseline>,
+    position: &mut Position,
+) -> Result<Tracker, SourceError> {
+    if plan.slot.has_failed_over() && plan.slot.confirmed() > position.lsn {
+        tracing::warn!(
+            stream = %context.config.stream, checkpoint = %position.lsn, slot = %plan.slot.confirmed(),
+            "the failover lost the last checkpoint; an event that failed between these positions has lost its copy"
+        );
+        position.advance(plan.slot.confirmed());
+    }
+    let membership = plan.slot.stored.as_ref().map(|stored| stored.membership.clone()).unwrap_or_default();
+    let now = plan.publication.coverage(&context.reading).await?;
+    let mut tracker = Tracker {
+        problem: tracker::problem(&plan.publication, now.as_ref(), &membership, baseline.as_ref()),
+        publication: plan.publication.clone(),
+        membership,
+        baseline: baseline.clone().unwrap_or_default(),
+        is_fixed: false,
+    };
+    let Some(now) = now else { return Ok(tracker) };
+    if let Some(doubt) = baseline.and_then(|baseline| baseline.doubt(&now)).filter(|_| tracker.problem.is_none()) {
+        tracing::info!(stream = %context.config.stream, "{}; looking for missing events", doubt.cause);
+        tracker.problem = reread::audit(context, plan, &tracker, (&doubt, &now)).await?;
+    }
+    Ok(Tracker { baseline: tracker.baseline.advance(&now), ..tracker })
+}
+
+/// Queues rows behind what the slot has. A slot that cannot be read stops the stream later, and its recovery sends them.
+async fn resend(
+    context: &Arc<Context>,
+    plan: &mut Plan,
+    tracker: &Tracker,
+    rows: &str,
+    position: &mut Position,
+) -> Result<(), SourceError> {
+    if reread::save(context, plan, tracker, position).await? {
+        let now = plan.publication.require(&context.reading).await?;
+        position.events = spool_existing(context, plan, (None, rows), &now, position.events).await?;
+    }
+    Ok(())
+}
+
+/// Saves what the slot has, and copies the chosen rows. The slot is replaced only if it cannot be read to its end.
+async fn recover(
+    context: &Arc<Context>,
+    plan: &mut Plan,
+    session: &Session,
+    baseline: Option<Baseline>,
+    position: &mut Position,
+) -> Result<Tracker, SourceError> {
+    plan.publication.create(&context.reading).await?;
+    let before = trust(plan, &baseline.unwrap_or_default(), &plan.publication.require(&context.reading).await?);
+    if plan.slot.stored.as_ref().is_some_and(|stored| stored.cluster != plan.slot.server.cluster) {
+        *position = Position { events: position.events, ..Position::default() }; // that of another server's WAL
+    }
+    position.advance(plan.slot.confirmed());
+    if !reread::save(context, plan, &before, position).await? {
+        tracing::warn!(stream = %context.config.stream, slot = %plan.slot.name, "the slot cannot be read any further");
+        return create(context, plan, session, position).await;
+    }
+    let now = plan.publication.require(&context.reading).await?;
+    let existing = existing_rows(context, plan).await?;
+    position.events = spool_existing(context, plan, (None, &existing), &now, position.events).await?;
+    Ok(trust(plan, &before.baseline, &now))
 }
 
 /// The statement that adds the stream's row to `wal_slot`, unless it has one.
@@ -92,25 +178,32 @@ fn register(context: &Context, plan: &Plan, is_own: bool, existing: Option<&str>
     )
 }
 
-/// Creates the slot, and copies the existing rows. Returns the position after them.
+/// The condition for the rows to send first. `postbox recover` has chosen them for a stream that had a slot before.
+async fn existing_rows(context: &Context, plan: &Plan) -> Result<String, SourceError> {
+    let chosen =
+        plan.slot.stored.as_ref().filter(|_| plan.slot.is_recovering()).and_then(|stored| stored.existing.clone());
+    match (chosen, &plan.decoder.outbox) {
+        (Some(condition), _) => Ok(condition),
+        (None, Some(outbox)) => {
+            scan::existing_rows(&outbox.mapping, context.config.begin.map(Moment::Ago), context.reading.now().await?)
+        }
+        (None, None) => Ok("false".into()),
+    }
+}
+
+/// Creates the slot, copies the existing rows, and moves the position after them.
 async fn create(
     context: &Context,
     plan: &mut Plan,
     session: &Session,
-    last: Position,
-) -> Result<Position, SourceError> {
+    position: &mut Position,
+) -> Result<Tracker, SourceError> {
     let (stream, slot) = (&context.config.stream, plan.slot.name.clone());
-    // `postbox recover` has chosen the rows for a stream that had a slot before.
-    let chosen =
-        plan.slot.stored.as_ref().filter(|_| plan.slot.is_recovering()).and_then(|stored| stored.existing.clone());
-    let existing = match (chosen, &plan.decoder.outbox) {
-        (Some(condition), _) => condition,
-        (None, Some(outbox)) => {
-            scan::existing_rows(&outbox.mapping, context.config.begin.map(Moment::Ago), context.reading.now().await?)?
-        }
-        (None, None) => "false".into(),
-    };
-    let intent = vec![register(context, plan, true, Some(&existing)), plan.slot.drop()];
+    plan.publication.create(&context.reading).await?;
+    plan.publication.require(&context.reading).await?;
+    let existing = existing_rows(context, plan).await?;
+    let intent =
+        vec![register(context, plan, true, Some(&existing)), context.update_slot("is_own = true"), plan.slot.drop()];
     context.write("prepare the replication slot", None, intent).await?;
     tracing::info!(%stream, %slot, "creating the replication slot, which waits for the transactions that are running");
     let options = if plan.slot.server.has_failover_slots { "(SNAPSHOT 'export', FAILOVER)" } else { "EXPORT_SNAPSHOT" };
@@ -123,28 +216,40 @@ async fn create(
         _ => None,
     });
     let (lsn, snapshot) = created.ok_or_else(|| refused("PostgreSQL did not report the new slot's position"))?;
-    match spool_existing(context, plan, (snapshot, &existing), last.events).await {
-        Ok(events) => Ok(Position { lsn, changes: 0, events }),
+    let copied = async {
+        let now = plan.publication.require(&context.reading).await?;
+        Ok((spool_existing(context, plan, (Some(snapshot), &existing), &now, position.events).await?, now))
+    };
+    match copied.await {
+        Ok((events, now)) => {
+            *position = Position { lsn, changes: 0, events };
+            Ok(trust(plan, &Baseline::default(), &now))
+        }
         Err(error) => {
             // The relay may exit now. If this fails too, the next start or `postbox retire` drops the slot.
             let spool = Copies { mapping: &context.copies, stream }.spool();
-            let undo = vec![plan.slot.drop(), format!("DELETE FROM {spool} AND number > {}", last.events)];
+            let undo = vec![plan.slot.drop(), format!("DELETE FROM {spool} AND number > {}", position.events)];
             let _ = context.write("drop the unfinished slot", None, undo).await;
             Err(error)
         }
     }
 }
 
-/// Copies the rows that meet a condition in a snapshot. Returns the number of the last event.
+/// Copies the rows that meet a condition, in an exported snapshot or as they are now. Returns the number of the last event.
 async fn spool_existing(
     context: &Context,
     plan: &mut Plan,
-    (snapshot, condition): (&str, &str),
+    (snapshot, condition): (Option<&str>, &str),
+    coverage: &Coverage,
     mut number: i64,
 ) -> Result<i64, SourceError> {
     let Some(outbox) = plan.decoder.outbox.as_ref().filter(|_| condition != "false") else { return Ok(number) };
-    let selection = format!("WHERE {condition} ORDER BY {}", scan::oldest_first(&outbox.mapping));
-    let (mut scan, table) = (Scan::open(outbox, Some(snapshot), &selection).await?, outbox.mapping.description.label());
+    let selection = format!(
+        "WHERE {condition} AND {} ORDER BY {}",
+        coverage.not_ignored_sql(),
+        scan::oldest_first(&outbox.mapping)
+    );
+    let (mut scan, table) = (Scan::open(outbox, snapshot, &selection).await?, outbox.mapping.description.label());
     let (copies, before) = (Copies { mapping: &context.copies, stream: &context.config.stream }, number);
     let mut bytes = 0;
     loop {
@@ -153,7 +258,7 @@ async fn spool_existing(
             ((number, 0), copies.key(number))
         };
         let changes = scan.next(identify).await?;
-        let page = plan.decoder.decode(&context.reading, &changes).await?.finish();
+        let page = plan.decoder.decode(&context.reading, changes).await?.finish();
         let Some(insert) = copies.insert(page.with_due_times(), Reason::Spooled) else { break };
         bytes += page.events.iter().map(spool_bytes).sum::<u64>();
         if bytes > plan.decoder.wal.options.spool_bytes_max {

@@ -7,6 +7,7 @@ use super::Context;
 use super::copies::{Copies, Reason, spool_bytes};
 use super::decode::Page;
 use super::position::{Lsn, Position};
+use super::tracker::Tracker;
 use crate::table::read::Mark;
 use crate::table::state::record::HeldWriter;
 use postbox_engine::{Changes, Event, HeldState, SourceError};
@@ -82,14 +83,19 @@ impl Unrecorded {
         Copies { mapping: &self.context.copies, stream: &self.context.config.stream }
     }
 
-    /// Makes the last checkpoint durable, and lets the server remove the WAL before it. Returns that position.
-    pub(super) async fn confirm(&self) -> Result<Lsn, SourceError> {
-        let stored = self.stored.load(SeqCst);
-        if stored > *self.confirmed.borrow() {
-            self.context.write("flush the checkpoint", None, Vec::new()).await?;
-            self.confirmed.send_replace(stored);
+    /// The WAL position of the last checkpoint.
+    pub(super) fn stored(&self) -> Lsn {
+        Lsn(self.stored.load(SeqCst))
+    }
+
+    /// Makes a stored checkpoint durable together with a later baseline, and lets the server remove the WAL before it.
+    pub(super) async fn confirm(&self, stored: Lsn, tracker: &Tracker) -> Result<(), SourceError> {
+        if stored.0 > *self.confirmed.borrow() {
+            let baseline = self.context.store_baseline(tracker).into_iter().collect();
+            self.context.write("flush the checkpoint", None, baseline).await?;
+            self.confirmed.send_replace(stored.0);
         }
-        Ok(Lsn(stored))
+        Ok(())
     }
 
     pub(super) async fn waiting(&self) -> Waiting {

@@ -1,15 +1,18 @@
 //! `postbox check` for a WAL source: the server's settings, the mapping, and what each stream's slot does.
 
 use super::super::Session;
-use super::super::check::{check_privileges, connect, describe_columns, failed, passed, warning};
+use super::super::check::{check_privileges, connect, describe_columns, failed, passed, warning, without_baseline};
 use crate::admin::Finding;
 use crate::size_limit::UNLIMITED;
 use crate::table::definition::{Table, Wal};
 use crate::table::mapping::Mapping;
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::state::schema;
+use crate::table::wal::baseline::Baseline;
 use crate::table::wal::decode::Decoder;
+use crate::table::wal::keys;
 use crate::table::wal::plan::{self, Plan, Start};
+use crate::table::wal::tracker;
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
@@ -46,6 +49,7 @@ pub(in crate::table::admin) async fn run(
     Decoder::open(&connection, &copies, UNLIMITED).await?;
     check_privileges(&connection, &copies).await?;
     findings.push(passed(format!("schema {}: postbox's tables are installed and writable", table.location.schema)));
+    findings.extend((!copies.has_baseline).then(without_baseline));
     Ok(())
 }
 
@@ -62,6 +66,9 @@ impl Session {
             (_, Start::TakeOver) => passed(format!(
                 "slot {slot}: will be taken over at its confirmed position, with publication {publication}"
             )),
+            (_, Start::Recover) => {
+                passed(format!("slot {slot}: the relay will save its events, and finish the recovery"))
+            }
             (_, Start::Create) if plan.decoder.outbox.is_none() => {
                 passed(format!("slot {slot}: the relay will create it"))
             }
@@ -70,17 +77,9 @@ impl Session {
                  that begin and pending select"
             )),
         }];
-        if let (Start::Resume, Some(stored)) = (plan.start, &plan.slot.stored) {
-            let change =
-                plan.publication.change(&plan.publication.membership(&self.connection).await?, &stored.membership);
-            findings.extend(change.map(|what| Finding {
-                ok: false,
-                what: format!("events may be missing, because {what}"),
-                remedy: Some(format!(
-                    "let a relay save what the slot still has, and then run `postbox recover {stream}`"
-                )),
-            }));
-        }
+        findings.extend(self.check_changes(&plan).await?);
+        findings
+            .extend(plan.warnings(&self.connection).await?.into_iter().map(|(problem, hint)| warning(&problem, hint)));
         if plan.start == Start::Create && plan.slot.stored.is_none() && plan.decoder.wal.options.slot.is_some() {
             let remedy = "to continue where another reader stopped, set slot to a name in pg_replication_slots".into();
             findings
@@ -92,6 +91,31 @@ impl Session {
         }
         findings.extend(self.check_failover(&plan).await?);
         Ok(findings)
+    }
+
+    /// Compares the publication with what the stream has relied on so far.
+    async fn check_changes(&self, plan: &Plan) -> Result<Option<Finding>, SourceError> {
+        let stream = &plan.slot.stream;
+        let lease = self.streams.iter().find(|lease| lease.stream == *stream);
+        let baseline: Option<Baseline> = lease.map(|lease| lease.baseline(&self.mapping)).transpose()?.flatten();
+        let outbox = plan.decoder.outbox.as_ref().map(|outbox| &*outbox.mapping);
+        keys::require_unique(&self.connection, outbox, baseline.as_ref()).await?;
+        let (Start::Resume, Some(stored)) = (plan.start, &plan.slot.stored) else { return Ok(None) };
+        let now = plan.publication.coverage(&self.connection).await?;
+        if let Some(problem) = tracker::problem(&plan.publication, now.as_ref(), &stored.membership, baseline.as_ref())
+        {
+            return Ok(Some(Finding {
+                ok: false,
+                what: format!("events may be missing: {problem}"),
+                remedy: Some(format!(
+                    "let a relay save what the slot still has, and then run `postbox recover {stream}`"
+                )),
+            }));
+        }
+        let doubt = baseline.zip(now).and_then(|(baseline, now)| baseline.doubt(&now));
+        Ok(doubt.map(|doubt| {
+            warning(doubt.cause, "a relay will look for missing events, and stop if there are any".into())
+        }))
     }
 
     /// Only the primary's settings can be seen from here. Unlike a logical reader, a standby connects to no database.

@@ -2,8 +2,10 @@
 //! and discarding them needs nothing here.
 
 pub(super) mod check;
+mod rebase;
 mod recovery;
 mod rows;
+mod scan;
 
 use super::Session;
 use crate::admin::{SlotStatus, StreamStatus};
@@ -13,6 +15,7 @@ use crate::table::wal::copies::Copies;
 use crate::table::wal::decode::Decoder;
 use crate::table::wal::publication::Publication;
 use crate::table::wal::slot::Slot;
+use crate::table::wal::standbys;
 use postbox_engine::SourceError;
 
 impl Session {
@@ -42,7 +45,7 @@ impl Session {
         status.pending_is_estimate = waiting > 0 || status.owner.is_none();
         status.oldest_pending = status.oldest_pending.max(age);
         status.oldest_unpublished = status.oldest_unpublished.max(age);
-        if let Err(error) = slot.require_intact() {
+        if let Err(error) = slot.require_intact().and(standbys::require_running(&self.connection, &slot.name).await) {
             status.last_error = Some(error.message);
         }
         Ok(())
@@ -92,10 +95,11 @@ impl Session {
     pub(super) async fn create_publication(&self) -> Result<(), SourceError> {
         // The table may not exist yet. `postbox check` and the relay report that, and the relay creates the publication.
         let Ok(decoder) = self.decoder().await else { return Ok(()) };
-        if !self.streams.is_empty() || Slot::read(&self.connection, &self.mapping, "").await?.live.is_some() {
+        let slot = Slot::read(&self.connection, &self.mapping, "").await?;
+        if !self.streams.is_empty() || slot.live.is_some() {
             return Ok(());
         }
-        let outbox = decoder.outbox.as_ref().map(|outbox| &*outbox.mapping);
-        Publication::new(&decoder.wal, outbox, None).create(&self.connection).await.map(drop)
+        let outbox = decoder.outbox.as_ref().map(|outbox| &outbox.mapping);
+        Publication::new(&decoder.wal, outbox, None, &slot.server).create(&self.connection).await
     }
 }

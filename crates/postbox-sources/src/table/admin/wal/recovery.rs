@@ -1,5 +1,5 @@
-//! `postbox recover` for a stream whose slot is lost. It drops what is left of the slot, and tells the next relay to create
-//! a new one and to send the chosen rows first.
+//! `postbox recover` for a stream that may have missed events. It repairs the publication, and tells the next relay to send
+//! the chosen rows. That relay first saves what the slot still has, and replaces it only if it cannot be read.
 
 use super::super::Session;
 use crate::admin::Resend;
@@ -7,7 +7,6 @@ use crate::error::refused;
 use crate::size_limit::UNLIMITED;
 use crate::table::sql::Dialect;
 use crate::table::wal::plan::Plan;
-use crate::table::wal::publication::Membership;
 use crate::table::wal::{scan, slot};
 use postbox_engine::SourceError;
 
@@ -18,7 +17,7 @@ struct Recovery {
     loss: String,
     /// The SQL condition for the rows to send again.
     existing: String,
-    /// The statement that puts the table back into the publication.
+    /// The statements that make the publication complete.
     fix: Option<String>,
 }
 
@@ -41,10 +40,8 @@ impl Session {
                 scan::existing_rows(&outbox.mapping, Some(time), self.connection.now().await?)?
             }
         };
-        let fix = match plan.publication.membership(&self.connection).await? {
-            Membership::Broken(_, fix) => Some(fix),
-            Membership::Intact(_) | Membership::NoPublication => None,
-        };
+        let fix =
+            plan.publication.coverage(&self.connection).await?.map(|coverage| coverage.fix()).transpose()?.flatten();
         Ok(Some(Recovery { plan, loss, existing, fix }))
     }
 
@@ -68,14 +65,21 @@ impl Session {
                 rows.int(1)
             ));
         }
-        lines.push("Kept: events that are held or in the spool.".into());
-        lines.push(
-            "Cannot be recovered: unsent rows that were deleted or are not selected, and unsent logical messages. Their \
-             number is unknown. That gap lasts until a relay has created the new slot."
-                .into(),
-        );
+        let slot = &plan.slot.name;
+        lines.push(match plan.slot.is_readable() {
+            true => format!(
+                "Kept: events that are held or in the spool, and all that replication slot {slot} still has. The relay \
+                 replaces the slot only if it cannot be read to its end.\n\
+                 Cannot be recovered: events that the slot has missed, if their rows were deleted, are not selected, or \
+                 are in a child that has left the table. Their number is unknown."
+            ),
+            false => format!(
+                "Kept: events that are held or in the spool.\n\
+                 Cannot be recovered: unsent rows that were deleted or are not selected, and unsent logical messages. Their \
+                 number is unknown. That gap lasts until a relay has replaced replication slot {slot}."
+            ),
+        });
         lines.extend(fix.map(|fix| format!("This runs {fix}.")));
-        lines.push(format!("This drops replication slot {} if it still exists.", plan.slot.name));
         Ok(Some(lines.join("\n")))
     }
 
@@ -94,12 +98,13 @@ impl Session {
             self.connection.query(ACTION, fix).await?;
         }
         plan.publication.create(&self.connection).await?;
+        plan.publication.require(&self.connection).await?;
         let assignments = format!(
-            "slot = {}, is_own = true, existing = {}, problem = NULL, waiting = 0, waiting_since = NULL",
+            "slot = {}, existing = {}, problem = NULL, waiting = 0, waiting_since = NULL",
             Dialect::Postgres.literal(plan.slot.replacement()?),
             Dialect::Postgres.literal(&existing),
         );
-        let statements = [slot::update(&self.mapping, stream, &assignments), plan.slot.drop(), "COMMIT".into()];
+        let statements = [slot::update(&self.mapping, stream, &assignments), "COMMIT".into()];
         self.connection.batch(ACTION, statements).await.map(drop)
     }
 }

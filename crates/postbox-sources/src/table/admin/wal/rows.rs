@@ -22,7 +22,7 @@ impl Session {
         let mut decoder = self.decoder().await?;
         let Some(outbox) = &decoder.outbox else { return Ok(None) };
         let changes = Scan::open(outbox, None, "LIMIT 1").await?.next(Default::default).await?;
-        let event = decoder.decode(&self.connection, &changes).await?.finish().events.pop();
+        let event = decoder.decode(&self.connection, changes).await?.finish().events.pop();
         Ok(event.map(|event| Preview { event, is_pending: false }))
     }
 
@@ -60,7 +60,7 @@ impl Session {
             (Copies { mapping: &self.mapping, stream: &stream }, self.operation(&stream, act));
         loop {
             let changes = scan.next(|| ((0, 0), copies.key(uuid::Uuid::now_v7()))).await?;
-            let events = decoder.decode(&self.connection, &changes).await?.finish().events;
+            let events = decoder.decode(&self.connection, changes).await?.finish().events;
             let Some(insert) = copies.insert(events.iter().map(|event| (event, None)), Reason::Replayed) else {
                 return Ok(operation.done);
             };

@@ -23,13 +23,38 @@ pub(super) struct Layout {
     computed: Vec<(usize, String)>,
     /// The columns that the SQL may refer to.
     inputs: Vec<usize>,
+    /// Whether a value that is not UTF-8 has failed its conversion from the database's encoding.
+    is_converted: bool,
     /// Why every row of this layout is unreadable.
     problem: Option<String>,
 }
 
 impl Layout {
-    /// `is_utc` tells whether times without a zone are in UTC.
-    pub(super) fn new(mapping: Mapping, router: Option<Router>, is_utc: bool) -> Layout {
+    /// Fails if an expression does not fit the columns. `is_utc` tells whether times without a zone are in UTC.
+    pub(super) async fn open(
+        connection: &Connection,
+        mut mapping: Mapping,
+        router: Option<Router>,
+        is_utc: bool,
+        is_converted: bool,
+    ) -> Result<Layout, SourceError> {
+        let columns = mapping.description.columns.iter();
+        let nulls = columns.map(|column| format!("NULL::{} AS {}", column.type_name, SQL.identifier(&column.name)));
+        let no_rows = format!("(SELECT {} LIMIT 0) {}", join(nulls, ", "), SQL.identifier(&mapping.description.name));
+        let opened = async {
+            mapping.resolve_payload_type(connection, &no_rows).await?;
+            let layout = Layout { is_converted, ..Layout::new(mapping, router, is_utc) };
+            layout.verify(connection).await?;
+            Ok(layout)
+        };
+        let hint = "correct the expression; the WAL has no generated columns and no system columns";
+        Box::pin(opened).await.map_err(|error: SourceError| match error.kind {
+            SourceErrorKind::Refused => connection.blame(error, "[source.wal]", hint),
+            _ => error,
+        })
+    }
+
+    fn new(mapping: Mapping, router: Option<Router>, is_utc: bool) -> Layout {
         let columns = &mapping.description.columns;
         // The text of a boolean or a padded string in the WAL is not that of a cast to text.
         let needs_server = |field: &Field, type_name: &str| {
@@ -50,23 +75,19 @@ impl Layout {
         let sql = join(computed.iter().map(|(_, sql)| sql), " ").to_lowercase();
         let is_input = |n: &usize| sql.contains(&columns[*n].name.to_lowercase().replace('"', "\"\""));
         let inputs = (0..columns.len()).filter(is_input).collect();
-        Layout { mapping, router, copied, computed, inputs, problem: None }
+        Layout { mapping, router, copied, computed, inputs, is_converted: false, problem: None }
     }
 
     pub(super) fn failing(self, problem: String) -> Layout {
         Layout { problem: Some(problem), ..self }
     }
 
-    /// Fails if an expression does not fit the columns.
-    pub(super) async fn verify(&self, connection: &Connection) -> Result<(), SourceError> {
+    async fn verify(&self, connection: &Connection) -> Result<(), SourceError> {
         if self.computed.is_empty() {
             return Ok(());
         }
         let nulls = vec![None; self.mapping.description.columns.len()];
-        let checked = connection.query("evaluate the expressions", self.select(&[&nulls]) + " LIMIT 0").await;
-        let hint = "correct the expression; the WAL has no generated columns and no system columns";
-        match checked {
-            Err(error) if error.kind == SourceErrorKind::Refused => Err(connection.blame(error, "[source.wal]", hint)),
+        match connection.query("evaluate the expressions", self.select(&[&nulls]) + " LIMIT 0").await {
             Err(error) if data_error_code(&error).is_none() => Err(error),
             _ => Ok(()),
         }
@@ -140,6 +161,11 @@ impl Layout {
         let (computed, mut failure) =
             evaluated.map_or_else(|problem| (Vec::new(), Some(problem)), |cells| (cells, None));
         let mut copy = |&(cell, column, is_time): &(usize, usize, bool)| match &values[column] {
+            Some(text) if self.is_converted && std::str::from_utf8(text).is_err() => {
+                let name = &self.mapping.description.columns[column].name;
+                failure.get_or_insert(format!("{name} has a character that Unicode lacks; hint: correct the writer"));
+                (cell, Some(text.clone()))
+            }
             Some(text) if is_time => {
                 let time = micros(text);
                 if time.is_none() {

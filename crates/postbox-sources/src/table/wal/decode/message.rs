@@ -99,6 +99,7 @@ pub(super) fn describe(prefix: &str, members: &Members) -> Description {
         schema: "messages".into(),
         name: prefix.into(),
         is_partitioned: false,
+        version: String::new(),
         columns: members.iter().map(column).collect(),
         indexes: members.iter().filter(|(name, _)| is_event_id(name)).map(unique).collect(),
     }

@@ -2,6 +2,7 @@
 //! makes dead. Its payload is the original change, so the slot can move on.
 
 mod change;
+mod encoding;
 mod event;
 mod layout;
 mod message;
@@ -9,6 +10,7 @@ mod outbox;
 mod renames;
 
 pub(in crate::table) use change::{Change, Content};
+pub(in crate::table) use encoding::Encoding;
 pub(in crate::table) use event::{Decoded, Page};
 pub(in crate::table) use outbox::Outbox;
 
@@ -38,8 +40,13 @@ pub(in crate::table) struct Decoder {
     pub(in crate::table) wal: Arc<Wal>,
     /// `None` if the source reads only messages.
     pub(in crate::table) outbox: Option<Outbox>,
+    pub(super) encoding: Encoding,
+    /// In the database's encoding.
+    pub(super) message_prefix: Option<Vec<u8>>,
     /// Whether times without a zone are in UTC.
     is_utc: bool,
+    /// See [`Decoder::require_all_columns`].
+    requires_all_columns: bool,
     event_bytes_max: i64,
     row_layouts: Vec<(Arc<Relation>, Mapped)>,
     message_layouts: Vec<(Members, Mapped)>,
@@ -52,16 +59,23 @@ impl Decoder {
         copies: &Arc<Mapping>,
         event_bytes_max: i64,
     ) -> Result<Decoder, SourceError> {
-        let zone = connection.query_one("read the time zone", "SHOW TimeZone".into()).await?.text(0);
+        let sql = "SELECT current_setting('TimeZone'), current_setting('server_encoding')";
+        let settings = connection.query_one("read the session's settings", sql.into()).await?;
         let mut decoder = Decoder {
             copies: copies.clone(),
             wal: copies.table.wal.clone().expect("the copies belong to a WAL source"),
             outbox: None,
-            is_utc: ["UTC", "Etc/UTC", "GMT"].contains(&&*zone),
+            encoding: Encoding(settings.text(1)),
+            message_prefix: None,
+            is_utc: ["UTC", "Etc/UTC", "GMT"].contains(&&*settings.text(0)),
+            requires_all_columns: false,
             event_bytes_max,
             row_layouts: Vec::new(),
             message_layouts: Vec::new(),
         };
+        if let Some(prefix) = &decoder.wal.options.message_prefix {
+            decoder.message_prefix = Some(decoder.encoding.encode(connection, prefix).await?);
+        }
         if decoder.wal.has_table() {
             Box::pin(decoder.load_outbox(connection)).await?;
         }
@@ -69,7 +83,7 @@ impl Decoder {
     }
 
     async fn load_outbox(&mut self, connection: &Connection) -> Result<(), SourceError> {
-        let outbox = Outbox::load(connection, &self.wal, &self.copies.namespace).await?;
+        let outbox = Outbox::load(connection, &self.wal, &self.copies.namespace, &self.encoding).await?;
         if let Some(earlier) = &self.outbox {
             outbox.mapping.require_fields(&earlier.mapping.recognized_fields())?;
         }
@@ -99,26 +113,32 @@ impl Decoder {
         self.outbox.as_ref().map_or_else(of_messages, |outbox| outbox.mapping.ids.clone())
     }
 
-    /// Whether the inserts into a relation are events. Follows a change of the table, or refuses it.
-    pub(super) async fn recognize(
-        &mut self,
-        connection: &Connection,
-        id: u32,
-        relation: &Relation,
-    ) -> Result<bool, SourceError> {
-        let Some(outbox) = &self.outbox else { return Ok(false) };
-        let is_outbox = outbox.includes(connection, id, relation).await?;
-        if is_outbox && relation.columns != outbox.relation.columns {
+    /// Follows a change of the table's columns, or refuses it.
+    pub(super) async fn follow(&mut self, connection: &Connection, relation: &Relation) -> Result<(), SourceError> {
+        if self.outbox.as_ref().is_some_and(|outbox| relation.columns != outbox.relation.columns) {
             Box::pin(self.load_outbox(connection)).await?;
         }
-        Ok(is_outbox)
+        Ok(())
     }
 
+    /// From now on, a row is dead if it lacks a mapped column. Otherwise it counts as older than that column.
+    pub(super) fn require_all_columns(&mut self) {
+        if !std::mem::replace(&mut self.requires_all_columns, true) {
+            self.row_layouts.clear();
+        }
+    }
+
+    /// Turns changes in the database's encoding into events.
     pub(in crate::table) async fn decode(
         &mut self,
         connection: &Connection,
-        changes: &[Change],
+        mut changes: Vec<Change>,
     ) -> Result<Decoded, SourceError> {
+        self.encoding.decode_changes(connection, &mut changes).await?;
+        self.map(connection, &changes).await
+    }
+
+    async fn map(&mut self, connection: &Connection, changes: &[Change]) -> Result<Decoded, SourceError> {
         let mut rows: Vec<(_, _, Cow<'_, [_]>)> = Vec::with_capacity(changes.len());
         for change in changes {
             rows.push(match &change.content {
@@ -153,7 +173,7 @@ impl Decoder {
             let Some(content) = event.unreadable().and(event.payload()).and_then(Content::from_json) else { continue };
             let (key, committed_at) = (event.origin().unwrap_or_default().into(), event.created_at());
             let change = Change { id: event.held_id(), key, committed_at, read_at: i64::MAX, content };
-            let mut page = self.decode(connection, &[change]).await?.page;
+            let mut page = self.map(connection, &[change]).await?.page;
             page.set_last_key(event.key());
             *event = page.finish().pop().expect("each change becomes one event");
         }
@@ -161,7 +181,9 @@ impl Decoder {
     }
 
     async fn of_row(&mut self, connection: &Connection, relation: &Arc<Relation>) -> Result<Mapped, SourceError> {
-        let is_same = |known: &Arc<Relation>| Arc::ptr_eq(known, relation) || known.columns == relation.columns;
+        let is_same = |known: &Arc<Relation>| {
+            Arc::ptr_eq(known, relation) || (&known.columns, &known.doubt) == (&relation.columns, &relation.doubt)
+        };
         if let Some((known, mapped)) = self.row_layouts.iter_mut().find(|(known, _)| is_same(known)) {
             known.clone_from(relation); // the next row then needs only the pointer comparison
             return Ok(mapped.clone());
@@ -169,22 +191,44 @@ impl Decoder {
         let Some(outbox) = &self.outbox else {
             return Ok(Err("the event is a row, but [source.wal] has no table; hint: set table".into()));
         };
-        let mut layout = Box::pin(self.row_layout(connection, outbox, &relation.columns)).await;
-        // The configuration has today's names, which may not be those of the row.
-        let renamed = renames::current_names(&relation.columns, &outbox.history).filter(|_| layout.is_err());
-        let columns = renamed.as_ref().unwrap_or(&relation.columns);
-        if renamed.is_some() {
-            layout = Box::pin(self.row_layout(connection, outbox, columns)).await;
-        }
-        let mapped = match layout {
-            Ok(layout) => Ok(Arc::new(layout)),
-            Err(error) => {
-                let (description, _) = outbox.describe(connection, columns).await?;
+        let (layout, columns) = Box::pin(self.earlier_layout(connection, outbox, &relation.columns)).await;
+        let mapped = match (layout, &relation.doubt) {
+            (Ok(layout), None) => Ok(Arc::new(layout)),
+            (Ok(layout), Some(doubt)) => Ok(Arc::new(layout.failing(doubt.clone()))),
+            (Err(error), _) => {
+                let (description, _) = outbox.describe(connection, &columns).await?;
                 Box::pin(self.failing_layout(connection, &self.wal.outbox, description, error)).await?
             }
         };
         self.row_layouts.push((relation.clone(), mapped.clone()));
         Ok(mapped)
+    }
+
+    /// The layout for rows with these columns, and the columns under the names that it uses. The configuration has
+    /// today's names, which may not be those of the row.
+    async fn earlier_layout(
+        &self,
+        connection: &Connection,
+        outbox: &Outbox,
+        columns: &[Attribute],
+    ) -> (Result<Layout, SourceError>, Vec<Attribute>) {
+        let as_written = self.row_layout(connection, outbox, columns).await;
+        let lacks = |layout: &Layout| outbox.mapping.field_missing_from(&layout.mapping);
+        if as_written.as_ref().is_ok_and(|layout| lacks(layout).is_none()) {
+            return (as_written, columns.into());
+        }
+        let exists = |column: &Attribute| outbox.relation.columns.iter().any(|now| now.name == column.name);
+        let (layout, columns, is_understood) = match renames::current_names(columns, &outbox.history) {
+            Some(renamed) => (self.row_layout(connection, outbox, &renamed).await, renamed, true),
+            None => (as_written, columns.into(), columns.iter().all(exists)),
+        };
+        let layout = layout.and_then(|layout| match lacks(&layout) {
+            Some(field) if self.requires_all_columns || !is_understood => {
+                Err(refused(format!("the WAL has the row without the column for {field}")))
+            }
+            _ => Ok(layout),
+        });
+        (layout, columns)
     }
 
     async fn row_layout(
@@ -199,12 +243,8 @@ impl Decoder {
                 .map_err(|problem| refused(format!("table {}: {problem}", description.label())))
         });
         let router = router.transpose()?;
-        let mut mapping = Mapping::new(&self.wal.outbox, description, &self.copies.namespace, None)?;
-        // Only the server can tell whether an expression is binary.
-        if let (Some(payload), Some(checked)) = (&mut mapping.fields.payload, &outbox.mapping.fields.payload) {
-            payload.kind = if payload.column.is_none() { checked.kind } else { payload.kind };
-        }
-        self.layout(connection, mapping, router).await
+        self.layout(connection, Mapping::new(&self.wal.outbox, description, &self.copies.namespace, None)?, router)
+            .await
     }
 
     async fn of_message(&mut self, connection: &Connection, members: Members) -> Result<Mapped, SourceError> {
@@ -258,9 +298,7 @@ impl Decoder {
         router: Option<Router>,
     ) -> Result<Layout, SourceError> {
         mapping.stores_unicode = self.copies.stores_unicode;
-        let layout = Layout::new(mapping, router, self.is_utc);
-        layout.verify(connection).await?;
-        Ok(layout)
+        Box::pin(Layout::open(connection, mapping, router, self.is_utc, self.encoding.needs_conversion())).await
     }
 }
 

@@ -1,7 +1,8 @@
 //! The user's table as the catalog has it now, and the description of its earlier versions, which the WAL still has.
 
+use super::encoding::Encoding;
 use crate::debezium;
-use crate::table::catalog::{Column, Description, postgres_kind};
+use crate::table::catalog::{Column, Description, base_type_sql, postgres_kind};
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
 use crate::table::sql::{Connection, Dialect, Row, join};
@@ -19,10 +20,16 @@ pub(in crate::table) struct Outbox {
     pub(in crate::table::wal) relation: Arc<Relation>,
     /// The same, with `None` in the place of each dropped column.
     pub(super) history: Vec<Option<Attribute>>,
+    pub(in crate::table::wal) encoding: Encoding,
 }
 
 impl Outbox {
-    pub(super) async fn load(connection: &Connection, wal: &Wal, namespace: &str) -> Result<Outbox, SourceError> {
+    pub(super) async fn load(
+        connection: &Connection,
+        wal: &Wal,
+        namespace: &str,
+        encoding: &Encoding,
+    ) -> Result<Outbox, SourceError> {
         let mapping = Box::pin(Mapping::load(connection, &wal.outbox, namespace)).await?;
         let sql = format!(
             "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int FROM pg_attribute
@@ -38,28 +45,10 @@ impl Outbox {
             schema: schema.clone(),
             name: name.clone(),
             columns: history.iter().flatten().cloned().collect(),
+            doubt: None,
         };
         let id = rows.first().map_or(0, |row| row.int(3) as u32);
-        Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation), history })
-    }
-
-    /// Whether a relation of the WAL is this table, an earlier table of its name, or one of its partitions.
-    pub(super) async fn includes(
-        &self,
-        connection: &Connection,
-        id: u32,
-        relation: &Relation,
-    ) -> Result<bool, SourceError> {
-        if id == self.id || (&relation.schema, &relation.name) == (&self.relation.schema, &self.relation.name) {
-            return Ok(true);
-        }
-        if !self.mapping.description.is_partitioned {
-            return Ok(false);
-        }
-        let sql = format!("SELECT 1 FROM pg_partition_ancestors({id}) WHERE relid = {}::oid", self.id);
-        // A partition that was detached or dropped since is known only by its columns and the start of its name.
-        let was_partition = relation.name.starts_with(&self.relation.name) && relation.columns == self.relation.columns;
-        Ok(was_partition || !connection.query(ACTION, sql).await?.is_empty())
+        Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation), history, encoding: encoding.clone() })
     }
 
     /// Describes the table as it was when it had these columns.
@@ -76,10 +65,11 @@ impl Outbox {
                pg_get_expr(d.adbin, d.adrelid),
                (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
              FROM (VALUES {}) c (n, name, type_id, modifier) LEFT JOIN pg_type own ON own.oid = c.type_id
-             JOIN pg_type t ON t.oid = coalesce(nullif(own.typbasetype, 0), own.oid, 'text'::regtype)
+             JOIN pg_type t ON t.oid = coalesce({}, 'text'::regtype)
              LEFT JOIN pg_attribute a ON a.attrelid = {} AND a.attname = c.name
              LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum ORDER BY c.n",
             join(values, ", "),
+            base_type_sql("own.oid"),
             self.id
         );
         let rows = if columns.is_empty() { Vec::new() } else { connection.query(ACTION, sql).await? };

@@ -1,0 +1,62 @@
+//! The SQL that ties a statement to the table and the rows as the relay knows them. A statement names a table and keys,
+//! and either can have come to mean something else.
+
+use super::{Field, Mapping};
+use crate::table::catalog;
+use crate::table::definition::TableKind;
+use crate::table::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
+
+impl Mapping {
+    /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It follows one that
+    /// has locked the table, in the same transaction. `None` on MySQL, whose catalog is too slow for each statement.
+    pub(in crate::table) fn guard(&self) -> Option<String> {
+        (self.dialect == Dialect::Postgres && self.table.wal.is_none()).then(|| {
+            format!("SELECT WHERE (CASE WHEN {} THEN '1' ELSE '{TABLE_CHANGED}' END)::int = 0", self.is_unchanged_sql())
+        })
+    }
+
+    /// A query on the table, followed by its [`guard`](Mapping::guard).
+    pub(in crate::table) fn guarded(&self, query: String) -> String {
+        self.guard().into_iter().fold(query, |query, guard| format!("{query}; {guard}"))
+    }
+
+    /// The condition that the catalog still describes the table as it was mapped.
+    pub(in crate::table) fn is_unchanged_sql(&self) -> String {
+        let table = &self.description;
+        let version = catalog::version_sql(self.dialect, &table.schema, &table.name);
+        format!("{version} = {}", self.dialect.literal(&table.version))
+    }
+
+    /// Whether a key can be handed out again, for example after `TRUNCATE`.
+    pub(in crate::table) fn has_numbered_keys(&self) -> bool {
+        self.key.kind == ColumnKind::Integer && self.table.wal.is_none()
+    }
+
+    /// The columns that tell two rows with the same key apart. An event store's payloads are left out if possible, because
+    /// erasure and upcasting change them.
+    fn digested_fields(&self) -> impl Iterator<Item = &Field> {
+        let fields = &self.fields;
+        let is_column = |field: &&Field| field.column.is_some();
+        let has_time = fields.created_at.as_ref().filter(is_column).is_some();
+        let content = [&fields.payload, &fields.payload_binary].into_iter();
+        let content = content.filter(move |_| !has_time || self.table.kind != TableKind::EventStore);
+        [&fields.created_at, &fields.aggregate_id].into_iter().chain(content).flatten().filter(is_column)
+    }
+
+    /// SQL for a short text that differs between two rows with the same key.
+    pub(in crate::table) fn digest_sql(&self) -> String {
+        let hash = |field: &Field| match (self.dialect, field.kind) {
+            (Dialect::Postgres, ColumnKind::Timestamp) => format!("date_part('epoch', {})", field.sql),
+            (Dialect::Postgres, _) => format!("hashtextextended({}::text COLLATE \"C\", 0)", field.sql),
+            (Dialect::MySql, _) => format!("crc32({})", field.sql),
+        };
+        format!("concat_ws('/', {})", join(["'d'".into()].into_iter().chain(self.digested_fields().map(hash)), ", "))
+    }
+
+    /// Digests can be compared only while this stays the same.
+    pub(in crate::table) fn digest_basis(&self) -> String {
+        let columns = self.digested_fields().filter_map(|field| field.column.as_ref());
+        let columns = join(columns.map(|column| format!("{} {}", column.name, column.type_name)), ", ");
+        format!("{:016x}", postbox_engine::key_of("digest", &columns))
+    }
+}

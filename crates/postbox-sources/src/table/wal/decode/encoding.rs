@@ -1,0 +1,90 @@
+//! Converts text between the database's encoding and UTF-8.
+//!
+//! The server would convert for the relay, but one byte without a Unicode equivalent would then end the replication, at
+//! the same row each time. So values arrive as they are stored, and go back to the server in one query per batch.
+
+use super::change::{Change, Content};
+use crate::table::rows::decode_hex;
+use crate::table::sql::{Connection, Dialect, data_error_code, join};
+use bytes::Bytes;
+use postbox_engine::SourceError;
+
+const SQL: Dialect = Dialect::Postgres;
+const ACTION: &str = "convert text";
+/// Precedes text that has no Unicode equivalent. Its bytes could otherwise pass for UTF-8, which never has this one.
+const UNCONVERTED: u8 = 0xff;
+
+/// The database's encoding, by PostgreSQL's name.
+#[derive(Clone)]
+pub(in crate::table) struct Encoding(pub(super) String);
+
+impl Encoding {
+    pub(in crate::table) fn is_utf8(&self) -> bool {
+        self.0 == "UTF8"
+    }
+
+    /// `SQL_ASCII` gives no meaning to bytes, so they stay as they are.
+    pub(in crate::table) fn needs_conversion(&self) -> bool {
+        !self.is_utf8() && self.0 != "SQL_ASCII"
+    }
+
+    /// SQL for the stored bytes of some text, in bytea's text form.
+    pub(in crate::table) fn stored_bytes_sql(&self, text: &str) -> String {
+        format!("convert_to({text}, '{}')", self.0)
+    }
+
+    pub(in crate::table) async fn encode(&self, connection: &Connection, text: &str) -> Result<Vec<u8>, SourceError> {
+        if text.is_ascii() || !self.needs_conversion() {
+            return Ok(text.into());
+        }
+        let sql = format!("SELECT {}", self.stored_bytes_sql(&SQL.literal(text)));
+        Ok(decode_hex(connection.query_one(ACTION, sql).await?.text(0).as_bytes()))
+    }
+
+    /// A message does not say whether its writer passed text or bytes, so content that is valid UTF-8 stays as it is.
+    pub(super) async fn decode_changes(
+        &self,
+        connection: &Connection,
+        changes: &mut [Change],
+    ) -> Result<(), SourceError> {
+        if !self.needs_conversion() {
+            return Ok(());
+        }
+        let mut texts = Vec::new();
+        for change in changes {
+            match &mut change.content {
+                Content::Row { values, .. } => texts.extend(values.iter_mut().flatten()),
+                Content::Message { content, .. } if std::str::from_utf8(content).is_err() => texts.push(content),
+                Content::Message { .. } => {}
+            }
+        }
+        self.decode(connection, texts).await
+    }
+
+    /// Replaces each text with its UTF-8 form, or else with bytes that are not valid UTF-8.
+    pub(in crate::table) async fn decode(
+        &self,
+        connection: &Connection,
+        mut texts: Vec<&mut Bytes>,
+    ) -> Result<(), SourceError> {
+        texts.retain(|text| self.needs_conversion() && !text.is_ascii());
+        let (mut done, mut count) = (0, texts.len());
+        while done < texts.len() {
+            let end = texts.len().min(done + count);
+            let part = &mut texts[done..end];
+            let values = join(part.iter().enumerate().map(|(n, text)| format!("({n}, {})", SQL.bytes(text))), ", ");
+            let sql = format!("SELECT convert_from(column2, '{}') FROM (VALUES {values}) v ORDER BY column1", self.0);
+            match connection.query(ACTION, sql).await {
+                Ok(rows) => part.iter_mut().zip(rows).for_each(|(text, row)| **text = row.text(0).into()),
+                Err(error) if data_error_code(&error).is_none() => return Err(error),
+                Err(_) if part.len() == 1 => *part[0] = [&[UNCONVERTED], &part[0][..]].concat().into(),
+                Err(_) => {
+                    count = part.len() / 2;
+                    continue;
+                }
+            }
+            (done, count) = (end, 2 * count);
+        }
+        Ok(())
+    }
+}

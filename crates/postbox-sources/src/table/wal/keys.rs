@@ -1,0 +1,113 @@
+//! Notices when the sequence of a table's keys starts over. If event ids are derived from those keys, new events would get
+//! the ids of earlier ones, and consumers would drop them.
+
+use super::baseline::Baseline;
+use crate::error::refused;
+use crate::table::mapping::Mapping;
+use crate::table::sql::{ColumnKind, Connection};
+use postbox_engine::SourceError;
+use serde::{Deserialize, Serialize};
+
+const ACTION: &str = "check the table's sequence";
+
+/// This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Keys {
+    sequence: u32,
+    /// Each restart replaces the sequence's file. So does a change of its settings.
+    file: u32,
+    settings: String,
+    start: i64,
+    /// The last key drawn, if the relay may read the sequence. Otherwise the highest key in the table.
+    highest: Option<i64>,
+    is_drawn: bool,
+}
+
+impl Keys {
+    /// `None` unless the event ids are derived from keys that a sequence generates.
+    pub(super) async fn read(connection: &Connection, outbox: &Mapping) -> Result<Option<Keys>, SourceError> {
+        let key = outbox.id_field();
+        let Some(column) = key.column.as_ref().filter(|_| key.kind == ColumnKind::Integer) else { return Ok(None) };
+        // The column's default may have changed since the table was mapped.
+        let (table, name) = (outbox.dialect.literal(&outbox.name), outbox.dialect.literal(&column.name));
+        let sql = format!(
+            "SELECT seqrelid, pg_relation_filenode(seqrelid), md5(s::text), seqstart, readable::int,
+               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({}) FROM {}) END
+             FROM pg_sequence s, has_sequence_privilege(seqrelid, 'SELECT') readable
+             WHERE seqincrement > 0 AND seqrelid = coalesce(
+               (SELECT min(refobjid) FROM pg_attribute JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
+                JOIN pg_depend ON (classid, objid) = ('pg_attrdef'::regclass, d.oid) AND refobjid <> attrelid
+                WHERE attrelid = to_regclass({table}) AND attname = {name} AND refclassid = 'pg_class'::regclass),
+               pg_get_serial_sequence({table}, {name})::regclass)",
+            key.sql, outbox.name
+        );
+        Ok(connection.query(ACTION, sql).await?.pop().map(|row| Keys {
+            sequence: row.int(0) as u32,
+            file: row.int(1) as u32,
+            settings: row.text(2),
+            start: row.int(3),
+            is_drawn: row.flag(4),
+            highest: row.optional_int(5),
+        }))
+    }
+
+    /// A restarted sequence can be judged only once it has given out a key.
+    pub(super) fn advance(earlier: Option<&Keys>, now: Option<&Keys>) -> Option<Keys> {
+        match (earlier, now) {
+            (Some(earlier), Some(now)) if now.highest.is_none() => Some(earlier.clone()),
+            (Some(earlier), Some(now)) => Some(Keys { highest: earlier.highest.max(now.highest), ..now.clone() }),
+            (_, now) => now.cloned(),
+        }
+    }
+}
+
+/// Keys that were given out for the second time.
+pub(in crate::table) struct Reuse {
+    /// The SQL condition for the rows that have them.
+    pub(in crate::table) rows: String,
+    pub(in crate::table) error: SourceError,
+}
+
+/// Compares the table's sequence with the one that a stream has relied on.
+pub(in crate::table) async fn reuse(
+    connection: &Connection,
+    outbox: &Mapping,
+    baseline: &Baseline,
+) -> Result<Option<Reuse>, SourceError> {
+    let Some(earlier) = &baseline.keys else { return Ok(None) };
+    let Some(now) = Keys::read(connection, outbox).await? else { return Ok(None) };
+    let passed = earlier.highest.map_or(now.start, |highest| highest.max(now.start));
+    let (is_passed, is_new) = (format!("{} <= {passed}", outbox.id_field().sql), baseline.written_since_sql());
+    let has_moved_back = now.is_drawn && now.highest.zip(earlier.highest).is_some_and(|(now, before)| now < before);
+    // A restart is harmless if the earlier keys still belong to the earlier rows. New settings explain a new file, so they
+    // need no such row.
+    let test =
+        if earlier.sequence == now.sequence && earlier.settings != now.settings { "IS NOT FALSE" } else { "IS TRUE" };
+    let is_harmless = format!("SELECT (bool_and(NOT {is_new}) {test})::int FROM {} WHERE {is_passed}", outbox.name);
+    let is_restarted = (earlier.sequence, earlier.file) != (now.sequence, now.file);
+    if !has_moved_back && (!is_restarted || connection.query_one(ACTION, is_harmless).await?.flag(0)) {
+        return Ok(None);
+    }
+    let error = refused(format!(
+        "table {}: its sequence has started over, so new rows have the {} of earlier ones, and consumers would drop them \
+         as duplicates; hint: run `postbox rebase`, which sends them with new ids; only if they are the earlier rows, \
+         run UPDATE {} SET baseline = baseline::jsonb - 'keys' WHERE stream IN (SELECT stream FROM {}) instead",
+        outbox.description.label(),
+        outbox.id_field().label,
+        outbox.table.side_table("lease"),
+        outbox.table.wal_table("slot"),
+    ));
+    Ok(Some(Reuse { rows: format!("{is_new} AND {is_passed}"), error }))
+}
+
+/// # Errors
+/// Besides those of the database: [`reuse`] has found something.
+pub(in crate::table) async fn require_unique(
+    connection: &Connection,
+    outbox: Option<&Mapping>,
+    baseline: Option<&Baseline>,
+) -> Result<(), SourceError> {
+    let Some((outbox, baseline)) = outbox.zip(baseline) else { return Ok(()) };
+    reuse(connection, outbox, baseline).await?.map_or(Ok(()), |reuse| Err(reuse.error))
+}
