@@ -1,8 +1,8 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, recover, relay,
-    repair, reshard, retire, schema, status, trace, verify,
+    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, reconcile,
+    recover, relay, repair, reshard, retire, schema, status, trace, verify,
 };
 use crate::config::{LogFormat, log_format};
 use crate::console;
@@ -23,8 +23,8 @@ Exit codes:
   1    The command failed, or its result could not be printed. See stderr.
   2    The command line or the configuration is invalid. Nothing was changed.
   3    `check` found a problem outside the configuration, `trace` or `events` found no matching event,
-       `schema check` found an incompatible change, or a check of `verify` failed.
-  4    `verify` could not verify a check.
+       `schema check` found an incompatible change, a check of `verify` failed, or `reconcile` found missing events.
+  4    `verify` could not verify a check, or `reconcile` some events.
   128+ Ended immediately by a second Ctrl-C (130), a second SIGTERM (143), or a closed terminal (129).
        The next relay resends the events that were in flight.
 
@@ -77,6 +77,8 @@ enum Command {
     Dashboard(dashboard::Args),
     /// Test the delivery guarantees on your own database and broker, in a scratch schema
     Verify(verify::Args),
+    /// Find the published events that the destination does not have, and resend them
+    Reconcile(reconcile::Args),
     /// Change a stream's number of shards (PostgreSQL)
     Reshard(reshard::Args),
     /// Resume an outbox after a restore, copy or cluster upgrade
@@ -156,6 +158,7 @@ impl Cli {
             Command::Pause(args) => block_on(pause::run(&existing()?, args, true)),
             Command::Resume(args) => block_on(pause::run(&existing()?, args, false)),
             Command::Dashboard(args) => block_on(dashboard::run(&existing()?.settings, &args)),
+            Command::Reconcile(args) => return block_on(reconcile::run(&existing()?, &args)),
             Command::Verify(args) => return block_on(verify::run(&service()?, &args)),
         }?;
         Ok(ExitCode::SUCCESS)

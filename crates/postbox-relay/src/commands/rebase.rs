@@ -12,6 +12,10 @@ Run it when relays refuse the outbox. Stop the relays first, and connect as the 
 over. Applications may keep writing, and block briefly. Pending events are then published. Events that this database
 records as published are not sent again. A copy for inspection needs no rebase: just start no relay on it.
 
+On an existing table or event store whose keys have started over, it restarts the streams at the first pending row. It
+forgets their held events, whose keys now belong to other rows, and gives derived event ids a new namespace. On the
+WAL source, it changes that namespace, and sends the rows with reused keys again.
+
 Examples:
   postbox rebase
   postbox rebase --yes")]
@@ -22,9 +26,13 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     for_each_database(service, service.settings.databases(), async |database| {
+        let consequence = if database.is_log() {
+            "If the original database is still running, its relays publish the same events."
+        } else {
+            "If the table's keys have started over, it also changes the derived event ids, and a polling source forgets its held events."
+        };
         args.confirm.ask(&database.label(&format!(
-            "This resumes the outbox in {}, including all unpublished events. If the original database is still running, \
-             its relays publish the same events.",
+            "This resumes the outbox in {}, including all unpublished events. {consequence}",
             database.section.url()
         )))?;
         console::notice(&database.label(&match service.rebase(database).await? {

@@ -55,9 +55,13 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 }
 
 /// The lines below the table.
-fn remarks(ShardStatus { database, status, slot, pause }: &ShardStatus<'_>) -> Vec<String> {
+fn remarks(ShardStatus { database, status, slot, pause, stall }: &ShardStatus<'_>) -> Vec<String> {
     let (name, stream, source) = (name(status), &status.stream, database.section);
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
+    let stall = stall
+        .as_ref()
+        .filter(|_| *stall != status.last_error)
+        .map(|cause| format!("{name}: {}\n", escape::line(cause)));
     let retention = status.retention_waits(source.retention).map(roughly).map(|time| {
         format!(
             "{name}: retention has waited {time} for this stream to deliver older events; \
@@ -84,7 +88,7 @@ fn remarks(ShardStatus { database, status, slot, pause }: &ShardStatus<'_>) -> V
         let by = escape::line(&format!("{}{why}", pause.who));
         format!("{stream}: paused since {} by {by}; hint: run `postbox resume {stream}`\n", pause.since)
     });
-    pause.into_iter().chain(error).chain(slot).chain(retention).chain(dead).collect()
+    pause.into_iter().chain(stall).chain(error).chain(slot).chain(retention).chain(dead).collect()
 }
 
 fn describe_slot(slot: &SlotStatus) -> String {

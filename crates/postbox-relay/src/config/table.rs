@@ -113,6 +113,10 @@ section!(WalSection "table" {
     spool_bytes_max: Option<usize>,
     #[serde(default)]
     allow_unbounded_wal: bool,
+    #[serde(default)]
+    allow_row_filter: bool,
+    #[serde(default)]
+    ignore_tables: Vec<String>,
     debezium: Option<DebeziumOptions>,
 );
 
@@ -126,6 +130,8 @@ impl WalSection {
         options.wal_bytes_max = self.wal_bytes_max.map_or(options.wal_bytes_max, |bytes| bytes as u64);
         options.spool_bytes_max = self.spool_bytes_max.map_or(options.spool_bytes_max, |bytes| bytes as u64);
         options.allow_unbounded_wal = self.allow_unbounded_wal;
+        options.allow_row_filter = self.allow_row_filter;
+        options.ignore_tables.clone_from(&self.ignore_tables);
         options.debezium.clone_from(&self.debezium);
         options
     }

@@ -83,10 +83,18 @@ pub(super) fn diagnose(
         );
     }
     // Without held events, the error is the one that a relay stored with its lease.
-    if let Some(error) = status.last_error.as_ref().filter(|_| status.dead + status.retry == 0 && status.pending > 0) {
+    let has_work = status.pending > 0 || is_unowned;
+    if let Some(error) = status.last_error.as_ref().filter(|_| status.dead + status.retry == 0 && has_work) {
         add(Severity::Warning, "error", error.clone(), "run `postbox check`");
     }
     problems
+}
+
+/// Adds the cause for which a relay makes no progress. It replaces the same error as a mere warning.
+pub(super) fn add_stall(problems: &mut Vec<Problem>, name: &str, cause: &str) {
+    problems.retain(|known| known.stream.as_deref() != Some(name) || known.code != "error");
+    let (stream, hint) = (Some(name.into()), Some("run `postbox check`".into()));
+    problems.push(Problem { severity: Severity::Failing, stream, code: "error", message: cause.into(), hint });
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ fn render(mut problems: Vec<Problem>, streams: &[Value]) -> Value {
 async fn sample(app: &App, last: &mut Last) -> Value {
     let (settings, status) = (&app.service.settings, app.service.status().await);
     let Status { mut shards, unstarted } = status.value.unwrap_or_default();
-    app.redact(shards.iter_mut().flat_map(|shard| &mut shard.status.last_error));
+    app.redact(shards.iter_mut().flat_map(|shard| shard.status.last_error.iter_mut().chain(&mut shard.stall)));
     let mut problems = Vec::from_iter(status.errors.into_iter().map(|error| database_problem(error.into())));
     let mut measures = measure_rates(app, last, &shards).await;
     let lag_max = settings.notify.clone().unwrap_or_default().lag_max;
@@ -117,6 +117,9 @@ async fn sample(app: &App, last: &mut Last) -> Value {
         let total = shards.iter().map(|shard| shard.status.clone()).reduce(StreamStatus::and).unwrap_or_default();
         let is_unowned = shards.iter().any(|shard| shard.status.owner.is_none());
         problems.extend(health::diagnose(name, Some(&total), is_unowned, pause.as_ref(), lag_max));
+        if let Some(cause) = shards.iter().find_map(|shard| shard.stall.as_deref()) {
+            health::add_stall(&mut problems, name, cause);
+        }
         let measured = measures.entry(name.clone()).or_default();
         measured.lag_s = total.oldest_unpublished.unwrap_or_default().as_secs_f64();
         (measured.retry, measured.dead) = (total.retry, total.dead);

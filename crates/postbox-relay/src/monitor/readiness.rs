@@ -71,11 +71,12 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     Some(Reason::new(&served.stream, affected().flatten().collect(), root_cause, error, observations.finding.as_ref()))
 }
 
-/// Logs each problem once when it appears and once when it is resolved, for operators who only read the log.
+/// Logs each problem when it appears, when its fix changes and when it is resolved, for operators who only read the log.
 fn log_changes(before: &[Reason], now: &[Reason]) {
     let absent_from =
         |of: &[Reason], reason: &&Reason| reason.should_log() && !of.iter().any(|old| old.is_same(reason));
-    for reason in now.iter().filter(|reason| absent_from(before, reason)) {
+    let has_new_fix = |reason: &Reason| before.iter().any(|old| old.is_same(reason) && old.mend != reason.mend);
+    for reason in now.iter().filter(|reason| absent_from(before, reason) || has_new_fix(reason)) {
         let Reason { stream, what, mend, .. } = reason;
         tracing::warn!(%stream, reason = reason.reason, %what, %mend, "not ready: {}", reason.means);
     }

@@ -97,7 +97,7 @@ struct Description {
 const DATABASE: Description = Description {
     reason: "database",
     what: "the database is unavailable or misconfigured",
-    means: "the relay cannot use its database; events stay in the outbox, and none is lost",
+    means: "the relay cannot use its database or its table; no event is sent until that is fixed",
     mend: "postbox check",
 };
 

@@ -2,8 +2,8 @@
 
 use super::preview;
 use super::sources::Service;
-use super::status::shard_count_mismatch;
-use crate::config::{Database, StreamSettings};
+use super::status::{shard_count_mismatch, stall};
+use crate::config::{Database, DeadName, StreamSettings};
 use crate::failure::{Code, Failure};
 use crate::streams;
 use crate::validation::Validator;
@@ -57,6 +57,9 @@ impl Service {
             report.add(check_unused_sink_table(name, stream));
             report.add(self.check_sink(name, stream, healthy.contains(&stream.source.as_deref())).await);
         }
+        for database in self.settings.databases().into_iter().filter(|database| healthy.contains(&database.name)) {
+            report.add(self.check_progress(database).await);
+        }
         if report.problems() == 0 {
             // Parts that are valid on their own may still conflict.
             report.add(self.blocking(|settings| streams::build_all(settings).map(|_| Vec::new())).await);
@@ -74,6 +77,40 @@ impl Service {
             let status = admin.status().await?;
             let streams: BTreeSet<&str> = status.iter().map(|shard| &*shard.stream).collect();
             findings.extend(streams.into_iter().filter_map(|stream| check_stored_stream(database, stream, &status)));
+        }
+        Ok(findings)
+    }
+
+    /// Reports the streams that make no progress. A relay may meet a problem that no check from here can see.
+    async fn check_progress(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
+        let admin = self.admin(database)?;
+        let (status, errors) = (admin.status().await?, admin.lease_errors().await?);
+        let mut findings = Vec::new();
+        for shard in &status {
+            let (stream, halts) =
+                (&shard.stream, database.stream(&shard.stream).is_some_and(|s| s.dead == DeadName::Halt));
+            let (what, remedy) = match (&shard.owner, stall(database, shard, &errors)) {
+                _ if halts && shard.dead > 0 => (
+                    format!(
+                        "halted, because an event is dead: {}",
+                        shard.last_error.as_deref().and_then(|e| e.lines().next()).unwrap_or_default()
+                    ),
+                    "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`",
+                ),
+                (Some(relay), Some(cause)) => (
+                    format!("relay {relay} makes no progress: {cause}"),
+                    "the relay keeps trying, and this report ends with its next success",
+                ),
+                (None, Some(cause)) if errors.iter().any(|report| report.is_failed_start && report.error == cause) => (
+                    format!("a relay cannot start: {cause}"),
+                    "the relay keeps trying, and this report ends with its next success",
+                ),
+                _ => continue,
+            };
+            let finding = Finding { ok: false, what: format!("stream {stream}: {what}"), remedy: Some(remedy.into()) };
+            if !findings.contains(&finding) {
+                findings.push(finding);
+            }
         }
         Ok(findings)
     }

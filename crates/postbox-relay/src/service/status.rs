@@ -3,7 +3,8 @@
 use super::error::Error;
 use super::sources::{Partial, Service};
 use crate::config::Database;
-use postbox_sources::admin::{Activity, Pause, SlotStatus, StreamStatus};
+use postbox_sources::admin::{Activity, Finding, Pause, SlotStatus, StreamStatus};
+use postbox_sources::internal::LeaseReport;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -14,17 +15,26 @@ pub(crate) struct Status<'a> {
     pub(crate) unstarted: Vec<&'a str>,
 }
 
+impl<'a> Status<'a> {
+    fn unowned(&mut self, database: Database<'_>) -> Vec<&mut ShardStatus<'a>> {
+        let shards = self.shards.iter_mut();
+        shards.filter(|shard| shard.database.name == database.name && shard.status.owner.is_none()).collect()
+    }
+}
+
 pub(crate) struct ShardStatus<'a> {
     pub(crate) database: Database<'a>,
     pub(crate) status: StreamStatus,
     pub(crate) slot: Option<SlotStatus>,
     pub(crate) pause: Option<Pause>,
+    /// Why the shard makes no progress, if that is known.
+    pub(crate) stall: Option<String>,
 }
 
 impl ShardStatus<'_> {
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
-        let ShardStatus { database, status, slot, pause } = self;
+        let ShardStatus { database, status, slot, pause, stall } = self;
         let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
         json!({
             "source": database.name,
@@ -46,6 +56,7 @@ impl ShardStatus<'_> {
             "oldest_bin_s": seconds(status.oldest_bin),
             "retention_waits_s": seconds(status.retention_waits(database.section.retention)),
             "last_error": status.last_error,
+            "stall": stall,
             "slot": slot,
             "paused": pause,
         })
@@ -64,14 +75,39 @@ impl Service {
 
     /// The value is `None` if no database answered.
     pub(crate) async fn status(&self) -> Partial<Option<Status<'_>>> {
+        let mut status = self.stored_status().await;
+        // A relay that cannot acquire the lease cannot report why. An existing table is too costly to check.
+        for database in self.settings.databases() {
+            if let Some(status) = &mut status.value
+                && database.is_log()
+                && !status.unowned(database).is_empty()
+                && let Ok(admin) = self.admin(database)
+                && let Some(Finding { what, remedy, .. }) = admin.blocking_problem().await
+            {
+                let hint = remedy.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
+                for shard in status.unowned(database) {
+                    shard.stall = Some(format!("no relay can run with this configuration: {what}{hint}"));
+                }
+            }
+        }
+        status
+    }
+
+    async fn stored_status(&self) -> Partial<Option<Status<'_>>> {
         let results = self
             .query_each(self.settings.databases(), |admin| async move {
-                Ok((admin.status().await?, admin.slots().await?, admin.pauses().await?))
+                // A role that may read only the view `lag` gets no reports.
+                Ok((
+                    admin.status().await?,
+                    admin.slots().await?,
+                    admin.pauses().await?,
+                    admin.lease_errors().await.ok(),
+                ))
             })
             .await;
         results.map(|results| {
             let mut all = None;
-            for (database, (stored, slots, pauses)) in results {
+            for (database, (stored, slots, pauses, errors)) in results {
                 let Status { shards, unstarted } = all.get_or_insert_default();
                 let streams = self.settings.stream.keys().map(String::as_str);
                 let configured = streams.filter(|name| database.stream(name).is_some());
@@ -81,12 +117,20 @@ impl Service {
                         shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &stored));
                     let slot = slots.iter().find(|slot| slot.stream == shard.stream).cloned();
                     let pause = pauses.iter().find(|pause| pause.stream == shard.stream).cloned();
-                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() }, slot, pause }
+                    let stall = stall(database, shard, errors.as_deref().unwrap_or_default());
+                    ShardStatus { database, status: StreamStatus { last_error, ..shard.clone() }, slot, pause, stall }
                 }));
             }
             all
         })
     }
+}
+
+/// The error on a shard's lease, unless an operator has since removed the events that it was about.
+pub(super) fn stall(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseReport]) -> Option<String> {
+    let has_work = shard.pending + shard.retry + shard.waiting + shard.replay > 0 || database.is_change_log();
+    let report = errors.iter().find(|report| (&report.stream, report.shard) == (&shard.stream, shard.shard));
+    report.filter(|_| has_work).map(|report| report.error.clone())
 }
 
 /// Explains a shard without an owner, if relays with this configuration refuse its stream because of `shards`.

@@ -20,8 +20,9 @@ fn delivers_and_replays(sink: &str) {
     assert_eq!(templated.stdout.contains("placeholder is not checked"), sink != "postgres", "{templated:?}");
 
     let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
-    folder.ok(&["publish", "order", "1", "order.placed", "{}", "--header", "postbox_headers=reserved"]);
-    let id = folder.ok(&["publish", "order", "Zoë 42", "order.placed", payload, "--header", "tenant_id=7"]).stdout;
+    outbox.sql("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers) VALUES ('a', '1', 'b', '{\"a b\": 1}')");
+    let headers = ["--header", "tenant_id=7", "--header", "postbox_encoding=base64", "--header", "aggregate_id=other"];
+    let id = folder.ok(&[&["publish", "order", "Zoë 42", "order.placed", payload][..], &headers].concat()).stdout;
     let relay = folder.leading_relay();
     outbox.wait_for("dead", 1);
     outbox.wait_for("pending", 0);
@@ -37,7 +38,12 @@ fn delivers_and_replays(sink: &str) {
     for message in messages {
         assert_eq!(uuid::Uuid::from_bytes(message.event_id).to_string(), id.trim());
         assert_eq!((&*message.key, message.body.as_deref()), ("Zoë 42", Some(payload.as_bytes())));
-        for (name, value) in [("event_type", "order.placed"), ("aggregate_type", "order"), ("tenant_id", "7")] {
+        for (name, value) in [
+            ("event_type", "order.placed"),
+            ("aggregate_type", "order"),
+            ("tenant_id", "7"),
+            ("row_aggregate_id", "other"),
+        ] {
             assert!(message.headers.contains(&(name.into(), value.into())), "{name}: {message:?}");
         }
     }
@@ -76,4 +82,20 @@ fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
     ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
+}
+
+#[test]
+fn the_aws_sdk_uses_the_proxy_of_the_environment() {
+    use std::io::{BufRead, BufReader};
+    let (proxy, port) =
+        (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), postbox_testkit::services::free_port().unwrap());
+    let outbox = Outbox::sqlite();
+    outbox.configure(&format!(
+        "[stream.main]\nsink = 'sqs'\n[stream.main.sqs]\nendpoint = 'https://127.0.0.1:{port}'\nregion = 'eu-central-1'"
+    ));
+    let folder =
+        brokers::aws::environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
+    let _check = folder.env("HTTPS_PROXY", &format!("http://{}", proxy.local_addr().unwrap())).start(&["check"]);
+    let request = BufReader::new(proxy.accept().unwrap().0).lines().next().unwrap().unwrap();
+    assert_eq!(request, format!("CONNECT 127.0.0.1:{port} HTTP/1.1"));
 }

@@ -199,3 +199,31 @@ fn an_operator_finds_and_repairs_an_event() {
         shop.put(&Outbox::item_per_aggregate(&shop.table), &event);
     });
 }
+
+/// DynamoDB Local has no global tables, so a proxy adds a replica to its description of each table.
+#[test]
+fn check_warns_about_a_global_table() {
+    use axum::http::HeaderMap;
+    let (shop, runtime) = (Shop::migrated(""), tokio::runtime::Runtime::new().unwrap());
+    assert!(!shop.folder.ok(&["check"]).stdout.contains("replicas"));
+    let forward = async |headers: HeaderMap, body: String| {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let response =
+            client.post(DynamoDbLocal::shared().unwrap().endpoint()).headers(headers).body(body).send().await.unwrap();
+        let status = response.status();
+        (
+            status,
+            response
+                .text()
+                .await
+                .unwrap()
+                .replace(r#""Table":{"#, r#""Table":{"Replicas":[{"RegionName":"us-east-1"}],"#),
+        )
+    };
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    runtime.spawn(axum::serve(listener, axum::Router::new().fallback(forward)).into_future());
+    let check = shop.folder.env("POSTBOX__SOURCE__DYNAMODB__ENDPOINT", &endpoint).ok(&["check"]).stdout;
+    assert!(check.contains("has replicas") && check.contains("item_per_event"), "{check}");
+}

@@ -14,13 +14,13 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
 /// A folder with a configuration, in which `postbox` runs.
 pub(crate) struct Folder {
-    folder: TempDir,
+    folder: Arc<TempDir>,
     environment: Vec<(String, OsString)>,
 }
 
 impl Folder {
     pub(crate) fn new() -> Folder {
-        Folder { folder: tempfile::tempdir().unwrap(), environment: Vec::new() }
+        Folder { folder: Arc::new(tempfile::tempdir().unwrap()), environment: Vec::new() }
     }
 
     pub(crate) fn with_config(text: &str) -> Folder {
@@ -88,7 +88,9 @@ impl Folder {
 
     /// Starts any command without waiting for it.
     pub(crate) fn start(&self, args: &[&str]) -> Running {
-        Running::new(self.command(args).spawn().unwrap())
+        let mut running = Running::new(self.command(args).spawn().unwrap());
+        running.folder = Some(Folder { folder: self.folder.clone(), environment: self.environment.clone() });
+        running
     }
 
     /// Starts `postbox relay` with a limit on its heap, stacks and other writable memory.
@@ -239,17 +241,19 @@ pub(crate) struct Running {
     child: Child,
     pub(crate) stdout: Lines,
     pub(crate) stderr: Lines,
+    /// Where the process runs, if [`Folder::start`] started it.
+    pub(crate) folder: Option<Folder>,
 }
 
 impl Running {
     pub(crate) fn new(mut child: Child) -> Running {
         let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
-        Running { child, stdout: Lines::read(stdout), stderr: Lines::read(stderr) }
+        Running { child, stdout: Lines::read(stdout), stderr: Lines::read(stderr), folder: None }
     }
 
     fn unread(mut child: Child) -> Running {
         let stderr = child.stderr.take().unwrap();
-        Running { child, stdout: Lines::read(std::io::empty()), stderr: Lines::read(stderr) }
+        Running { child, stdout: Lines::read(std::io::empty()), stderr: Lines::read(stderr), folder: None }
     }
 
     /// Writes a line to the process's stdin.

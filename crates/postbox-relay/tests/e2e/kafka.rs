@@ -316,10 +316,10 @@ fn check_covers_the_topics_of_events(outbox: &Outbox) {
     outbox.folder.ok(&["publish", &topic, "1", "placed", "{}"]);
     outbox.check_reports(&[&topic]);
     let relay = outbox.folder.leading_relay();
-    outbox.wait_for("dead", 1);
+    outbox.wait_for("retry", 1);
     relay.stop();
     outbox.check_reports(&[&topic]);
-    outbox.folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
+    outbox.folder.ok(&["events", "discard", "--state", "retry", "--yes"]);
     outbox.folder.ok(&["check"]);
 }
 

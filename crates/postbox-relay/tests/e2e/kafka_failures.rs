@@ -303,7 +303,7 @@ fn case_o6_events_flow_while_four_hundred_topics_are_missing() {
         (&status["pending"], &status["retry"], &status["waiting"]) == (&0.into(), &400.into(), &400.into())
     });
     let named = "SELECT count(*) FROM postbox.held h JOIN postbox.outbox o ON o.id = h.id \
-                 WHERE h.state = 'retry' AND h.attempts > 0 AND h.error LIKE '%--topic ' || o.destination || ' %'";
+                 WHERE h.state = 'retry' AND h.attempts = 0 AND h.error LIKE '%--topic ' || o.destination || ' %'";
     assert_eq!(execute(&database, named)[0][0].as_deref(), Some("400"), "each error names its topic");
     assert_eq!(reader.there(), 20_000);
     relay.stop();

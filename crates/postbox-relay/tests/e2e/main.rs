@@ -12,6 +12,7 @@ mod command_line;
 mod costs;
 #[cfg(feature = "webhook")]
 mod dashboard;
+mod dba;
 #[cfg(feature = "webhook")]
 mod dead_letters;
 #[cfg(feature = "kafka")]
@@ -58,6 +59,8 @@ mod oversized;
 mod poison;
 mod pooler;
 mod postgres;
+#[cfg(feature = "full")]
+mod reconcile;
 #[cfg(feature = "webhook")]
 mod recovery;
 #[cfg(feature = "webhook")]
@@ -69,6 +72,7 @@ mod schemas;
 mod search;
 #[cfg(feature = "kafka")]
 mod shards;
+mod stalls;
 mod streams;
 mod tables;
 mod takeover;

@@ -1,6 +1,6 @@
 //! What a running relay tells over HTTP: its metrics, and within a minute why nothing flows that should.
 
-use crate::harness::{Folder, Running, until};
+use crate::harness::{Exited, Folder, Running, eventually, until};
 use crate::postgres::{execute, migrated};
 use crate::webhook::request;
 use postbox_testkit::services::{PgVersion, Postgres, free_port};
@@ -48,7 +48,8 @@ pub(crate) fn reasons(address: &str) -> Vec<Value> {
     reasons
 }
 
-/// Waits for it, and for the relay's log to say the same.
+/// Waits until `/readyz` has this reason with these words. The words that describe the cause, rather than the fix, must
+/// then be in every other view too.
 pub(crate) fn not_ready(relay: &Running, reason: &str, words: &[&str]) {
     let (address, mut last) = (address(relay), Vec::new());
     let is_it = |r: &Value| r["reason"] == reason && words.iter().all(|word| r.to_string().contains(word));
@@ -59,6 +60,36 @@ pub(crate) fn not_ready(relay: &Running, reason: &str, words: &[&str]) {
         last = reasons(&address);
     }
     relay.stderr.wait_until(|lines| lines.iter().any(|line| line.contains("not ready") && line.contains(reason)));
+    let what = last.iter().find(|r| is_it(r)).unwrap()["what"].to_string();
+    // A late heartbeat does not keep a stream from progressing.
+    if reason != "heartbeat" {
+        assert_same_cause(relay, &Vec::from_iter(words.iter().copied().filter(|word| what.contains(word))));
+    }
+}
+
+/// Waits until the log, `status`, `check` and a dashboard without a relay all have these words, and `check` fails.
+fn assert_same_cause(relay: &Running, cause: &[&str]) {
+    let folder = relay.folder.as_ref().unwrap();
+    let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let line = dashboard.stderr.wait_for("dashboard: http://");
+    let address = line.split_once("http://").unwrap().1.split('/').next().unwrap();
+    let output = |exited: Exited| exited.stdout + &exited.stderr;
+    let views: [(&str, &dyn Fn() -> Option<String>); 4] = [
+        ("the log", &|| Some(relay.stderr.text())),
+        ("status", &|| Some(output(folder.run(&["status"])))),
+        ("check", &|| Some(folder.run(&["check"])).filter(|check| check.code == Some(3)).map(output)),
+        ("the dashboard", &|| {
+            Some(get(address, "/api/v1/overview").2.parse::<Value>().unwrap()["problems"].to_string())
+        }),
+    ];
+    for (name, view) in views {
+        let mut text = None;
+        let names_it = eventually(|| {
+            text = view();
+            text.as_ref().is_some_and(|text| text != "[]" && cause.iter().all(|word| text.contains(word)))
+        });
+        assert!(names_it, "{name} does not name the cause {cause:?}: {text:?}");
+    }
 }
 
 pub(crate) fn ready(relay: &Running) {

@@ -264,3 +264,43 @@ fn pausing_a_table_beside_a_standby_counts_no_crash() {
     }
     assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
 }
+
+/// The leader's sends are queued in the Kafka client when a standby takes over, and Kafka then comes back to it.
+#[cfg(feature = "kafka")]
+#[test]
+fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
+    use crate::kafka::{Reader, to_topic, topic_name, write};
+    use postbox_testkit::services::{Kafka, Mode};
+    let (direct, proxied, topic) = (Kafka::shared(), Kafka::behind_proxy().unwrap(), topic_name());
+    direct.create_topic(&topic, 3, &[]).unwrap();
+    let (folder, database) = to_topic(&direct.bootstrap(), &topic, "", "");
+    let (folder, mut reader) = (folder.env(lease::VARIABLE, lease::LONG), Reader::new(&direct.bootstrap(), &topic));
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::V15).port()).unwrap();
+    let url = format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable&application_name=cut", proxy.port());
+    let mut command = folder.command(&["relay"]);
+    command.env("DATABASE_URL", url).env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", proxied.bootstrap());
+    let leader = Running::new(command.spawn().unwrap());
+    write(&database, 1, 1, 1);
+    until("the first event is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    proxied.proxy().unwrap().set(Mode::Refuse);
+    write(&database, 1, 2, 2);
+    let address = crate::monitoring::address(&leader);
+    let batches = "postbox_sent_batches_total{stream=\"main\",shard=\"0\",sink=\"kafka\"}";
+    until("the second is in the client", || crate::monitoring::metrics(&address)[batches] >= 2.0);
+    proxy.hang();
+    execute(
+        &database,
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+    );
+    let _standby = folder.relay(&[]);
+    write(&database, 1, 3, 3);
+    reader.until_in_order(3);
+    // Whichever came first, the leader has given up its send before the standby began.
+    let log = leader.stderr.text();
+    assert!(log.contains("cancelled a send") || log.contains("sink unavailable"), "{log}");
+    proxied.proxy().unwrap().set(Mode::Pass);
+    write(&database, 1, 4, 4);
+    reader.until_in_order(4);
+    let payloads = Vec::from_iter(reader.until(|_| true).iter().map(|arrived| arrived.payload.clone()));
+    assert!(payloads.is_sorted(), "{payloads:?}");
+}

@@ -267,7 +267,8 @@ fn foreign_headers_arrive(shop: &Shop) {
     let mut headers = shop.relay_once(1)[0]["headers"].take();
     headers.as_object_mut().unwrap().remove("event_id").unwrap();
     let expected = json!({
-        "Aggregate-Type": "Order", "outbox_id": "1", "retries": "3", "tags": "[true]", "event_type": "Placed", "ce_id": "x",
+        "aggregate_type": "order", "event_type": "order.placed", "row_Aggregate-Type": "Order", "row_event_type": "Placed",
+        "outbox_id": "1", "retries": "3", "tags": "[true]", "ce_id": "x",
     });
     assert_eq!(headers, expected);
 }

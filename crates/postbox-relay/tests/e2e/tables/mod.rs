@@ -22,8 +22,10 @@ macro_rules! on_both_servers {
 mod changes;
 #[cfg(feature = "webhook")]
 pub(crate) mod failures;
+mod keys;
 mod mapping;
 mod operations;
+mod values;
 
 use crate::harness::{Folder, Running, until};
 use crate::lease;

@@ -58,7 +58,7 @@ fn a_large_value_arrives_after_its_row_is_vacuumed() {
 #[test]
 fn partitions_are_read_with_either_kind_of_publication() {
     for publication in ["", "publication = 'everything'"] {
-        let shop = Shop::new();
+        let shop = Shop::new().with_short_lease(); // for the retry
         shop.sql(&format!(
             "{} PARTITION BY LIST (aggregateid); CREATE TABLE first PARTITION OF outbox FOR VALUES IN ('a', 'z');
              ALTER TABLE outbox ADD PRIMARY KEY (id, aggregateid); CREATE TABLE other (LIKE outbox INCLUDING ALL);
@@ -73,6 +73,12 @@ fn partitions_are_read_with_either_kind_of_publication() {
         shop.sql(&format!("{}; {}", insert("a2 b1"), insert("x1").replace("outbox", "other")));
         shop.sql("DROP TABLE outbox_b");
         let relay = shop.folder.leading_relay();
+        if !publication.is_empty() {
+            // The WAL has the name of the dropped partition, and nothing tells whose partition it was.
+            shop.wait_for_status("dead", 1);
+            assert!(shop.folder.ok(&["status"]).stdout.contains("outbox_b, which may have been a child"));
+            shop.folder.ok(&["events", "retry", "--state", "dead", "--yes"]);
+        }
         relay.stdout.wait_for("\"b\"");
         assert!(names(&relay, 2).ends_with("a2 b1"), "{}", relay.stdout.text());
         shop.publish("z0");

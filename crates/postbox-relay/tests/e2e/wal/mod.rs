@@ -1,12 +1,14 @@
 //! The WAL source, through the command line. Each test has its own server, because a slot sees all of a server's WAL and
 //! waits for all of its transactions.
 
+mod coverage;
 mod failover;
 #[cfg(feature = "webhook")]
 mod failures;
 mod mapping;
 mod recovery;
 mod slot;
+mod standbys;
 
 use crate::harness::{Folder, Running, until};
 use crate::lease;

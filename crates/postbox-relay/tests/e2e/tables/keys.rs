@@ -1,0 +1,82 @@
+//! Tables that are replaced, keys that start over, and rows that arrive after their position was given up.
+
+use super::{OUTBOX, Shop, messages, names};
+use crate::harness::until;
+use crate::monitoring::not_ready;
+use std::collections::BTreeSet;
+
+on_both_servers! {
+    a_reused_key_never_gets_an_old_event_id
+}
+
+fn event_store(keys: &str) -> Shop {
+    let shop = Shop::postgres();
+    shop.sql(OUTBOX);
+    shop.write_config(&format!(
+        "[source]\ntype = 'event_store'\n[source.event_store]\nname = 'outbox'\n{keys}\n[stream.main]\nsink = 'stdout'"
+    ));
+    shop.folder.ok(&["migrate"]);
+    shop
+}
+
+#[test]
+fn an_event_store_that_is_replaced_stops_the_stream() {
+    let shop = event_store("");
+    shop.sql("ALTER TABLE outbox ALTER id DROP DEFAULT; DROP SEQUENCE outbox_id_seq");
+    shop.sql("ALTER TABLE outbox ALTER id ADD GENERATED ALWAYS AS IDENTITY");
+    let relay = shop.folder.leading_relay();
+    shop.insert("a1 a2 a3");
+    shop.wait_for_status("pending", 0);
+    shop.sql("ALTER TABLE outbox RENAME TO outbox_2025; CREATE TABLE outbox (LIKE outbox_2025 INCLUDING ALL)");
+    shop.insert("b1 b2 b3 b4");
+    not_ready(&relay, "database", &["was replaced by another table", "postbox rebase"]);
+    shop.folder.ok(&["rebase", "--yes"]);
+    assert_eq!(names(&relay, 7), "a1 a2 a3 b1 b2 b3 b4");
+}
+
+#[test]
+fn a_replaced_table_that_keeps_its_sequence_only_has_to_be_empty() {
+    let shop = event_store("");
+    shop.insert("a1");
+    shop.relay_once(1);
+    shop.insert("a2");
+    shop.sql("ALTER TABLE outbox RENAME TO outbox_2025; CREATE TABLE outbox (LIKE outbox_2025 INCLUDING ALL)");
+    shop.insert("a3");
+    let hint = shop.check(3, &["1 unsent rows are left in public.outbox_2025"]);
+    shop.sql(hint.split_once("hint: run ").unwrap().1.split_once("; if no row").unwrap().0);
+    assert_eq!(names(&shop.folder.leading_relay(), 2), "a2 a3");
+}
+
+#[test]
+fn a_row_that_is_inserted_after_its_gap_was_closed_is_still_sent() {
+    let shop = event_store("sequence = 'outbox_id_seq'");
+    shop.check(0, &["sequence is set by hand"]);
+    let relay = shop.folder.leading_relay();
+    let insert = |position: &str, payload: u32| {
+        shop.sql(&format!(
+            "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload) VALUES ({position}, 'order', 'a', 'e', '{payload}')"
+        ));
+    };
+    let positions = [(); 2].map(|()| shop.sql("SELECT nextval('outbox_id_seq')"));
+    shop.insert("b1");
+    until("the gap is closed", || shop.sql("SELECT checkpoint FROM postbox.table_lease") == "3");
+    insert(&positions[0], 1);
+    assert_eq!(names(&relay, 2), "b1 a1");
+    relay.stderr.wait_for("WARN");
+    relay.stop();
+    insert(&positions[1], 2);
+    assert_eq!(names(&shop.folder.leading_relay(), 1), "a2");
+}
+
+fn a_reused_key_never_gets_an_old_event_id(shop: &Shop) {
+    shop.install("", "");
+    let relay = shop.folder.leading_relay();
+    shop.insert("a1 a2 a3 a4 a5");
+    shop.wait_for_sql("SELECT count(published_at) FROM outbox", "5");
+    shop.sql(if shop.is_mysql { "TRUNCATE outbox" } else { "TRUNCATE outbox RESTART IDENTITY" });
+    shop.insert("b1 b2 b3 b4 b5 b6 b7");
+    not_ready(&relay, "database", &["consumers would drop them as duplicates", "postbox rebase"]);
+    assert_eq!(relay.stdout.all().len(), 5);
+    shop.folder.ok(&["rebase", "--yes"]);
+    assert_eq!(BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string())).len(), 12);
+}
