@@ -1,6 +1,9 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
+#[cfg(feature = "postgres")]
+pub mod queue;
+
 use crate::acts::Counts;
 use crate::error::refused;
 use crate::location::Location;

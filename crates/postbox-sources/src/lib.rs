@@ -32,6 +32,8 @@ mod released;
 pub mod sandbox;
 mod scheme;
 mod size_limit;
+#[cfg(feature = "postgres")]
+mod sql;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 #[cfg(feature = "postgres")]

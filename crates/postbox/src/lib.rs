@@ -2,7 +2,7 @@
 //! event exists if and only if that transaction commits. The `postbox` relay then delivers it at least once.
 //!
 //! - [`publish`] writes an [`Event`] to the outbox. See [`Outbox::publish`] for an example.
-//! - [`Inbox`] deduplicates deliveries, so that a consumer applies each event once.
+//! - Consumers apply each event once, with the module `worker` (Cargo feature `worker`) or with an [`Inbox`].
 //! - [`Receipt`] makes a request idempotent: a retry gets the stored response.
 //!
 //! Create the tables with `postbox migrate` and enable the Cargo feature of your driver (see [`Transaction`]). The
@@ -47,6 +47,8 @@ mod sqlx;
 #[cfg(feature = "tokio-postgres")]
 mod tokio_postgres;
 mod transaction;
+#[cfg(feature = "worker")]
+pub mod worker;
 
 pub use event::{Event, EventError, EventId, HEADERS_RESERVED, PAYLOAD_BYTES_MAX, TypedEvent};
 pub use event_id::to_event_id;

@@ -63,13 +63,15 @@ macro_rules! part {
     };
 }
 
-/// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests and audit trail.
+/// The parts for PostgreSQL 14 and later: outbox, inbox, idempotent requests, audit trail and receive queue. The
+/// queue needs the inbox.
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/0001_log.sql", 2 => "postgres/0002_guard.sql", 3 => "postgres/0003_arguments.sql",
         4 => "postgres/0004_operations.sql", 5 => "postgres/0005_early_takeover.sql"),
     part!("inbox", 1 => "postgres/0001_inbox.sql", 2 => "postgres/0002_inbox_arguments.sql"),
     part!("requests", 1 => "postgres/0001_requests.sql", 2 => "postgres/0002_requests_arguments.sql"),
     part!("audit", 1 => "postgres/0001_audit.sql", 2 => "postgres/0002_audit_arguments.sql"),
+    part!("queue", 1 => "postgres/0001_queue.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
@@ -80,11 +82,13 @@ pub const SQLITE: &[Part] = &[
     part!("audit", 1 => "sqlite/0001_audit.sql"),
 ];
 
-/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests and outbox.
+/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests, outbox and receive queue. The queue
+/// needs the inbox.
 pub const MYSQL: &[Part] = &[
     part!("inbox", 1 => "mysql/0001_inbox.sql", 2 => "mysql/0002_inbox_arguments.sql"),
     part!("requests", 1 => "mysql/0001_requests.sql"),
     part!("outbox", 1 => "mysql/0001_outbox.sql"),
+    part!("queue", 1 => "mysql/0001_queue.sql"),
 ];
 
 /// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.

@@ -7,7 +7,7 @@ use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 /// The two versions differ only in how they accept a dynamic SQL string.
 macro_rules! sqlx {
     ($sqlx:ident, $statement:expr, $error:ident) => {
-        fn $error(error: ::$sqlx::Error) -> DatabaseError {
+        pub(crate) fn $error(error: ::$sqlx::Error) -> DatabaseError {
             match error {
                 ::$sqlx::Error::Database(e) => {
                     let (state, message) = (e.code().map(|c| c.into_owned()), e.message().to_owned());

@@ -207,7 +207,7 @@ pub trait Admin: Send + Sync {
         Err(unsupported("the heartbeat", self.name()))
     }
 
-    /// Creates or upgrades a schema part: `outbox`, `inbox`, `requests` or `audit`. Safe to repeat and to run concurrently.
+    /// Creates or upgrades a schema part: `outbox`, `inbox`, `queue`, `requests` or `audit`. Safe to repeat and to run concurrently.
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         Err(unsupported("migrate", self.name()))
     }

@@ -3,9 +3,9 @@
 use super::definition::{Table, TableKind};
 use super::log::{Settings, TableLog, has_dead_event};
 use super::maintenance::Maintenance;
-use super::sql::{Connection, Purpose};
 use super::state::schema;
 use crate::error::refused;
+use crate::sql::{Connection, Purpose};
 use crate::{SourceConfig, Told, size_limit};
 use postbox_engine::{ClaimLimit, Closed, Group, Hands, LogSource, SourceError, View};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Reads a consumer's inbox on PostgreSQL or MySQL, for `postbox reconcile`.
 
-use super::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use crate::internal::{Inbox, InboxUse};
 use crate::location::Location;
+use crate::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use postbox_engine::SourceError;
 use std::time::Duration;
 use uuid::Uuid;

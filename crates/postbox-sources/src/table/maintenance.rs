@@ -2,7 +2,6 @@
 //! It has a connection of its own, so it never delays delivery.
 
 use super::mapping::Mapping;
-use super::sql::{Connection, Purpose};
 use super::state::FINISHED;
 use super::state::held::with_ids;
 use super::state::lease;
@@ -11,6 +10,7 @@ use crate::SourceConfig;
 use crate::acts::{Act, Done, Moment};
 use crate::error::refused;
 use crate::orphans;
+use crate::sql::{Connection, Purpose};
 use postbox_engine::{HeldId, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::time::Duration;

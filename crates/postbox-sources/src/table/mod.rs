@@ -2,7 +2,7 @@
 //! store on PostgreSQL. They share everything except the way in which they find new rows. The WAL source builds on them:
 //! it maps columns in the same way, and keeps the events that it cannot send at once in a table.
 //!
-//! The layers, lowest first: `sql` (connections and dialects), `catalog` (describes the table), `definition` (the
+//! The layers, lowest first: `catalog` (describes the table), `definition` (the
 //! settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
 //! in side tables), `read` (finds new rows, and guards against changes), `wal`, `maintenance`, `log`, `group` and `admin`.
 
@@ -18,7 +18,6 @@ mod mapping;
 mod options;
 mod read;
 mod rows;
-mod sql;
 mod state;
 mod wal;
 

@@ -2,9 +2,9 @@
 //! event, which routing makes dead. It neither fails the other rows nor disappears.
 
 use super::mapping::{Field, Mapping};
-use super::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::error::refused;
 use crate::size_limit;
+use crate::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use bytes::Bytes;
 use postbox_engine::internal::ID_HEADER_MARK;
 use postbox_engine::{Event, EventParts, HeldId, PageBuilder, SourceError};

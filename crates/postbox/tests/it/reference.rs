@@ -145,9 +145,12 @@ fn mysql_routines_and_tables_match_the_migrations() {
     let functions = between(&sql, "CREATE FUNCTION {schema}.", " DETERMINISTIC");
     let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
     let routines = functions.iter().chain(&procedures).map(|text| text.trim_end_matches(" NOT").to_owned());
+    // Workers do not call the queue's other routines.
+    let routines = routines.filter(|routine| !routine.starts_with("queue_"));
     assert_same(&signatures("MySQL and MariaDB"), &routines.collect());
 
-    let tables = between(&sql, "CREATE TABLE {schema}.", " ").into_iter().map(String::from);
+    let tables = ["CREATE TABLE {schema}.", "CREATE VIEW {schema}."].map(|start| between(&sql, start, " "));
+    let tables = tables.concat().into_iter().map(String::from);
     assert_same(&documented_tables("MySQL"), &tables.collect());
 }
 

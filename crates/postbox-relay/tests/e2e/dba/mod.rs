@@ -137,7 +137,8 @@ impl Trial<'_> {
                     hints += self.settle()?;
                 }
             }
-            if operation.contains("outbox_{n}") || self.rng.below(4) == 0 {
+            // Nor can it know of a table that replaced the original one, and was replaced in turn.
+            if operation.contains("outbox_{n}") || operation.contains("copy") || self.rng.below(4) == 0 {
                 hints += self.settle()?;
             }
         }

@@ -146,3 +146,28 @@ fn keys_that_start_over_never_get_old_event_ids() {
     assert_ne!(line.parse::<serde_json::Value>().unwrap()["id"], old_id);
     shop.folder.ok(&["check"]);
 }
+
+#[test]
+fn a_backlog_from_before_a_restart_shares_no_id_with_later_rows() {
+    let shop = Shop::new();
+    shop.sql(&OUTBOX.replace("uuid PRIMARY KEY DEFAULT gen_random_uuid()", "bigserial PRIMARY KEY"));
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    let before = shop.folder.leading_relay();
+    shop.sql(&insert("a1 a2"));
+    messages(&before, 2);
+    before.stop();
+    shop.sql(&insert("a3"));
+    shop.sql(&format!("TRUNCATE outbox RESTART IDENTITY; {}", insert("b1")));
+    shop.folder.ok(&["rebase", "--yes"]);
+    shop.sql(&insert("b2 b3"));
+    let after = shop.folder.leading_relay();
+    let id_of = |aggregate: &str| {
+        let find = |lines: &[String]| {
+            let mut all = lines.iter().map(|line| line.parse::<serde_json::Value>().unwrap());
+            all.find(|message| message["aggregate_id"] == aggregate && message["payload"] == 3)
+        };
+        find(&after.stdout.wait_until(|lines| find(lines).is_some())).unwrap()["id"].clone()
+    };
+    assert_ne!(id_of("a"), id_of("b"));
+}

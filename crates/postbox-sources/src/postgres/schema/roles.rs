@@ -46,7 +46,7 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
     Ok(text)
 }
 
-/// Like [`roles_script`], for a service that uses another part of the schema: `inbox`, `requests` or `audit`.
+/// Like [`roles_script`], for a service that uses another part of the schema: `inbox`, `queue`, `requests` or `audit`.
 ///
 /// # Errors
 /// The same as for [`roles_script`].
@@ -58,6 +58,11 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
     let grants = match part {
         "inbox" => format!(
             "GRANT SELECT, INSERT ON {s}.inbox TO {w};\nGRANT SELECT, INSERT, UPDATE ON {s}.inbox_position TO {w};\nGRANT SELECT, INSERT, UPDATE, DELETE ON {s}.inbox_dead TO {w};\n"
+        ),
+        "queue" => format!(
+            "GRANT SELECT ON {s}.migration, {s}.queue_event TO {w};\nGRANT SELECT, INSERT ON {s}.inbox TO {w};\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue, {s}.queue_applied, {s}.queue_consumer, {s}.queue_lane,\n  \
+             {s}.queue_lease, {s}.queue_operation, {s}.queue_position, {s}.queue_receiver TO {w};\n"
         ),
         "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {s}.request TO {w};\n"),
         _ => format!(

@@ -2,6 +2,7 @@
 //! tests the relay's privileges. It changes no row.
 
 use crate::admin::Finding;
+use crate::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::table::catalog;
 use crate::table::definition::Table;
 use crate::table::mapping::time_zone::{self, Ambiguity};
@@ -10,7 +11,6 @@ use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::marking::{self, Rehearsals};
 use crate::table::read::{baseline, pending, positions};
 use crate::table::rows::{DEFAULT_ID_HEADER, Detail, Fetcher};
-use crate::table::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::table::state::{lease, schema};
 use postbox_engine::SourceError;
 use std::sync::Arc;

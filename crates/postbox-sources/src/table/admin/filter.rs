@@ -2,12 +2,11 @@
 
 use super::Session;
 use crate::acts::{Selection, select_streams};
-use crate::admin::search::like;
-use crate::admin::{ErrorMatch, Filter};
+use crate::admin::Filter;
 use crate::error::refused;
+use crate::sql::{ColumnKind, Dialect, error_filter, header_filter, join, name_filter};
 use crate::table::mapping::{Field, Guarantee, Mapping};
 use crate::table::read::checkpoint::Checkpoint;
-use crate::table::sql::{ColumnKind, Dialect, join};
 use crate::table::state::held;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -64,17 +63,10 @@ impl Session {
         all.extend(selection.until.map(|until| format!("h.created_at < {}", until.micros(now))));
         if !self.filter.headers.is_empty() {
             let mapping = &*self.mapping;
-            let headers = header_filter(mapping, &self.filter).join(" AND ");
+            let headers = mapped_header_filter(mapping, &self.filter).join(" AND ");
             all.push(format!("h.row_key IN (SELECT {} FROM {} WHERE {headers})", mapping.key_text(), mapping.name));
         }
-        let line = dialect.exact(match dialect {
-            Dialect::Postgres => "split_part(h.error, chr(10), 1)",
-            Dialect::MySql => "substring_index(h.error, '\n', 1)",
-        });
-        all.extend(self.filter.error.as_ref().map(|error| match error {
-            ErrorMatch::Contains(text) => format!("position({} IN {line}) > 0", dialect.exact(&dialect.literal(text))),
-            ErrorMatch::Pattern(pattern) => format!("{line} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))),
-        }));
+        all.extend(error_filter(dialect, "h.error", &self.filter));
         all.join(" AND ")
     }
 
@@ -106,7 +98,7 @@ impl RowFilter<'_> {
         if !selection.events.is_empty() {
             all.push(self.id_filter(&selection.events));
         }
-        all.extend(header_filter(mapping, self.filter));
+        all.extend(mapped_header_filter(mapping, self.filter));
         all.extend(self.filter.error.as_ref().map(|_| "false".into())); // only held rows have an error
         for (operator, moment) in [(">=", selection.since), ("<", selection.until)] {
             let Some(moment) = moment else { continue };
@@ -168,42 +160,7 @@ impl RowFilter<'_> {
     }
 }
 
-/// The conditions on the event type and the aggregate. The list is never empty.
-fn name_filter(
-    dialect: Dialect,
-    selection: &Selection,
-    [event_type, aggregate_type, aggregate_id]: [String; 3],
-) -> Vec<String> {
-    let mut all = vec!["true".into()];
-    if let Some(pattern) = &selection.event_type {
-        all.push(format!("{event_type} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))));
-    }
-    if let Some(aggregate) = &selection.aggregate {
-        let name = dialect.literal(aggregate);
-        all.push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
-    }
-    all
-}
-
 /// The conditions on the headers of a mapped table. A table without headers matches none of them.
-fn header_filter(mapping: &Mapping, filter: &Filter) -> Vec<String> {
-    let (dialect, headers) = (mapping.dialect, mapping.text(mapping.fields.headers.as_ref()));
-    let condition = |(name, value): &(String, String)| {
-        let key = dialect.literal(&format!("\"{name}\""));
-        let header = match dialect {
-            // The column may be text, and then only the rows that mention the header have to be valid JSON.
-            Dialect::Postgres => {
-                format!(
-                    "CASE WHEN strpos({headers}, {key}) > 0 THEN ({headers})::json ->> {} END",
-                    dialect.literal(name)
-                )
-            }
-            Dialect::MySql => {
-                let json = format!("CONVERT({headers} USING utf8mb4)");
-                format!("CASE WHEN json_valid({json}) THEN json_unquote(json_extract({json}, concat('$.', {key}))) END")
-            }
-        };
-        format!("{} = {}", dialect.exact(&header), dialect.literal(value))
-    };
-    filter.headers.iter().map(condition).collect()
+fn mapped_header_filter(mapping: &Mapping, filter: &Filter) -> Vec<String> {
+    header_filter(mapping.dialect, &mapping.text(mapping.fields.headers.as_ref()), filter)
 }

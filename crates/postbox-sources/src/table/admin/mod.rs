@@ -12,7 +12,6 @@ mod wal;
 
 use super::definition::Table;
 use super::mapping::Mapping;
-use super::sql::{Connection, Purpose};
 use super::state::lease::{self, Stored};
 use super::state::schema;
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
@@ -22,6 +21,7 @@ use crate::admin::{
 };
 use crate::error::refused;
 use crate::internal::{LeaseReport, Scanned, Visit};
+use crate::sql::{Connection, Purpose};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -210,7 +210,7 @@ impl Admin for TableAdmin {
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         match &self.table.server {
             #[cfg(feature = "mysql")]
-            super::sql::Server::MySql(target) if self.table.is_own => {
+            crate::sql::Server::MySql(target) if self.table.is_own => {
                 Box::pin(crate::mysql::publish(target, &self.table.location.schema, event)).await
             }
             _ => Err(refused(format!(

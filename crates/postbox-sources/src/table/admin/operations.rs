@@ -4,8 +4,8 @@ use super::{Session, rfc3339};
 use crate::acts::{self, Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, Record, Verb};
 use crate::admin::Progress;
 use crate::error::refused;
+use crate::sql::Row;
 use crate::table::rows::Detail;
-use crate::table::sql::Row;
 use crate::table::state::operation::{BATCH, Operation};
 use postbox_engine::SourceError;
 

@@ -5,8 +5,8 @@ mod postgres;
 
 pub(super) use postgres::{base_type_sql, kind as postgres_kind, members_sql, named_sequence};
 
-use super::sql::{ColumnKind, Connection, Dialect, Row, join};
 use crate::error::refused;
+use crate::sql::{ColumnKind, Connection, Dialect, Row, join};
 use postbox_engine::SourceError;
 
 const ACTION: &str = "describe the table";

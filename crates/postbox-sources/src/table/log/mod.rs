@@ -7,10 +7,10 @@ use super::definition::{Table, TableKind};
 use super::mapping::Mapping;
 use super::read::{Mark, marking, positions};
 use super::rows::{Detail, Fetcher};
-use super::sql::{Connection, Purpose};
 use super::state::lease::{self, Candidate, Lease, Remembered, Stored};
 use super::state::schema;
 use crate::SourceConfig;
+use crate::sql::{Connection, Purpose};
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };

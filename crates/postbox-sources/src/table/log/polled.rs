@@ -1,13 +1,13 @@
 //! The part of a lease term that is specific to a polled table: its reader, and the write that marks rows or stores a
 //! checkpoint.
 
+use crate::sql::{Connection, join, table_changed};
 use crate::table::mapping::{Mapping, Progress};
 use crate::table::read::baseline::{self, Watch};
 use crate::table::read::checkpoint::Checkpoint;
 use crate::table::read::marking::Rehearsals;
 use crate::table::read::positions::Positions;
 use crate::table::read::{Mark, ReadRow, Shared, Unrecorded};
-use crate::table::sql::{Connection, join, table_changed};
 use crate::table::state::lease::{Lease, Stored};
 use crate::table::state::record::{HeldWriter, write_back_failures};
 use postbox_engine::{Changes, HeldState, SourceError};

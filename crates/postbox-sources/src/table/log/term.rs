@@ -2,11 +2,11 @@
 //! connection ends the term, because after a failover the same keys can belong to other rows.
 
 use super::{TableLog, polled};
+use crate::sql::Connection;
 use crate::table::maintenance::Maintenance;
 use crate::table::mapping::Mapping;
 use crate::table::read::{Mark, Numbering, PageRequest, Reader, Shared};
 use crate::table::rows::{Detail, Fetcher};
-use crate::table::sql::Connection;
 use crate::table::state::held::HeldRows;
 use crate::table::state::lease::{Lease, Stored};
 use crate::table::state::record::HeldWriter;

@@ -2,9 +2,9 @@
 
 use super::names::{Names, normalize};
 use crate::error::refused;
+use crate::sql::{ColumnKind, join};
 use crate::table::catalog::{Column, Description};
 use crate::table::definition::{Table, TableKind};
-use crate::table::sql::{ColumnKind, join};
 use postbox_engine::SourceError;
 
 /// Where an event field comes from.

@@ -2,9 +2,9 @@
 //! and either can have come to mean something else.
 
 use super::{Field, Mapping};
+use crate::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
 use crate::table::catalog;
 use crate::table::definition::TableKind;
-use crate::table::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
 
 impl Mapping {
     /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It follows one that

@@ -2,9 +2,9 @@
 
 use super::columns::{Columns, Field};
 use super::names;
+use crate::sql::ColumnKind;
 use crate::table::catalog::{Column, Index};
 use crate::table::definition::TableKind;
-use crate::table::sql::ColumnKind;
 use postbox_engine::SourceError;
 
 /// The id of a row in the WAL. It needs no index, because the relay never looks a row up.

@@ -2,9 +2,9 @@
 
 use super::columns::{Columns, Field, expression};
 use super::names;
+use crate::sql::{ColumnKind, Dialect};
 use crate::table::catalog::Column;
 use crate::table::definition::TableKind;
-use crate::table::sql::{ColumnKind, Dialect};
 use postbox_engine::SourceError;
 
 #[derive(Clone, Debug)]

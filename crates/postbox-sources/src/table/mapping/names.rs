@@ -1,7 +1,7 @@
 //! The usual names of outbox columns. A name is compared in lower case and without separators, so `event_type`,
 //! `eventType` and `EventType` are the same.
 
-use crate::table::sql::ColumnKind;
+use crate::sql::ColumnKind;
 
 pub(super) type Names = &'static [&'static str];
 

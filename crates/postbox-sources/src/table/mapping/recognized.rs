@@ -3,7 +3,7 @@
 
 use super::Mapping;
 use crate::error::refused;
-use crate::table::sql::join;
+use crate::sql::join;
 use postbox_engine::SourceError;
 
 impl Mapping {

@@ -3,7 +3,7 @@
 use super::{Field, Guarantee, Mapping};
 use crate::acts::Moment;
 use crate::error::refused;
-use crate::table::sql::{Dialect, join};
+use crate::sql::{Dialect, join};
 use postbox_engine::SourceError;
 
 /// Keys per statement. MySQL abandons the index for a list that exceeds its optimizer's memory limit.

@@ -2,7 +2,7 @@
 //! drawn by transactions that may still commit. This module has no I/O.
 
 use crate::error::refused;
-use crate::table::sql::join;
+use crate::sql::join;
 use postbox_engine::SourceError;
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,8 +1,8 @@
 //! The gaps of an event store that were closed recently. No transaction that drew their positions is still running. But a
 //! writer may draw a position in one transaction and insert its row in a later one, so the reader keeps looking for a while.
 
+use crate::sql::{Connection, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, join};
 use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};
 

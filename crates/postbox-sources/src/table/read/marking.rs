@@ -6,8 +6,8 @@
 
 use super::pending;
 use crate::error::refused;
+use crate::sql::{Connection, Dialect};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -17,7 +17,7 @@ pub(super) use unrecorded::{ReadRow, Unrecorded};
 
 use super::mapping::Mapping;
 use super::rows::Fetcher;
-use super::sql::Connection;
+use crate::sql::Connection;
 use baseline::Watch;
 use checkpoint::{Checkpoint, START};
 use closed::ClosedGaps;

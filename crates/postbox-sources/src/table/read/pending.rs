@@ -5,9 +5,9 @@
 
 use super::{Unrecorded, marking};
 use crate::error::refused;
+use crate::sql::{Connection, Dialect};
 use crate::table::catalog::Index;
 use crate::table::mapping::{Guarantee, Mapping, Marker};
-use crate::table::sql::{Connection, Dialect};
 use crate::table::state::held;
 use postbox_engine::SourceError;
 use std::collections::HashSet;

@@ -7,9 +7,9 @@
 use super::checkpoint::{Checkpoint, START};
 use super::closed::ClosedGaps;
 use crate::error::refused;
+use crate::sql::{Connection, Dialect, join, table_changed};
 use crate::table::catalog::{self, Sequence};
 use crate::table::mapping::{Mapping, require_monotonic};
-use crate::table::sql::{Connection, Dialect, join, table_changed};
 use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Reads held rows for the engine: the keys that are held, and the events that are ready to be sent.
 
 use super::FINISHED;
+use crate::sql::{Connection, Row, join};
 use crate::table::mapping::Mapping;
 use crate::table::rows::{Fetched, Fetcher};
-use crate::table::sql::{Connection, Row, join};
 use postbox_engine::{
     DeadPolicy, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Letter, Loaded, PageBuilder, SourceError,
 };

@@ -5,9 +5,9 @@
 use crate::admin::pause::PAUSE;
 use crate::error::{refused, sink_not_configured};
 use crate::postgres::presence::{self, ANNOUNCING, LeaseRow, extend_window_sql, may_shorten_sql};
+use crate::sql::{Connection, Dialect, Row};
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Dialect, Row};
 use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
 use serde::Serialize;

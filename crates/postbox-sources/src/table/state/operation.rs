@@ -9,8 +9,8 @@ use super::held::with_ids;
 use super::record::HeldWriter;
 use crate::acts::{self, Act, Done, Verb};
 use crate::error::refused;
+use crate::sql::{Connection, Row};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Row};
 use postbox_engine::{Event, EventParts, HeldChange, HeldId, HeldState, PageBuilder, SourceError};
 use std::collections::HashMap;
 

@@ -1,8 +1,8 @@
 //! The statements that persist delivery results.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
+use crate::sql::{Dialect, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Dialect, join};
 use postbox_engine::{HeldChange, HeldState};
 use std::collections::{BTreeMap, HashMap};
 

@@ -2,11 +2,11 @@
 
 use crate::admin::{Migrated, Roles, find_part};
 use crate::error::refused;
-use crate::ledger::{self, Applied};
+use crate::ledger;
+use crate::sql::{Connection, Dialect, Server};
 use crate::table::catalog;
 use crate::table::definition::{Table, TableKind};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Dialect, Server};
 use postbox::schema::{self, Migration, Part};
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -119,21 +119,12 @@ pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) 
 pub(in crate::table) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
     let (dialect, schema) = (table.dialect(), &*table.location.schema);
     let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
-    let existing = match dialect {
-        Dialect::Postgres => "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname",
-        Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema",
-    };
-    let existing =
-        connection.query("find postbox's tables", format!("{existing} = {}", dialect.literal(schema))).await?;
-    let exists = |name: &str| existing.iter().any(|row| row.text(0) == name);
+    let existing = connection.tables(schema).await?;
+    let exists = |name: &str| existing.iter().any(|table| table == name);
     let (mut has_operations, mut has_baseline) = (false, false);
     for part in parts(table, "outbox")? {
-        let applied = if exists("migration") { applied(connection, table, part).await? } else { Vec::new() };
-        let checksum = match dialect {
-            Dialect::Postgres => crate::postgres::migrate::checksum,
-            Dialect::MySql => crate::mysql::checksum,
-        };
-        let version = ledger::verify(&applied, part, checksum).map_err(|why| problem(&why))?;
+        let applied = if exists("migration") { connection.applied_migrations(schema, part).await? } else { Vec::new() };
+        let version = ledger::verify(&applied, part, dialect.checksum()).map_err(|why| problem(&why))?;
         has_operations |= part.name == POSTGRES.name && version >= 2;
         has_baseline |= part.name == POSTGRES.name && version >= if dialect == Dialect::Postgres { 4 } else { 3 };
         if version == 0 {
@@ -157,25 +148,6 @@ fn reinstall_hint(table: &Table) -> String {
          = 'table_source', and run `postbox migrate`",
         table.dialect().identifier(&table.location.schema)
     )
-}
-
-async fn applied(connection: &Connection, table: &Table, part: &Part) -> Result<Vec<Applied>, SourceError> {
-    let compatible_from = match table.dialect() {
-        Dialect::Postgres => "to_jsonb(m) ->> 'compatible_from'", // the column exists only after some version 2
-        Dialect::MySql => "compatible_from",
-    };
-    let sql = format!(
-        "SELECT version, checksum, {compatible_from} FROM {}.migration m WHERE part = '{}' ORDER BY version",
-        table.dialect().identifier(&table.location.schema),
-        part.name
-    );
-    let rows = connection.query("read the schema version", sql).await?;
-    let applied = rows.iter().map(|row| Applied {
-        version: row.int(0) as i32,
-        checksum: row.text(1),
-        compatible_from: row.optional_int(2).map(|version| version as i32),
-    });
-    Ok(applied.collect())
 }
 
 /// The least grants that a relay needs. The writers of an existing table keep the privileges that they have.

@@ -2,10 +2,10 @@
 //! current state. A setting can be changed and restored between two checks, so the comparison uses versions as well as
 //! values. This module has no I/O.
 
-use super::keys::Keys;
+use super::keys::{EarlierIds, Keys, Reuse};
 use super::position::Lsn;
 use super::publication::Coverage;
-use crate::table::sql::join;
+use crate::sql::join;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -27,6 +27,8 @@ pub(in crate::table) struct Baseline {
     /// The SQL condition for the rows that the next lease term sends again, after `postbox rebase`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) resend: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) earlier_ids: Option<EarlierIds>,
 }
 
 /// A change after which the publication is complete, but during which it may not have been.
@@ -55,12 +57,14 @@ impl Baseline {
             snapshot: now.snapshot.clone(),
             keys: Keys::advance(self.keys.as_ref(), now.keys.as_ref()),
             resend: None,
+            earlier_ids: self.earlier_ids.clone(),
         }
     }
 
-    /// The same baseline for derived ids in a new namespace, in which no key has been used.
-    pub(in crate::table) fn rebased(self, resend: Option<String>) -> Baseline {
-        Baseline { keys: None, resend: resend.or(self.resend), ..self }
+    /// The same baseline for derived ids in a new namespace, in which only the restarted sequence's keys have been used.
+    pub(in crate::table) fn rebased(self, reuse: Option<&Reuse>) -> Baseline {
+        let Some(Reuse { rows, earlier_ids, now, .. }) = reuse else { return Baseline { keys: None, ..self } };
+        Baseline { keys: Some(now.clone()), resend: Some(rows.clone()), earlier_ids: Some(earlier_ids.clone()), ..self }
     }
 
     /// Forgets the former members whose inserts the stream has passed.

@@ -1,8 +1,8 @@
 //! The SQL for `wal_event`, the table of full copies. A copy is a pending row until its event is published. It is either
 //! in the spool, from which it is read in order, or it belongs to a held event.
 
+use crate::sql::{Connection, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, join};
 use postbox_engine::{Event, SourceError};
 
 const COLUMNS: &str = "row_key, stream, number, spool_bytes, event_id, aggregate_type, aggregate_id, aggregate_seq, \

@@ -3,10 +3,12 @@
 
 use super::baseline::Baseline;
 use crate::error::refused;
+use crate::sql::{ColumnKind, Connection};
+use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
-use crate::table::sql::{ColumnKind, Connection};
 use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 const ACTION: &str = "check the table's sequence";
 
@@ -62,11 +64,33 @@ impl Keys {
     }
 }
 
+/// The events that keep the ids from before a rebase: those of the former sequence that were still in the WAL. With new
+/// ids, they would collide with the rows to which the restarted sequence gives their keys later. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::table) struct EarlierIds {
+    namespace: String,
+    /// The highest key that the restarted sequence had given out.
+    above: i64,
+    /// The time of the rebase, in microseconds since the Unix epoch.
+    before: i64,
+}
+
+impl EarlierIds {
+    /// The id to use instead of `id`, if any.
+    pub(super) fn of(&self, outbox: &Mapping, id: Uuid, committed_at: i64) -> Option<Uuid> {
+        let key = (committed_at < self.before).then(|| outbox.ids.integer(id))?.filter(|key| *key > self.above)?;
+        Some(Ids::new(&self.namespace, &outbox.description.label()).uuid(&key.to_string()))
+    }
+}
+
 /// Keys that were given out for the second time.
 pub(in crate::table) struct Reuse {
     /// The SQL condition for the rows that have them.
     pub(in crate::table) rows: String,
+    pub(in crate::table) earlier_ids: EarlierIds,
     pub(in crate::table) error: SourceError,
+    pub(super) now: Keys,
 }
 
 /// Compares the table's sequence with the one that a stream has relied on.
@@ -98,7 +122,10 @@ pub(in crate::table) async fn reuse(
         outbox.table.side_table("lease"),
         outbox.table.wal_table("slot"),
     ));
-    Ok(Some(Reuse { rows: format!("{is_new} AND {is_passed}"), error }))
+    // The stream may have sent higher keys than it has recorded, so every key of the restarted sequence counts as reused.
+    let above = if now.is_drawn { now.highest.unwrap_or(now.start - 1) } else { now.highest.unwrap_or(0).max(passed) };
+    let earlier_ids = EarlierIds { namespace: outbox.namespace.clone(), above, before: connection.now().await? };
+    Ok(Some(Reuse { rows: format!("{is_new} AND {} <= {above}", outbox.id_field().sql), earlier_ids, error, now }))
 }
 
 /// # Errors

@@ -31,9 +31,9 @@ pub(super) mod unsent;
 pub(super) use feed::Feed;
 
 use super::mapping::Mapping;
-use super::sql::Connection;
 use super::state::lease::Lease;
 use crate::SourceConfig;
+use crate::sql::Connection;
 use position::Position;
 use postbox_engine::SourceError;
 use std::sync::Arc;

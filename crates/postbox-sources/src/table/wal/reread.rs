@@ -39,7 +39,8 @@ impl Reread {
         let Context { copies, reading, .. } = &**context;
         let end = reading.query_one("read the WAL position", "SELECT pg_current_wal_insert_lsn()".into()).await?;
         context.write("flush the WAL", None, Vec::new()).await?; // the server sends only what is on disk
-        let decoder = Decoder::open(reading, copies, context.event_bytes_max).await?;
+        let mut decoder = Decoder::open(reading, copies, context.event_bytes_max).await?;
+        decoder.earlier_ids = tracker.baseline.earlier_ids.clone();
         let (session, (confirm, confirmed)) = (plan::connect(reading, &copies.table).await?, watch::channel(0));
         let replication = plan.replicate(reading, session, from.lsn, confirmed).await?;
         let tracker = Tracker { is_fixed: true, ..tracker.clone() };

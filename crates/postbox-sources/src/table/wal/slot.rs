@@ -2,8 +2,8 @@
 
 use super::position::{Lsn, Position};
 use crate::error::refused;
+use crate::sql::{Connection, Row};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Row};
 use postbox_engine::SourceError;
 
 const ACTION: &str = "read the replication slot";

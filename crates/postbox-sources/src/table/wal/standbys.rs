@@ -1,7 +1,7 @@
 //! Finds out whether the server holds a failover slot back. It sends such a slot only what the standbys in
 //! `synchronized_standby_slots` have received, and meanwhile looks like a server without new events.
 
-use crate::table::sql::{Connection, Dialect};
+use crate::sql::{Connection, Dialect};
 use postbox_engine::{SourceError, SourceErrorKind};
 
 /// Fails while a listed standby is not receiving WAL. The stream continues by itself afterwards.

@@ -41,6 +41,7 @@ pub(super) async fn start(
     plan.verify(reading, copies).await?;
     keys::require_unique(reading, plan.decoder.outbox.as_ref().map(|outbox| &*outbox.mapping), baseline.as_ref())
         .await?;
+    plan.decoder.earlier_ids = baseline.as_ref().and_then(|baseline| baseline.earlier_ids.clone());
     let mut position = plan.slot.stored.as_ref().map(|stored| stored.position).unwrap_or_default();
     // The previous relay may be frozen, or may have failed before it could store a checkpoint for its last copies.
     let spool = Copies { mapping: copies, stream: &config.stream }.spool();

@@ -7,8 +7,8 @@ use super::keys;
 use super::pgoutput::Relation;
 use super::position::Lsn;
 use super::publication::{Coverage, Publication};
+use crate::sql::{Connection, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, join};
 use postbox_engine::{SourceError, SourceErrorKind};
 
 #[derive(Clone)]

@@ -1,7 +1,7 @@
 //! `postbox rebase` for a table whose keys have started over.
 
 use super::super::Session;
-use crate::table::sql::{Dialect, join};
+use crate::sql::{Dialect, join};
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::keys;
 use postbox_engine::SourceError;
@@ -15,16 +15,16 @@ impl Session {
         let (mut statements, mut selections) = (Vec::new(), Vec::new());
         for stored in &self.streams {
             let Some(baseline) = stored.baseline::<Baseline>(&self.mapping)? else { continue };
-            let rows = keys::reuse(&self.connection, &outbox.mapping, &baseline).await?.map(|reuse| reuse.rows);
+            let reuse = keys::reuse(&self.connection, &outbox.mapping, &baseline).await?;
             let json =
-                serde_json::to_string(&baseline.rebased(rows.clone())).expect("strings and numbers always serialize");
+                serde_json::to_string(&baseline.rebased(reuse.as_ref())).expect("strings and numbers always serialize");
             statements.push(format!(
                 "UPDATE {} SET epoch = epoch + 1, error = NULL, baseline = {} WHERE stream = {}",
                 table.side_table("lease"),
                 sql.literal(&json),
                 sql.literal(&stored.stream)
             ));
-            selections.extend(rows);
+            selections.extend(reuse.map(|reuse| reuse.rows));
         }
         if selections.is_empty() {
             return Ok(None);

@@ -5,7 +5,7 @@ use super::super::Session;
 use crate::admin::Resend;
 use crate::error::refused;
 use crate::size_limit::UNLIMITED;
-use crate::table::sql::Dialect;
+use crate::sql::Dialect;
 use crate::table::wal::plan::Plan;
 use crate::table::wal::{scan, slot};
 use postbox_engine::SourceError;

@@ -5,8 +5,8 @@
 //! *witnesses*: the key and the digest of its first and its latest published rows.
 
 use super::{ACTION, accept_sql};
+use crate::sql::{Connection, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, join};
 use crate::table::state::FINISHED;
 use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};

@@ -5,8 +5,8 @@ use super::super::checkpoint::Checkpoint;
 use super::super::closed::ClosedGaps;
 use super::{ACTION, accept_sql};
 use crate::error::refused;
+use crate::sql::{Connection, Row, join};
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Row, join};
 use crate::table::state::FINISHED;
 use postbox_engine::{SourceError, SourceErrorKind};
 

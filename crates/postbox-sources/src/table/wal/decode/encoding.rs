@@ -4,8 +4,8 @@
 //! the same row each time. So values arrive as they are stored, and go back to the server in one query per batch.
 
 use super::change::{Change, Content};
+use crate::sql::{Connection, Dialect, data_error_code, join};
 use crate::table::rows::decode_hex;
-use crate::table::sql::{Connection, Dialect, data_error_code, join};
 use bytes::Bytes;
 use postbox_engine::SourceError;
 

@@ -6,7 +6,9 @@ use crate::debezium::{Routed, Router};
 use crate::size_limit;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
+use crate::table::wal::keys::EarlierIds;
 use postbox_engine::{Event, EventParts, PageBuilder};
+use uuid::Uuid;
 
 /// A [`Page`] whose events can still be adjusted.
 pub(in crate::table) struct Decoded {
@@ -41,14 +43,20 @@ impl Page {
 pub(super) struct EventBuilder<'a> {
     copies: &'a Mapping,
     wal: &'a Wal,
+    earlier_ids: Option<&'a EarlierIds>,
     event_bytes_max: i64,
     decoded: Decoded,
 }
 
 impl<'a> EventBuilder<'a> {
-    pub(super) fn new(copies: &'a Mapping, wal: &'a Wal, event_bytes_max: i64) -> EventBuilder<'a> {
+    pub(super) fn new(
+        copies: &'a Mapping,
+        wal: &'a Wal,
+        earlier_ids: Option<&'a EarlierIds>,
+        event_bytes_max: i64,
+    ) -> EventBuilder<'a> {
         let decoded = Decoded { page: PageBuilder::default(), delays: Vec::new() };
-        EventBuilder { copies, wal, event_bytes_max, decoded }
+        EventBuilder { copies, wal, earlier_ids, event_bytes_max, decoded }
     }
 
     pub(super) fn push(&mut self, change: &Change, layout: &Layout, values: Values<'_>, evaluated: Evaluated) {
@@ -59,6 +67,9 @@ impl<'a> EventBuilder<'a> {
         }
         row.with_parts(&layout.mapping, change.id, Some(change.committed_at), |parts| {
             let mut parts = parts; // a shorter lifetime, so that it can borrow from `routed`
+            let earlier =
+                |ids: &EarlierIds| ids.of(&layout.mapping, Uuid::from_bytes(parts.event_id), change.committed_at);
+            parts.event_id = self.earlier_ids.and_then(earlier).map_or(parts.event_id, Uuid::into_bytes);
             let (mut problem, mut verbatim) = (parts.unreadable.map(str::to_owned), None);
             match &routed {
                 Some(Ok(routed)) => {

@@ -2,9 +2,9 @@
 //! values go back to the server, in one query per page.
 
 use crate::debezium::Router;
+use crate::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::table::mapping::{Field, Mapping};
 use crate::table::rows::{Fetched, cell_fields};
-use crate::table::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use bytes::Bytes;
 use postbox_engine::{SourceError, SourceErrorKind};
 

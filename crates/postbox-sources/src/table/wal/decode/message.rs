@@ -1,10 +1,10 @@
 //! Treats the JSON object in a logical message as a row. Each member is a column, whose value is what `->>` would return.
 
+use crate::sql::ColumnKind;
 use crate::table::catalog::{Column, Description, Index};
 use crate::table::definition::Wal;
 use crate::table::mapping::{is_event_id, usual_kind};
 use crate::table::options::TableOptions;
-use crate::table::sql::ColumnKind;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;

@@ -17,11 +17,12 @@ pub(in crate::table) use outbox::Outbox;
 use super::pgoutput::{Attribute, Relation};
 use crate::debezium::Router;
 use crate::error::refused;
+use crate::sql::Connection;
 use crate::table::catalog::Description;
 use crate::table::definition::{Table, Wal};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
-use crate::table::sql::Connection;
+use crate::table::wal::keys::EarlierIds;
 use event::EventBuilder;
 use layout::Layout;
 use message::Members;
@@ -43,6 +44,7 @@ pub(in crate::table) struct Decoder {
     pub(super) encoding: Encoding,
     /// In the database's encoding.
     pub(super) message_prefix: Option<Vec<u8>>,
+    pub(super) earlier_ids: Option<EarlierIds>,
     /// Whether times without a zone are in UTC.
     is_utc: bool,
     /// See [`Decoder::require_all_columns`].
@@ -67,6 +69,7 @@ impl Decoder {
             outbox: None,
             encoding: Encoding(settings.text(1)),
             message_prefix: None,
+            earlier_ids: None,
             is_utc: ["UTC", "Etc/UTC", "GMT"].contains(&&*settings.text(0)),
             requires_all_columns: false,
             event_bytes_max,
@@ -151,7 +154,7 @@ impl Decoder {
                 }
             });
         }
-        let mut events = EventBuilder::new(&self.copies, &self.wal, self.event_bytes_max);
+        let mut events = EventBuilder::new(&self.copies, &self.wal, self.earlier_ids.as_ref(), self.event_bytes_max);
         for run in rows.chunk_by(|a, b| matches!((&a.1, &b.1), (Ok(a), Ok(b)) if Arc::ptr_eq(a, b))) {
             match &run[0].1 {
                 Ok(layout) => {

@@ -2,10 +2,10 @@
 
 use super::encoding::Encoding;
 use crate::debezium;
+use crate::sql::{Connection, Dialect, Row, join};
 use crate::table::catalog::{Column, Description, base_type_sql, postgres_kind};
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
-use crate::table::sql::{Connection, Dialect, Row, join};
 use crate::table::wal::pgoutput::{Attribute, Relation};
 use postbox_engine::SourceError;
 use std::sync::Arc;

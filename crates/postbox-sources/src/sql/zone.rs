@@ -5,7 +5,7 @@ use crate::error::refused;
 use postbox_engine::SourceError;
 
 #[derive(Debug, PartialEq)]
-pub(in crate::table) enum Zone<'a> {
+pub(crate) enum Zone<'a> {
     /// In the form `+02:00`, which is ahead of UTC.
     Offset(String),
     /// A name for the server to look up.
@@ -13,7 +13,7 @@ pub(in crate::table) enum Zone<'a> {
 }
 
 impl Zone<'_> {
-    pub(in crate::table) fn parse(text: &str) -> Result<Zone<'_>, SourceError> {
+    pub(crate) fn parse(text: &str) -> Result<Zone<'_>, SourceError> {
         let text = text.trim();
         let Some(sign) = text.find(['+', '-']) else { return Ok(Zone::Name(text)) };
         let (base, digits) = (text[..sign].trim_end(), text[sign + 1..].trim_start());

@@ -20,14 +20,14 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A validated server address, with its credentials.
 #[derive(Clone)]
-pub(in crate::table) enum Server {
+pub(crate) enum Server {
     Postgres(String),
     #[cfg(feature = "mysql")]
     MySql(Box<crate::mysql::Target>),
 }
 
 impl Server {
-    pub(in crate::table) fn new(location: &Location) -> Result<Server, SourceError> {
+    pub(crate) fn new(location: &Location) -> Result<Server, SourceError> {
         match location.database()? {
             Database::Postgres(url) => Ok(Server::Postgres(url)),
             #[cfg(feature = "mysql")]
@@ -41,7 +41,7 @@ impl Server {
         }
     }
 
-    pub(in crate::table) fn postgres_url(&self) -> Option<&str> {
+    pub(crate) fn postgres_url(&self) -> Option<&str> {
         match self {
             Server::Postgres(url) => Some(url),
             #[cfg(feature = "mysql")]
@@ -49,7 +49,7 @@ impl Server {
         }
     }
 
-    pub(in crate::table) fn dialect(&self) -> Dialect {
+    pub(crate) fn dialect(&self) -> Dialect {
         match self {
             Server::Postgres(_) => Dialect::Postgres,
             #[cfg(feature = "mysql")]
@@ -59,7 +59,7 @@ impl Server {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::table) enum Purpose {
+pub(crate) enum Purpose {
     /// A relay's connection, which needs a writable primary.
     Relay,
     /// A command's connection. It may be read-only, and its queries may scan a large table.
@@ -94,16 +94,16 @@ struct Request {
 }
 
 /// Dropping the connection closes it, which rolls back an open transaction.
-pub(in crate::table) struct Connection {
+pub(crate) struct Connection {
     requests: mpsc::UnboundedSender<Request>,
     task: JoinHandle<()>,
-    dialect: Dialect,
+    pub(super) dialect: Dialect,
     /// Whether the connection leads to a pooler in transaction mode, which only `Purpose::Admin` accepts.
-    pub(in crate::table) is_pooled: bool,
+    pub(crate) is_pooled: bool,
 }
 
 impl Connection {
-    pub(in crate::table) async fn open(
+    pub(crate) async fn open(
         server: &Server,
         purpose: Purpose,
         time_zone: Option<&str>,
@@ -141,22 +141,22 @@ impl Connection {
     }
 
     /// Attributes a rejected statement to a configuration key. An error of the connection stays as it is.
-    pub(in crate::table) fn blame(&self, error: SourceError, key: &str, hint: &str) -> SourceError {
+    pub(crate) fn blame(&self, error: SourceError, key: &str, hint: &str) -> SourceError {
         if self.is_closed() { error } else { attribute(error, key, hint) }
     }
 
-    pub(in crate::table) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
 
     /// Runs statements that are separated by semicolons, and returns the rows of all of them. `action` completes
     /// "could not ...". An error rolls back an open transaction.
-    pub(in crate::table) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+    pub(crate) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
         Ok(self.request(action, vec![sql], Rows::default()).await?.rows)
     }
 
     /// Runs a query that returns exactly one row.
-    pub(in crate::table) async fn query_one(&self, action: &'static str, sql: String) -> Result<Row, SourceError> {
+    pub(crate) async fn query_one(&self, action: &'static str, sql: String) -> Result<Row, SourceError> {
         let row = self.query(action, sql).await?.pop();
         row.ok_or_else(|| refused(format!("could not {action}: the row is missing; hint: run `postbox check`")))
     }
@@ -164,7 +164,7 @@ impl Connection {
     /// Like `query`, but keeps at most `bytes_max` in memory. Also returns the size of all rows. The rows are `None` if
     /// there were several and they did not fit. With `is_strict`, a warning about a value that MariaDB has replaced by
     /// NULL is an error.
-    pub(in crate::table) async fn query_within(
+    pub(crate) async fn query_within(
         &self,
         action: &'static str,
         sql: String,
@@ -177,7 +177,7 @@ impl Connection {
     }
 
     /// Runs statements in order, in one round trip unless they exceed MySQL's packet size.
-    pub(in crate::table) async fn batch(
+    pub(crate) async fn batch(
         &self,
         action: &'static str,
         statements: impl IntoIterator<Item = String>,
@@ -195,7 +195,7 @@ impl Connection {
     }
 
     /// Like `batch`, in one transaction.
-    pub(in crate::table) async fn transaction(
+    pub(crate) async fn transaction(
         &self,
         action: &'static str,
         statements: Vec<String>,
@@ -205,7 +205,7 @@ impl Connection {
 
     /// Makes the server abandon each later query after `timeout`. Behind a pooler, the setting would reach other clients,
     /// so the usual timeout stays.
-    pub(in crate::table) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
+    pub(crate) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
         let (millis, seconds) = (timeout.as_millis(), timeout.as_secs_f64());
         let sql = match self.dialect {
             Dialect::Postgres if self.is_pooled => return Ok(()),
@@ -219,7 +219,7 @@ impl Connection {
         self.query("limit the query time", sql).await.map(drop)
     }
 
-    pub(in crate::table) async fn now(&self) -> Result<i64, SourceError> {
+    pub(crate) async fn now(&self) -> Result<i64, SourceError> {
         Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
     }
 

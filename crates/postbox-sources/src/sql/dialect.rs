@@ -6,14 +6,14 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use std::fmt::{Display, Write as _};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::table) enum Dialect {
+pub(crate) enum Dialect {
     Postgres,
     MySql,
 }
 
 /// The groups of column types that need different SQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::table) enum ColumnKind {
+pub(crate) enum ColumnKind {
     Integer,
     Boolean,
     Timestamp,
@@ -28,16 +28,16 @@ pub(in crate::table) enum ColumnKind {
 }
 
 impl Dialect {
-    pub(in crate::table) fn literal(self, text: &str) -> String {
+    pub(crate) fn literal(self, text: &str) -> String {
         format!("'{}'", text.replace('\'', "''").replace('\0', "\\0"))
     }
 
-    pub(in crate::table) fn optional(self, text: Option<&str>) -> String {
+    pub(crate) fn optional(self, text: Option<&str>) -> String {
         text.map_or("NULL".into(), |text| self.literal(text))
     }
 
     /// Binary data as an SQL value.
-    pub(in crate::table) fn bytes(self, bytes: &[u8]) -> String {
+    pub(crate) fn bytes(self, bytes: &[u8]) -> String {
         let text = BASE64_STANDARD.encode(bytes);
         match self {
             Dialect::Postgres => format!("decode('{text}', 'base64')"),
@@ -46,11 +46,11 @@ impl Dialect {
     }
 
     /// `('a', 'b')`, for a list that is not empty.
-    pub(in crate::table) fn literals(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    pub(crate) fn literals(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
         format!("({})", join(texts.into_iter().map(|text| self.literal(text.as_ref())), ", "))
     }
 
-    pub(in crate::table) fn identifier(self, name: &str) -> String {
+    pub(crate) fn identifier(self, name: &str) -> String {
         match self {
             Dialect::Postgres => postbox::schema::quote(name),
             Dialect::MySql => crate::mysql::quote(name),
@@ -58,7 +58,7 @@ impl Dialect {
     }
 
     /// The time at which the statement arrived, in microseconds since the Unix epoch.
-    pub(in crate::table) fn now(self) -> &'static str {
+    pub(crate) fn now(self) -> &'static str {
         match self {
             Dialect::Postgres => "(date_part('epoch', statement_timestamp()) * 1000000)::bigint",
             Dialect::MySql => "timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))",
@@ -66,7 +66,7 @@ impl Dialect {
     }
 
     /// A timestamp in microseconds since the Unix epoch. One without a zone is taken to be in the session's zone.
-    pub(in crate::table) fn micros(self, timestamp: &str) -> String {
+    pub(crate) fn micros(self, timestamp: &str) -> String {
         match self {
             Dialect::Postgres => format!("(date_part('epoch', {timestamp}::timestamptz) * 1000000)"),
             // unix_timestamp() has no result after 2038 on some servers.
@@ -77,7 +77,7 @@ impl Dialect {
     }
 
     /// The inverse of [`Dialect::micros`], for comparisons that can use an index.
-    pub(in crate::table) fn timestamp(self, micros: i64) -> String {
+    pub(crate) fn timestamp(self, micros: i64) -> String {
         let seconds = format!("{}.{:06}", micros.max(0) / 1_000_000, micros.max(0) % 1_000_000);
         match self {
             Dialect::Postgres => format!("to_timestamp({seconds})"),
@@ -86,12 +86,12 @@ impl Dialect {
     }
 
     /// A condition as 1 or 0. NULL counts as 0.
-    pub(in crate::table) fn flag(self, condition: &str) -> String {
+    pub(crate) fn flag(self, condition: &str) -> String {
         format!("CASE WHEN {condition} THEN 1 ELSE 0 END")
     }
 
     /// A value as text.
-    pub(in crate::table) fn text(self, value: &str, kind: ColumnKind) -> String {
+    pub(crate) fn text(self, value: &str, kind: ColumnKind) -> String {
         match (self, kind) {
             (Dialect::Postgres, _) => format!("{value}::text"),
             (Dialect::MySql, ColumnKind::BinaryUuid) => format!(
@@ -102,7 +102,7 @@ impl Dialect {
     }
 
     /// Text that compares byte by byte, whatever the column's type and collation.
-    pub(in crate::table) fn exact(self, text: &str) -> String {
+    pub(crate) fn exact(self, text: &str) -> String {
         match self {
             Dialect::Postgres => format!("({text} COLLATE \"default\")"),
             Dialect::MySql => format!("CAST(CONVERT({text} USING utf8mb4) AS BINARY)"),
@@ -110,7 +110,7 @@ impl Dialect {
     }
 
     /// A key as the text that side tables store, and that [`Dialect::one_of`] accepts.
-    pub(in crate::table) fn key_text(self, column: &str, kind: ColumnKind) -> String {
+    pub(crate) fn key_text(self, column: &str, kind: ColumnKind) -> String {
         match (self, kind) {
             (Dialect::MySql, ColumnKind::Binary) => self.exact(&format!("lower(hex({column}))")),
             _ => self.exact(&self.text(column, kind)),
@@ -118,7 +118,7 @@ impl Dialect {
     }
 
     /// The condition that a column has one of these values, in a form that uses its index. `keys` is not empty.
-    pub(in crate::table) fn one_of(self, column: &str, kind: ColumnKind, keys: &[impl AsRef<str>]) -> String {
+    pub(crate) fn one_of(self, column: &str, kind: ColumnKind, keys: &[impl AsRef<str>]) -> String {
         let keys = keys.iter().map(AsRef::as_ref);
         if self == Dialect::Postgres {
             let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
@@ -128,7 +128,7 @@ impl Dialect {
     }
 
     /// The inverse of [`Dialect::key_text`].
-    pub(in crate::table) fn key_value(self, kind: ColumnKind, key: &str) -> String {
+    pub(crate) fn key_value(self, kind: ColumnKind, key: &str) -> String {
         match kind {
             _ if self == Dialect::Postgres => self.literal(key),
             // MySQL would compare a quoted number as a floating-point value.
@@ -139,12 +139,12 @@ impl Dialect {
     }
 
     /// Follows a derived table's query, so that each of its expressions is evaluated once.
-    pub(in crate::table) fn evaluate_once(self) -> &'static str {
+    pub(crate) fn evaluate_once(self) -> &'static str {
         if self == Dialect::Postgres { " OFFSET 0" } else { "" }
     }
 
     /// Makes a statement use an index that MySQL's statistics might reject. It follows the table's name.
-    pub(in crate::table) fn force_index(self, index: &str) -> String {
+    pub(crate) fn force_index(self, index: &str) -> String {
         match self {
             Dialect::Postgres => String::new(),
             Dialect::MySql => format!(" FORCE INDEX ({})", self.identifier(index)),
@@ -152,7 +152,7 @@ impl Dialect {
     }
 }
 
-pub(in crate::table) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
+pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
     let mut text = String::new();
     for (n, item) in items.into_iter().enumerate() {
         let _ = write!(text, "{}{item}", if n == 0 { "" } else { separator }); // writing to a string cannot fail

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-pub(in crate::table) enum Row {
+pub(crate) enum Row {
     Postgres(tokio_postgres::SimpleQueryRow),
     #[cfg(feature = "mysql")]
     MySql(Vec<mysql_async::Value>),
@@ -15,7 +15,7 @@ const MICROS_MAX: i64 = 253_402_214_400_000_000;
 
 impl Row {
     /// A cell's content. `None` is NULL, and `Err` is PostgreSQL text that is not UTF-8, which the driver withholds.
-    pub(in crate::table) fn cell(&self, column: usize) -> Result<Option<&[u8]>, ()> {
+    pub(crate) fn cell(&self, column: usize) -> Result<Option<&[u8]>, ()> {
         match self {
             Row::Postgres(row) => row.try_get(column).map(|cell| cell.map(str::as_bytes)).map_err(drop),
             #[cfg(feature = "mysql")]
@@ -28,40 +28,40 @@ impl Row {
     }
 
     /// A cell as text, with invalid UTF-8 replaced.
-    pub(in crate::table) fn optional_text(&self, column: usize) -> Option<Cow<'_, str>> {
+    pub(crate) fn optional_text(&self, column: usize) -> Option<Cow<'_, str>> {
         self.cell(column).map_or(Some("\u{fffd}".into()), |cell| cell.map(String::from_utf8_lossy))
     }
 
     /// A cell as text. NULL is empty.
-    pub(in crate::table) fn text(&self, column: usize) -> String {
+    pub(crate) fn text(&self, column: usize) -> String {
         self.optional_text(column).unwrap_or_default().into_owned()
     }
 
-    pub(in crate::table) fn optional_string(&self, column: usize) -> Option<String> {
+    pub(crate) fn optional_string(&self, column: usize) -> Option<String> {
         self.optional_text(column).map(Cow::into_owned)
     }
 
-    pub(in crate::table) fn optional_int(&self, column: usize) -> Option<i64> {
+    pub(crate) fn optional_int(&self, column: usize) -> Option<i64> {
         self.optional_text(column)?.parse().ok()
     }
 
     /// An integer cell. NULL is 0.
-    pub(in crate::table) fn int(&self, column: usize) -> i64 {
+    pub(crate) fn int(&self, column: usize) -> i64 {
         self.optional_int(column).unwrap_or_default()
     }
 
     /// A cell that `Dialect::flag` selected.
-    pub(in crate::table) fn flag(&self, column: usize) -> bool {
+    pub(crate) fn flag(&self, column: usize) -> bool {
         self.int(column) != 0
     }
 
     /// A cell that `Dialect::micros` selected.
-    pub(in crate::table) fn micros(&self, column: usize) -> Option<i64> {
+    pub(crate) fn micros(&self, column: usize) -> Option<i64> {
         let micros: f64 = self.optional_text(column)?.parse().ok()?;
         Some((micros.round() as i64).clamp(0, MICROS_MAX))
     }
 
-    pub(in crate::table) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let columns = match self {
             Row::Postgres(row) => row.len(),
             #[cfg(feature = "mysql")]

@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 
 /// What a guard raises. Plain SQL cannot choose a SQLSTATE, so the statement casts this token to a number, and the server
 /// quotes it in the error, in every locale.
-pub(in crate::table) const TABLE_CHANGED: &str = "postbox_table_changed";
+pub(crate) const TABLE_CHANGED: &str = "postbox_table_changed";
 
 pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<'_>>) -> Result<Session, SourceError> {
     let session = match purpose {
@@ -55,7 +55,7 @@ pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut R
 }
 
 /// The hints of the log source are about postbox's own outbox, so this replaces them.
-fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
+pub(crate) fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
     if error
         .as_db_error()
         .is_some_and(|db| *db.code() == SqlState::INVALID_TEXT_REPRESENTATION && db.message().contains(TABLE_CHANGED))

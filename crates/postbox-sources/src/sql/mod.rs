@@ -3,27 +3,30 @@
 
 mod connection;
 mod dialect;
+mod filter;
+mod migrations;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod postgres;
 mod row;
 mod zone;
 
-pub(super) use connection::{Connection, Purpose, Server};
-pub(super) use dialect::{ColumnKind, Dialect, join};
-pub(super) use postgres::TABLE_CHANGED;
-pub(super) use row::Row;
-pub(super) use zone::Zone;
+pub(crate) use connection::{Connection, Purpose, Server};
+pub(crate) use dialect::{ColumnKind, Dialect, join};
+pub(crate) use filter::{error_filter, header_filter, name_filter};
+pub(crate) use postgres::{TABLE_CHANGED, failed as postgres_failed};
+pub(crate) use row::Row;
+pub(crate) use zone::Zone;
 
 use postbox_engine::{SourceError, SourceErrorKind};
 
 /// Ends a lease term whose mapping or baseline is out of date. The next term accepts the change, or says why it cannot.
-pub(super) fn table_changed() -> SourceError {
+pub(crate) fn table_changed() -> SourceError {
     SourceError::new(SourceErrorKind::Disconnected, "the table has changed, so the relay verifies it again")
 }
 
 /// The server's error code, if a statement failed because of a value in one row, such as a failed cast.
-pub(super) fn data_error_code(error: &SourceError) -> Option<String> {
+pub(crate) fn data_error_code(error: &SourceError) -> Option<String> {
     #[cfg(feature = "mysql")]
     if let Some(code) = mysql::data_error_code(error) {
         return Some(code);

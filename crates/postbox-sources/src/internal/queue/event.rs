@@ -1,0 +1,77 @@
+//! An event on its way into the queue.
+
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+/// A decoded message. No text contains a NUL character.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct QueueEvent {
+    pub event_id: Uuid,
+    pub topic: String,
+    pub event_type: String,
+    pub aggregate_type: String,
+    /// `None` if the event belongs to no aggregate, and is therefore unordered.
+    pub aggregate_id: Option<String>,
+    pub aggregate_seq: Option<i64>,
+    pub schema_version: i32,
+    pub content_type: String,
+    /// A JSON object.
+    pub headers: String,
+    pub payload: Option<Vec<u8>>,
+    pub fate: Fate,
+}
+
+/// What becomes of a message.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum Fate {
+    #[default]
+    Apply,
+    /// Only the inbox records it.
+    Ignore,
+    /// It keeps its place in its aggregate, but is dead for this reason.
+    Dead(String),
+    /// It is dead because it cannot be decoded. The other fields hold the message as it arrived.
+    Undecodable(String),
+}
+
+impl QueueEvent {
+    /// Identifies the aggregate. Queues store the result, so this rule must never change.
+    pub(super) fn lane(&self) -> Uuid {
+        let Some(id) = self.aggregate_id.as_ref().filter(|_| !matches!(self.fate, Fate::Undecodable(_))) else {
+            return self.event_id;
+        };
+        let digest = Sha256::new_with_prefix(&self.aggregate_type).chain_update([0]).chain_update(id).finalize();
+        Uuid::from_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+    }
+
+    /// The state that the event is stored in, and its error. `raw` and `ignored` are only instructions for storing it.
+    pub(super) fn state(&self, policy: &super::Policy) -> (&'static str, Option<&str>) {
+        let is_numbered = self.aggregate_id.is_some() && self.aggregate_seq.is_some_and(|seq| seq >= 1);
+        match &self.fate {
+            Fate::Ignore => ("ignored", None),
+            Fate::Undecodable(error) => ("raw", Some(error)),
+            _ if policy.requires_sequence && !is_numbered => (
+                "skipped",
+                Some(
+                    "the consumer requires sequence order, but the event has no aggregate_seq of 1 or more; hint: publish \
+                     with aggregate_seq, and retry this event to apply it anyway",
+                ),
+            ),
+            Fate::Apply => (if policy.requires_sequence { "early" } else { "new" }, None),
+            Fate::Dead(error) if policy.requires_sequence => ("early", Some(error)),
+            Fate::Dead(error) => (if policy.dead_blocks { "dead" } else { "skipped" }, Some(error)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lanes_never_change() {
+        let event =
+            QueueEvent { aggregate_type: "order".into(), aggregate_id: Some("42".into()), ..Default::default() };
+        assert_eq!(event.lane().simple().to_string(), "48fa1cd54bd6e241831f025bcce516dc");
+    }
+}

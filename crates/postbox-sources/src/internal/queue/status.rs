@@ -1,0 +1,123 @@
+//! The state of each consumer, and the checks of the database.
+
+use super::{MIGRATE_HINT, Queue};
+use crate::admin::{Admin, Finding, Pause};
+use crate::sql::{Connection, Dialect, Row};
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// One consumer's queue and receiver.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ConsumerStatus {
+    pub consumer: String,
+    /// The process that holds the receiver's lease.
+    pub receiver: Option<String>,
+    /// Why that receiver cannot read.
+    pub stall: Option<String>,
+    /// The messages that wait in the broker, if the receiver knows.
+    pub backlog: Option<u64>,
+    /// The age of the oldest event that is pending, waiting, failing or early.
+    pub lag: Option<Duration>,
+    pub pending: u64,
+    pub waiting: u64,
+    pub retry: u64,
+    pub early: u64,
+    pub dead: u64,
+    pub received: u64,
+    pub duplicates: u64,
+    /// The time since a worker last applied an event, if that is less than about a day.
+    pub last_applied: Option<Duration>,
+    pub pause: Option<Pause>,
+}
+
+impl Queue {
+    /// One row for each configured consumer that the database knows.
+    pub async fn consumers(&self) -> Result<Vec<ConsumerStatus>, SourceError> {
+        const ACTION: &str = "read the consumers' status";
+        let (schema, dialect, ours) = (&self.schema, self.dialect, self.consumers_sql(None));
+        let sql = format!(
+            "SELECT consumer, {0}, {1}, owner, error, backlog, received, duplicates,
+               (SELECT {2} FROM {schema}.queue_applied a WHERE a.consumer = r.consumer)
+             FROM {schema}.queue_receiver r WHERE {ours} ORDER BY consumer",
+            dialect.now(),
+            dialect.flag(&format!("expires_us > {}", dialect.now())),
+            dialect.micros("max(applied_at)"),
+        );
+        let receivers = self.query(ACTION, sql).await?;
+        let sql = format!(
+            "SELECT consumer, state, count(*), {} FROM {schema}.queue_event WHERE {ours} GROUP BY consumer, state",
+            dialect.micros("min(received_at)")
+        );
+        let (states, pauses) = (self.query(ACTION, sql).await?, self.pauses().await?);
+        let status = |row: &Row| {
+            let (consumer, is_held) = (row.text(0), row.flag(2));
+            let age = |at: i64| Duration::from_micros((row.int(1) - at).max(0) as u64);
+            let of = |state: &str| states.iter().find(|row| row.text(0) == consumer && row.text(1) == state);
+            let count = |state| of(state).map_or(0, |row| row.int(2).unsigned_abs());
+            let oldest = ["pending", "waiting", "retry", "early"].into_iter().filter_map(|state| of(state)?.micros(3));
+            ConsumerStatus {
+                receiver: row.optional_string(3).filter(|_| is_held),
+                stall: row.optional_string(4).filter(|_| is_held),
+                backlog: row.optional_int(5).filter(|_| is_held).map(i64::unsigned_abs),
+                lag: oldest.min().map(age),
+                pending: count("pending"),
+                waiting: count("waiting"),
+                retry: count("retry"),
+                early: count("early"),
+                dead: count("dead"),
+                received: row.int(6).unsigned_abs(),
+                duplicates: row.int(7).unsigned_abs(),
+                last_applied: row.micros(8).map(age),
+                pause: pauses.iter().find(|pause| pause.stream == consumer).cloned(),
+                consumer: consumer.clone(),
+            }
+        };
+        Ok(receivers.iter().map(status).collect())
+    }
+
+    /// Why the database could lose events that it has accepted, or could not store every event.
+    pub(super) async fn unsuitable(&self, connection: &Connection) -> Result<Option<String>, SourceError> {
+        let name = self.dialect.literal(&self.name);
+        let sql = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT format('the database has the encoding %s, which cannot hold every event; hint: use a database in UTF8', e)
+                 FROM current_setting('server_encoding') e WHERE e NOT IN ('UTF8', 'SQL_ASCII')
+                 UNION ALL
+                 SELECT format('a crash would empty the unlogged table %1$s; hint: run ALTER TABLE %1$s SET LOGGED', c.oid::regclass)
+                 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 WHERE n.nspname = {name} AND c.relkind = 'r' AND c.relname ~ '^(queue|inbox)' AND c.relpersistence <> 'p'"
+            ),
+            Dialect::MySql => format!(
+                "SELECT concat('the table ', table_name, ' has no transactions; hint: change its engine to InnoDB')
+                 FROM information_schema.tables
+                 WHERE table_schema = {name} AND table_name RLIKE '^(queue|inbox)' AND engine <> 'InnoDB'"
+            ),
+        };
+        Ok(connection.query("check the queue's tables", sql).await?.first().map(|row| row.text(0)))
+    }
+
+    pub(super) async fn findings(&self) -> Result<Vec<Finding>, SourceError> {
+        let connection = Box::pin(self.connect()).await?;
+        let finding = |ok, what: String| Finding { ok, what, remedy: None };
+        let mut findings = vec![finding(true, format!("the queue is installed in schema {}", self.schema))];
+        findings.extend(self.unsuitable(&connection).await?.map(|problem| finding(false, problem)));
+        let known = self.consumers().await?;
+        for name in self.consumers.iter().filter(|name| known.iter().all(|status| status.consumer != **name)) {
+            let what = format!("warning: consumer {name} is not registered yet, so its workers cannot start");
+            findings.push(Finding { remedy: Some(MIGRATE_HINT.into()), ..finding(true, what) });
+        }
+        // Writing no rows tests the privileges, and that the server accepts writes.
+        let tables = ["queue", "queue_lane", "queue_receiver", "queue_consumer"];
+        let writes = tables.map(|table| format!("UPDATE {}.{table} SET consumer = consumer WHERE false", self.schema));
+        self.query("write to the queue", writes.join(";")).await?;
+        if self.dialect == Dialect::MySql {
+            let flush = self.query("read the server's settings", "SELECT @@innodb_flush_log_at_trx_commit".into());
+            if flush.await?.first().is_some_and(|row| row.int(0) != 1) {
+                let what = "warning: a server crash can lose events that the broker has already forgotten".into();
+                let remedy = Some("set innodb_flush_log_at_trx_commit to 1".into());
+                findings.push(Finding { remedy, ..finding(true, what) });
+            }
+        }
+        Ok(findings)
+    }
+}

@@ -1,0 +1,116 @@
+//! What a handler gets, and what it returns if it cannot apply the event.
+
+use crate::{EventId, TypedEvent};
+use serde::de::DeserializeOwned;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::time::Duration;
+
+/// The longest delay that the queue accepts.
+const DELAY_MAX: Duration = Duration::from_secs(30 * 86_400);
+
+/// An event from the receive queue. To test a handler, start from `QueuedEvent::default()` and set the fields.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct QueuedEvent {
+    /// The event id. Use it as the idempotency key of external calls, which a rollback does not undo.
+    pub event_id: EventId,
+    /// The event type, such as `order.placed`. Empty if the producer did not set it.
+    pub event_type: String,
+    /// The aggregate type, such as `order`.
+    pub aggregate_type: String,
+    /// The aggregate id. Empty if the event has none.
+    pub aggregate_id: String,
+    /// The event's number within its aggregate, if the producer set one.
+    pub aggregate_seq: Option<i64>,
+    /// The version of the payload's schema.
+    pub schema_version: i32,
+    /// The payload's media type.
+    pub content_type: String,
+    /// The producer's headers, such as `traceparent`.
+    pub headers: BTreeMap<String, String>,
+    /// The payload, or `None` for a tombstone.
+    pub payload: Option<Vec<u8>>,
+    /// The topic that the event arrived on.
+    pub topic: String,
+    /// The number of earlier attempts that failed.
+    pub attempts: u32,
+}
+
+impl QueuedEvent {
+    /// Deserializes the JSON payload. A tombstone is read as `null`.
+    ///
+    /// # Errors
+    /// The payload is not valid JSON, or does not match `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
+        serde_json::from_slice(self.payload.as_deref().unwrap_or(b"null"))
+    }
+
+    /// Deserializes the payload if the event has the type and the schema version of `E`. Otherwise returns `None`.
+    ///
+    /// # Errors
+    /// See [`QueuedEvent::json`].
+    pub fn typed<E: TypedEvent + DeserializeOwned>(&self) -> Result<Option<E>, serde_json::Error> {
+        ((&*self.event_type, self.schema_version) == (E::TYPE, E::VERSION)).then(|| self.json()).transpose()
+    }
+}
+
+/// Why a handler did not apply its event. The operator `?` converts any error or text into one that uses an attempt.
+///
+/// ```
+/// use postbox::worker::HandlerError;
+/// use std::time::Duration;
+///
+/// fn charge(status: u16) -> Result<(), HandlerError> {
+///     match status {
+///         200 => Ok(()),
+///         503 => Err(HandlerError::later(Duration::from_secs(30), "the payment provider is down")),
+///         _ => Err(format!("the payment failed with {status}").into()),
+///     }
+/// }
+/// assert_eq!(charge(503).unwrap_err().delay(), Some(Duration::from_secs(30)));
+/// ```
+#[derive(Debug)]
+pub struct HandlerError {
+    cause: Box<dyn Error + Send + Sync>,
+    delay: Option<Duration>,
+}
+
+impl HandlerError {
+    /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
+    /// that the handler calls. In a batch, it delays all of the batch's events.
+    pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
+        HandlerError { cause: reason.into(), delay: Some(delay.min(DELAY_MAX)) }
+    }
+
+    /// The delay that [`HandlerError::later`] set.
+    pub fn delay(&self) -> Option<Duration> {
+        self.delay
+    }
+
+    pub(super) fn of_panic(panic: &(dyn Any + Send)) -> HandlerError {
+        let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        format!("the handler panicked: {}", text.unwrap_or("no message")).into()
+    }
+
+    /// Whether the database ended the transaction for a serialization failure or a deadlock.
+    pub(super) fn is_conflict(&self) -> bool {
+        let causes = std::iter::successors(Some(&*self.cause as &(dyn Error + 'static)), |error| (*error).source());
+        let mut states = causes.filter_map(|error| error.downcast_ref::<::sqlx::Error>()?.as_database_error()?.code());
+        states.any(|state| state == "40001" || state == "40P01")
+    }
+}
+
+impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
+    fn from(error: E) -> HandlerError {
+        HandlerError { cause: error.into(), delay: None }
+    }
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
