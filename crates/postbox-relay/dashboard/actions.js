@@ -9,7 +9,7 @@ const VERBS = {
     label: "Retry",
     done: "Queued for another attempt:",
     effect: "They are sent again in order, with the other dead events of their aggregates. Fix the cause first.",
-    states: ["dead", "retry", "discarded"],
+    states: ["dead", "retry", "discarded", "early"],
   },
   discard: {
     label: "Discard",
@@ -25,8 +25,27 @@ const VERBS = {
   },
 };
 
+/** @type {Partial<Record<Verb, string>>} */
+const CONSUMER_EFFECTS = {
+  retry: "Workers get them again, and undecodable messages are decoded again. Fix the cause first.",
+  discard: "They are not applied, and the events that wait behind them are released.",
+};
+const EARLY_EFFECT =
+  "The consumer gives up the missing `aggregate_seq` numbers before them. A missing event that arrives later is dead.";
+
+const PAUSE_EFFECTS = {
+  stream: {
+    pause: "All relays stop sending within a few seconds. New events wait in the outbox.",
+    resume: "The stream continues where it stopped, in order.",
+  },
+  consumer: {
+    pause: "Its workers get no further events. New events wait in the queue until it is full.",
+    resume: "Its workers continue where they stopped, in order.",
+  },
+};
+
 /**
- * The operations that accept an event in this state.
+ * The operations that accept an event in this state. A consumer has none of the states that allow a replay.
  * @param {string} state
  */
 export function verbsFor(state) {
@@ -69,11 +88,14 @@ function byState(counts) {
 }
 
 /**
+ * @param {Session} session
  * @param {Verb} verb
  * @param {URLSearchParams} selection
  */
-function confirmOperation(verb, selection) {
-  const { label, done, effect } = VERBS[verb];
+function confirmOperation(session, verb, selection) {
+  const { label, done } = VERBS[verb];
+  const isConsumer = session.consumers.includes(selection.get("stream") ?? "");
+  const effect = (isConsumer && CONSUMER_EFFECTS[verb]) || VERBS[verb].effect;
   const filters = h("p", "chips", ...[...selection].map(([name, value]) => h("code", "", `${name}: ${value}`)));
   const count = h("div", { role: "status" }, h("p", "muted", "Counting the matching events…"));
   const confirm = h("button", { className: verb === "discard" ? "danger" : "primary", disabled: true }, label);
@@ -83,7 +105,9 @@ function confirmOperation(verb, selection) {
       const { total, affected, unaffected } = await get(`operations/${verb}`, selection);
       const others = byState(unaffected) && hint(`not affected: ${byState(unaffected)}.`);
       const summary = total ? `${events(total)} (${byState(affected)})` : `No matching event to ${verb}`;
-      update(count, h("p", "total", summary), total > 0 && hint(effect), others);
+      const early = affected.early ?? 0;
+      update(count, h("p", "total", summary), total > early && hint(effect), early > 0 && hint(EARLY_EFFECT), others);
+      if (early > 0) confirm.className = "danger";
       update(confirm, `${label} ${events(total)}`);
       [expected, confirm.disabled] = [total, total === 0];
     } catch (error) {
@@ -120,23 +144,25 @@ function changeButton(session, properties, label) {
  * @param {URLSearchParams} selection
  */
 export function operationButton(session, verb, selection, suffix = "") {
-  const onclick = () => confirmOperation(verb, selection);
+  const onclick = () => confirmOperation(session, verb, selection);
   const className = verb === "retry" ? "primary" : "";
   return changeButton(session, { id: `${verb}?${selection}`, className, onclick }, VERBS[verb].label + suffix);
 }
 
 /**
  * @param {Session} session
- * @param {Stream} stream
+ * @param {"stream" | "consumer"} kind
+ * @param {string} name
+ * @param {Pause | null} paused
  */
-export function pauseButton(session, { name, paused }) {
-  const [verb, label, effect] = paused
-    ? ["resume", "Resume", "The stream continues where it stopped, in order."]
-    : ["pause", "Pause", "All relays stop sending within a few seconds. New events wait in the outbox."];
+export function pauseButton(session, kind, name, paused) {
+  const verb = paused ? "resume" : "pause";
+  const label = paused ? "Resume" : "Pause";
+  const effect = PAUSE_EFFECTS[kind][verb];
   const onclick = () =>
-    ask(`${label} stream ${name}`, [hint(effect)], h("button", "primary", `${label} stream`), async (author) => {
+    ask(`${label} ${kind} ${name}`, [hint(effect)], h("button", "primary", `${label} ${kind}`), async (author) => {
       await post(`streams/${encodeURIComponent(name)}/${verb}`, undefined, author);
-      return `Stream ${name} is ${verb}d`;
+      return `${kind === "stream" ? "Stream" : "Consumer"} ${name} is ${verb}d`;
     });
   return changeButton(session, { id: `pause-${name}`, onclick }, label);
 }

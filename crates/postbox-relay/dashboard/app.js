@@ -60,8 +60,8 @@ function route() {
 }
 
 async function showHealth() {
-  const { health, streams } = await get("overview");
-  const dead = streams.flatMap((stream) => stream.shards).reduce((sum, shard) => sum + shard.dead, 0);
+  const { health, streams, consumers } = await get("overview");
+  const dead = [...streams.flatMap((stream) => stream.shards), ...consumers].reduce((sum, each) => sum + each.dead, 0);
   update(find("#health"), badge(health, HEALTH[health]));
   update(find("#dead-count"), number(dead));
   find("#dead-count").hidden = dead === 0;

@@ -1,9 +1,9 @@
-// One event: its timeline in each stream, its attributes, headers and payload.
+// One event: its timeline in each stream and consumer, its attributes, headers and payload.
 
 import { operationButton, verbsFor } from "./actions.js";
-import { get, poll } from "./api.js";
-import { badge, card, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
-import { indentJson, number, time } from "./format.js";
+import { asFailure, get, poll } from "./api.js";
+import { badge, card, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
+import { eventType, indentJson, number, time } from "./format.js";
 
 /** @type {Record<string, string>} */
 const STATES = {
@@ -18,6 +18,15 @@ const STATES = {
   replay: "Queued for replay",
   discarded: "Discarded",
 };
+
+/** @type {Record<string, string>} */
+const CONSUMER_STATES = {
+  ...STATES,
+  pending: "Not applied yet",
+  early: "Waiting for an event with a lower aggregate_seq",
+  applied: "Applied",
+};
+const FINAL_STATES = ["published", "ignored", "skipped", "applied"];
 
 /**
  * @param {string} state
@@ -34,11 +43,9 @@ function step(state, title, at, ...details) {
  * @param {EventDetail} event
  * @param {Trace} trace
  */
-function timeline(
-  session,
-  { event_id, written_at, failures },
-  { stream, state, published_at, relay, error, operator },
-) {
+function timeline(session, { event_id, written_at, failures }, trace) {
+  const { stream, state, published_at, relay, attempts, error, operator } = trace;
+  const isConsumer = session.consumers.includes(stream);
   const own = failures.filter((failure) => failure.stream === stream);
   const steps = own.map((failure) => {
     const note = `Attempts used: ${failure.attempts}${failure.relay ? ` · relay ${failure.relay}` : ""}`;
@@ -46,18 +53,19 @@ function timeline(
   });
   const details = [
     error && error !== own.at(-1)?.error && h("pre", "", error),
+    isConsumer && attempts > 0 && h("p", "muted", `Attempts used: ${attempts}`),
     published_at && relay && h("p", "muted", `Relay ${relay}`),
     operator && h("p", "muted", `Last operation: ${operator}`),
   ];
   const selection = new URLSearchParams({ id: event_id, stream, state });
   const buttons = verbsFor(state).map((verb) => operationButton(session, verb, selection));
-  const title = h("h2", "", stream ? `Stream ${stream}` : "Delivery", badge(state));
+  const title = h("h2", "", stream ? `${isConsumer ? "Consumer" : "Stream"} ${stream}` : "Delivery", badge(state));
   const list = h(
     "ol",
     "timeline",
-    step("", "Written", written_at),
+    isConsumer ? step("", "Received", trace.written_at) : step("", "Written", written_at),
     ...steps,
-    step(state, STATES[state] ?? state, published_at, ...details),
+    step(state, (isConsumer ? CONSUMER_STATES : STATES)[state] ?? state, published_at, ...details),
   );
   return h("section", "card", h("header", "", title, h("div", "tools", ...buttons)), list);
 }
@@ -72,7 +80,7 @@ function attributes(event) {
   const aggregate = `${event.aggregate_type}/${event.aggregate_id}`;
   return definitions([
     ["Event id", h("code", "", event.event_id)],
-    ["Aggregate", searchLink({ aggregate }, aggregate)],
+    ["Aggregate", event.aggregate_type && searchLink({ aggregate }, aggregate)],
     ["Sequence", event.aggregate_seq?.toString()],
     ["Destination", event.destination],
     ["Content type", event.content_type],
@@ -113,16 +121,29 @@ export function showEvent({ root, session, signal }, id) {
   const [title, problem, body] = [h("div", "", heading("Event")), h("div", ""), h("div", "columns")];
   update(root, title, problem, body);
   let isFinal = false;
+  let wasOnlyQueued = false;
   async function load() {
-    const event = await get(`events/${id}`);
+    const event = await get(`events/${id}`).catch((error) => {
+      if (wasOnlyQueued && asFailure(error).status === 404) return null;
+      throw error;
+    });
     if (signal.aborted) return;
-    isFinal = event.streams.every(({ state }) => ["published", "ignored", "skipped"].includes(state));
+    if (!event) {
+      isFinal = true;
+      const advice = "a worker has applied it, or the receiver has decoded it and stored it under the event's own id.";
+      return update(body, h("div", "card", empty("The event has left the queue", advice)));
+    }
+    const names = event.streams.map((trace) => trace.stream);
+    wasOnlyQueued = names.every((name) => session.consumers.includes(name));
+    // A consumer has no timeline until the event arrives.
+    const hasArrived = session.consumers.every((name) => names.includes(name));
+    isFinal = hasArrived && event.streams.every(({ state }) => FINAL_STATES.includes(state));
     const content = [
       card("Attributes", attributes(event)),
       card("Headers", headers(event.headers)),
       card("Payload", ...payload(session, event)),
     ];
-    update(title, heading(event.event_type));
+    update(title, heading(eventType(event.event_type)));
     update(
       body,
       h("div", "stack", ...event.streams.map((trace) => timeline(session, event, trace))),

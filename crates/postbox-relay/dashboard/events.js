@@ -3,9 +3,10 @@
 import { operationButton, verbsFor } from "./actions.js";
 import { get, poll } from "./api.js";
 import { badge, empty, errorBox, field, h, heading, hint, searchLink, table, update } from "./dom.js";
-import { time } from "./format.js";
+import { eventType, streamLabel, time } from "./format.js";
 
-const STATES = ["pending", "published", "retry", "waiting", "delayed", "dead", "replay", "discarded", "skipped"];
+const STREAM_STATES = ["pending", "published", "retry", "waiting", "delayed", "dead", "replay", "discarded", "skipped"];
+const CONSUMER_STATES = ["pending", "retry", "waiting", "early", "dead", "discarded"];
 const CORRELATION = "correlation_id=";
 const LIMIT_MAX = "500";
 
@@ -36,8 +37,14 @@ function filterForm(parameters, session) {
     const value = take(name).replace(new RegExp(`^${CORRELATION}(?=[^=]+$)`), "");
     return field(label, h("input", { name, value, placeholder, autocomplete: "off", spellcheck: false }), name);
   });
-  const selects = Object.entries({ State: STATES, Stream: session.streams }).map(([label, known]) => {
-    const [name, value] = [label.toLowerCase(), take(label.toLowerCase())];
+  const { streams, consumers } = session;
+  const states = [...(streams.length ? STREAM_STATES : []), ...(consumers.length ? CONSUMER_STATES : [])];
+  const choices = [
+    { name: "state", label: "State", known: states },
+    { name: "stream", label: streamLabel(session), known: [...streams, ...consumers] },
+  ];
+  const selects = choices.map(({ name, label, known }) => {
+    const value = take(name);
     const options = [...new Set(["", ...known, value])].map(
       (each) => new Option(each || "Any", each, false, each === value),
     );
@@ -90,15 +97,56 @@ function row({ event_id, event_type, aggregate_type, aggregate_id, stream, state
     h(
       "a",
       { href: `#/events/${encodeURIComponent(event_id)}`, className: "row-link" },
-      h("span", "cut", event_type),
+      h("span", "cut", eventType(event_type)),
       id,
     ),
-    searchLink({ aggregate }, h("span", "cut", aggregate)),
+    aggregate_type ? searchLink({ aggregate }, h("span", "cut", aggregate)) : "–",
     stream || "–",
     badge(state),
     attempts ? String(attempts) : "",
     error && h("span", { className: "cut wide", title: error }, error),
   ];
+}
+
+/**
+ * @param {boolean} isFiltered
+ * @param {boolean} hasOutbox
+ */
+function noEvents(isFiltered, hasOutbox) {
+  if (!hasOutbox) {
+    const advice = "applied events leave the queue. `postbox trace EVENT_ID` shows when one was applied.";
+    return empty(isFiltered ? "No event matches" : "No events in the queue", advice);
+  }
+  return isFiltered
+    ? empty("No event matches", "header values must match exactly. Retention may have deleted older events.")
+    : empty("No events yet", "write one with `postbox publish order 42 order.placed '{}'`.");
+}
+
+/**
+ * The buttons that apply an operation to all matches.
+ * @param {Session} session
+ * @param {URLSearchParams} selection
+ * @param {Responses["events"]} found
+ */
+function bulkButtons(session, selection, { events, has_more, errors }) {
+  // A retry gives up missing numbers only if the selection names the state.
+  const selectsEarly = selection.getAll("state").some((states) => /early/i.test(states));
+  const states = events.map((event) => event.state).filter((state) => state !== "early" || selectsEarly);
+  const verbs = selection.size ? [...new Set(states.flatMap(verbsFor))] : [];
+  /** @param {URLSearchParams} chosen */
+  const buttons = (chosen) => verbs.map((verb) => operationButton(session, verb, chosen, " all matching"));
+  if (selection.has("stream") || verbs.length === 0) return buttons(selection);
+  if (session.consumers.length === 0) {
+    const needsStream = (/** @type {number} */ n) => verbs[n] === "replay" && session.streams.length > 1;
+    return buttons(selection).map((button, n) => (needsStream(n) ? hint("to replay, choose a stream.") : button));
+  }
+  // An operation changes one outbox or queue, so it names the stream or consumer that has all the matches.
+  const isComplete = !has_more && errors.length === 0;
+  const actionable = events.filter((event) => verbsFor(event.state).length > 0);
+  const configured = [...session.streams, ...session.consumers];
+  const [name, ...others] = new Set(isComplete ? actionable.map((event) => event.stream) : configured);
+  if (name && others.length === 0) return buttons(new URLSearchParams([...selection, ["stream", name]]));
+  return [hint(`to ${verbs.join(" or ")}, choose a ${streamLabel(session).toLowerCase()}.`)];
 }
 
 /** @param {Page} page */
@@ -124,19 +172,17 @@ export function showEvents({ root, parameters, session, signal }) {
     hint("a change log source lists only the events that it has stored, such as failed ones.");
   update(root, heading("Events", indicator, toggle), filterForm(parameters, session), note, problem, results);
 
+  const stream = selection.get("stream");
+  const hasOutbox = stream ? !session.consumers.includes(stream) : session.streams.length > 0;
+  const hasQueue = stream ? !hasOutbox : session.consumers.length > 0;
   let hasLoaded = false;
   async function load() {
     const wasLive = isLive;
-    const { events, has_more, errors } = await get("events", parameters);
+    const found = await get("events", parameters);
+    const { events, has_more, errors } = found;
     if (wasLive && !isLive && hasLoaded) return; // frozen while the request was under way
     hasLoaded = true;
-    const verbs = selection.size ? [...new Set(events.flatMap((event) => verbsFor(event.state)))] : [];
-    const needsStream = session.streams.length > 1 && !selection.has("stream");
-    const buttons = verbs.map((verb) =>
-      verb === "replay" && needsStream
-        ? hint("to replay, choose a stream.")
-        : operationButton(session, verb, selection, " all matching"),
-    );
+    const buttons = bulkButtons(session, selection, found);
     const title = h(
       "h2",
       "",
@@ -146,10 +192,9 @@ export function showEvents({ root, parameters, session, signal }) {
       parameters.get("limit") === LIMIT_MAX
         ? hint("set Until to see older events.")
         : searchLink(new URLSearchParams([...selection, ["limit", LIMIT_MAX]]), "Show more");
-    const none = selection.size
-      ? empty("No event matches", "header values must match exactly. Retention may have deleted older events.")
-      : empty("No events yet", "write one with `postbox publish order 42 order.placed '{}'`.");
-    const columns = ["Written", "Event", "Aggregate", "Stream", "State", "#Failures", "Last error"];
+    const none = noEvents(selection.size > 0, hasOutbox);
+    const when = hasOutbox ? (hasQueue ? "Written or received" : "Written") : "Received";
+    const columns = [when, "Event", "Aggregate", streamLabel(session), "State", "#Failures", "Last error"];
     const list = [
       h("header", "", title, h("div", "tools", ...buttons)),
       table(columns, events.map(row)),

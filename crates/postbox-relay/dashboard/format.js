@@ -29,6 +29,28 @@ export function duration(seconds) {
   return `${Number((seconds / length).toFixed(1))} ${unit}`;
 }
 
+/** @param {number | null} seconds */
+export function ago(seconds) {
+  return seconds === null ? "–" : `${duration(seconds)} ago`;
+}
+
+/**
+ * An undecodable message has no event type.
+ * @param {string} name
+ */
+export function eventType(name) {
+  return name || "(no type)";
+}
+
+/**
+ * The label of the API's `stream`, which also names consumers.
+ * @param {Session} session
+ */
+export function streamLabel({ streams, consumers }) {
+  if (consumers.length === 0) return "Stream";
+  return streams.length ? "Stream or consumer" : "Consumer";
+}
+
 /**
  * Local time. The tooltip has the exact time in UTC.
  * @param {string} text

@@ -2,7 +2,7 @@
 
 import { get, poll } from "./api.js";
 import { badge, empty, errorBox, h, heading, table, update } from "./dom.js";
-import { number, time } from "./format.js";
+import { number, streamLabel, time } from "./format.js";
 
 /** @param {Operation} operation */
 function row({ at, verb, events, stream, selection, who, why }) {
@@ -11,12 +11,12 @@ function row({ at, verb, events, stream, selection, who, why }) {
 }
 
 /** @param {Page} page */
-export function showOperations({ root, signal }) {
+export function showOperations({ root, session, signal }) {
   const [problem, list] = [h("div", ""), h("section", "card", h("p", "muted", "Loading…"))];
   update(root, heading("Operations"), problem, list);
   async function load() {
     const { operations, errors } = await get("operations");
-    const columns = ["When", "Operation", "#Events", "Stream", "Who", "Reason", "Selection"];
+    const columns = ["When", "Operation", "#Events", streamLabel(session), "Who", "Reason", "Selection"];
     const none = empty("No operations yet", "every retry, discard, replay, pause and resume is recorded here.");
     update(list, ...errors.map(errorBox), operations.length ? table(columns, operations.map(row)) : none);
   }

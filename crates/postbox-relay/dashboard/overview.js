@@ -1,20 +1,22 @@
-// The overview: health with its reasons, the charts, and each stream's shards.
+// The overview: health with its reasons, the charts, each stream's shards, and the consumers.
 
 import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
 import { MEASURES, chart } from "./charts.js";
-import { badge, empty, errorBox, h, heading, hint, searchLink, table, update } from "./dom.js";
-import { duration, number } from "./format.js";
+import { badge, card, empty, errorBox, h, heading, hint, searchLink, table, update } from "./dom.js";
+import { ago, duration, number } from "./format.js";
 
 export const HEALTH = { ok: "Healthy", warning: "Needs attention", failing: "Failing" };
 const RANGES = { 300: "Last 5 minutes", 900: "Last 15 minutes", 3600: "Last hour" };
 const HELD_STATES = /** @type {const} */ (["retry", "waiting", "delayed", "replay", "dead"]);
+const QUEUE_STATES = /** @type {const} */ (["pending", "retry", "waiting", "early", "dead"]);
 
 /** @param {Problem} problem */
 function problemRow({ severity, stream, code, message, hint: advice }) {
   const link =
     (code === "dead" && h("a", { href: "#/dead-letters" }, "Show dead letters")) ||
-    (code === "retry" && searchLink({ state: "retry", stream: stream ?? "" }, "Show failing events"));
+    (code === "retry" && searchLink({ state: "retry", stream: stream ?? "" }, "Show failing events")) ||
+    (code === "early" && searchLink({ state: "early", stream: stream ?? "" }, "Show early events"));
   return h(
     "li",
     "",
@@ -24,28 +26,48 @@ function problemRow({ severity, stream, code, message, hint: advice }) {
   );
 }
 
+/**
+ * Streams deliver straight into the queue of any other consumer.
+ * @param {Consumer} consumer
+ */
+function needsReceiver({ from }) {
+  return from !== "queue";
+}
+
 /** @param {Overview} overview */
-function healthCard({ health, problems }) {
+function healthCard({ health, problems, streams, consumers }) {
+  const running = [
+    streams.length > 0 && "every stream has a relay",
+    consumers.some(needsReceiver) && "every consumer of a broker has a receiver",
+  ].filter(Boolean);
   const details = problems.length
     ? h("ul", "problems", ...problems.map(problemRow))
-    : hint("every stream has a relay, and no event is late, failing or dead.");
+    : hint(`${running.length ? `${running.join(", ")}, and ` : ""}no event is late, failing or dead.`);
   return h("section", `card health ${health}`, h("h2", "", HEALTH[health]), details);
+}
+
+/**
+ * @param {string} stream
+ * @param {string} state
+ * @param {number} count
+ */
+function countLink(stream, state, count) {
+  return count ? searchLink({ stream, state }, number(count)) : "0";
 }
 
 /**
  * @param {Session} session
  * @param {Stream} stream
  */
-function streamCard(session, stream) {
-  const { name, source, sink, paused, shards } = stream;
+function streamCard(session, { name, source, sink, paused, shards }) {
   /** @param {Shard} shard */
   const row = (shard) => [
     String(shard.shard),
     shard.owner ?? badge("failing", "no relay"),
     duration(shard.oldest_unpublished_s),
     (shard.pending_is_estimate ? "about " : "") + number(shard.pending),
-    ...HELD_STATES.map((state) => (shard[state] ? searchLink({ stream: name, state }, number(shard[state])) : "0")),
-    shard.last_settled_s === null ? "–" : `${duration(shard.last_settled_s)} ago`,
+    ...HELD_STATES.map((state) => countLink(name, state, shard[state])),
+    ago(shard.last_settled_s),
   ];
   const columns = [
     "Shard",
@@ -61,14 +83,54 @@ function streamCard(session, stream) {
   ];
   const route = sink ? `${source ? `from ${source} ` : ""}to ${sink}` : "not in this configuration";
   const title = h("h2", "", `Stream ${name}`, h("span", "muted", route), paused && badge("warning", "paused"));
-  return h("section", "card", h("header", "", title, pauseButton(session, stream)), table(columns, shards.map(row)));
+  const header = h("header", "", title, pauseButton(session, "stream", name, paused));
+  return h("section", "card", header, table(columns, shards.map(row)));
+}
+
+/**
+ * @param {Session} session
+ * @param {Consumer[]} consumers
+ */
+function consumersCard(session, consumers) {
+  /** @param {Consumer} consumer */
+  const row = (consumer) => {
+    const { consumer: name, source, from, receiver, backlog, paused } = consumer;
+    const route = h("span", "muted", `from ${from}${source ? ` into ${source}` : ""}`);
+    return [
+      h("div", "consumer", searchLink({ stream: name }, name), route, paused && badge("warning", "paused")),
+      receiver ?? (needsReceiver(consumer) ? badge("failing", "no receiver") : "–"),
+      backlog === null ? "–" : number(backlog),
+      duration(consumer.lag_s),
+      ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
+      number(consumer.duplicates),
+      ago(consumer.last_applied_s),
+      pauseButton(session, "consumer", name, paused),
+    ];
+  };
+  const columns = [
+    "Consumer",
+    "Receiver",
+    "#In broker",
+    "#Lag",
+    "#Pending",
+    "#Retry",
+    "#Waiting",
+    "#Early",
+    "#Dead",
+    "#Duplicates",
+    "#Last applied",
+    "#Workers",
+  ];
+  return card("Consumers", table(columns, consumers.map(row)));
 }
 
 /** @param {Page} page */
 export function showOverview({ root, session, signal }) {
   /** @type {Point[]} */
   let points = [];
-  const charts = MEASURES.map((measure) => chart(measure, signal));
+  // Only streams have samples.
+  const hasStreams = session.streams.length > 0;
+  const charts = hasStreams ? MEASURES.map((measure) => chart(measure, signal)) : [];
   const draw = () => charts.forEach((each) => each.draw(points, stream.value, Number(range.value)));
   const options = session.streams.map((name) => new Option(name));
   const stream = h(
@@ -79,9 +141,9 @@ export function showOverview({ root, session, signal }) {
   );
   const ranges = Object.entries(RANGES).map(([seconds, label]) => new Option(label, seconds));
   const range = h("select", { ariaLabel: "Time range", onchange: draw }, ...ranges);
-  const [problem, health, streams] = [h("div", ""), h("div", "", h("p", "muted", "Loading…")), h("div", "stack")];
+  const [problem, health, cards] = [h("div", ""), h("div", "", h("p", "muted", "Loading…")), h("div", "stack")];
   const grid = h("div", "charts", ...charts.map((each) => each.element));
-  update(root, heading("Overview", options.length > 1 && stream, range), problem, health, grid, streams);
+  update(root, heading("Overview", options.length > 1 && stream, hasStreams && range), problem, health, grid, cards);
 
   async function load() {
     const overview = await get("overview");
@@ -91,7 +153,13 @@ export function showOverview({ root, session, signal }) {
       empty("No stream to show", "streams appear when `postbox relay` has started on this database."),
     );
     update(health, healthCard(overview));
-    update(streams, ...(overview.streams.length ? overview.streams.map((each) => streamCard(session, each)) : [none]));
+    update(
+      cards,
+      ...overview.streams.map((each) => streamCard(session, each)),
+      hasStreams && overview.streams.length === 0 && none,
+      overview.consumers.length > 0 && consumersCard(session, overview.consumers),
+    );
+    if (!hasStreams) return;
     const after = points.at(-1)?.at_ms ?? 0;
     const series = await get("series", new URLSearchParams({ after: String(after) }));
     points = [...points.filter((point) => point.at_ms > after - 3_600_000), ...series.points];

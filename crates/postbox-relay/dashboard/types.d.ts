@@ -9,6 +9,7 @@ interface Session {
   shows_payloads: boolean;
   lists_only_stored_events: boolean;
   streams: string[];
+  consumers: string[];
 }
 
 /** What a page gets. The signal is aborted when the user leaves the page. */
@@ -48,18 +49,42 @@ interface Shard {
   replay: number;
 }
 
+interface Pause {
+  since: string;
+  who: string;
+  why: string | null;
+}
+
 interface Stream {
   name: string;
   source: string | null;
   sink: string | null;
-  paused: { since: string; who: string; why: string | null } | null;
+  paused: Pause | null;
   shards: Shard[];
+}
+
+interface Consumer {
+  consumer: string;
+  source: string | null;
+  from: string;
+  receiver: string | null;
+  backlog: number | null;
+  lag_s: number | null;
+  pending: number;
+  retry: number;
+  waiting: number;
+  early: number;
+  dead: number;
+  duplicates: number;
+  last_applied_s: number | null;
+  paused: Pause | null;
 }
 
 interface Overview {
   health: Severity;
   problems: Problem[];
   streams: Stream[];
+  consumers: Consumer[];
 }
 
 interface Measures {
@@ -93,8 +118,10 @@ interface Listed extends EventSummary {
 interface Trace {
   stream: string;
   state: string;
+  written_at: string;
   published_at: string | null;
   relay: string | null;
+  attempts: number;
   error: string | null;
   operator: string | null;
 }

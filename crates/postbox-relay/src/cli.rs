@@ -1,8 +1,8 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
 use crate::commands::{
-    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, reconcile,
-    recover, relay, repair, reshard, retire, schema, status, trace, verify,
+    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, receive,
+    reconcile, recover, relay, repair, reshard, retire, schema, status, trace, verify,
 };
 use crate::config::{LogFormat, log_format};
 use crate::console;
@@ -49,6 +49,8 @@ pub struct Cli {
 enum Command {
     /// Run the relay until a signal stops it
     Relay(relay::Args),
+    /// Move messages from a broker into a queue in the consumer's database
+    Receive(receive::Args),
     /// Generate a starter project with a service, schema, relay configuration, alerts and runbook
     Init(init::InitArgs),
     /// Translate another relay's configuration into a postbox.toml
@@ -58,19 +60,19 @@ enum Command {
     Migrate(migrate::Args),
     /// Write one event in its own transaction
     Publish(publish::Args),
-    /// Show each stream's lag and its pending, failing and dead events
+    /// Show each stream's and consumer's lag and its pending, failing and dead events
     Status(status::Args),
     /// Test the configuration, databases and sinks, and explain how to fix each problem
     Check(check::Args),
-    /// Show when an event was written, sent and published
+    /// Show when an event was written, published, received and applied
     Trace(trace::Args),
     /// List, inspect, retry, discard or replay events
     #[command(subcommand)]
     Events(events::Command),
-    /// Stop a stream's deliveries until it is resumed
+    /// Stop a stream's deliveries, or a consumer's workers, until it is resumed
     #[command(after_help = pause::PAUSE_HELP)]
     Pause(pause::Args),
-    /// Continue a paused stream
+    /// Continue a paused stream or consumer
     #[command(after_help = pause::RESUME_HELP)]
     Resume(pause::Args),
     /// Serve the web dashboard and its JSON API, without a relay
@@ -144,6 +146,7 @@ impl Cli {
             Command::Man(args) => man::run(Cli::command(), &args),
             Command::Init(args) => init::run(&args),
             Command::Relay(args) => relay::run(&service()?, &args),
+            Command::Receive(args) => receive::run(&config::load(file, &environment()?)?, &args),
             Command::Events(command) => block_on(events::run(&existing()?, command)),
             Command::Migrate(args) => block_on(migrate::run(&service()?, &args)),
             Command::Publish(args) => block_on(publish::run(&existing()?, &args)),

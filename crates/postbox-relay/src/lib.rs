@@ -17,6 +17,7 @@ mod identity;
 mod intercept;
 mod live;
 mod monitor;
+mod receive;
 #[cfg(test)]
 mod reference_pages;
 mod run;

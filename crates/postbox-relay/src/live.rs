@@ -33,7 +33,7 @@ pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamC
         Progress { name, counters, before, sampled_at: now }
     };
     let mut streams: Vec<Progress> = streams.into_iter().map(track).collect();
-    if !is_terminal() {
+    if !is_terminal() || streams.is_empty() {
         return log_periodically(&mut streams, &monitors).await;
     }
     for drawn in 0.. {

@@ -1,10 +1,11 @@
-//! Runs the configured streams, in the `postbox` binary or embedded in an application.
+//! Runs the configured streams and receivers, in the `postbox` binary or embedded in an application.
 
 use crate::config::{Config, Listen, Settings};
 use crate::dashboard::Dashboard;
 use crate::failure::{Failure, with_causes};
 use crate::http;
 use crate::monitor::{self, Monitor};
+use crate::receive::Receiver;
 use crate::service::Service;
 use crate::streams::{self, NamedStream};
 use postbox_engine::{SourceError, Stopped, StreamCounters};
@@ -12,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch::{Receiver, channel};
+use tokio::sync::watch::{self, channel};
 use tokio::task::JoinSet;
 
-/// Runs every configured stream until `stop` resolves, then drains within `relay.drain_timeout` and releases the leases.
+/// Runs every configured stream and receiver until `stop` resolves, then drains within `relay.drain_timeout` and releases the leases.
 ///
 /// The relay waits out database and broker outages, and logs them through `tracing`. It serves metrics only if
 /// `http.listen` names an address, and the dashboard only if `[dashboard]` exists.
@@ -27,7 +28,7 @@ use tokio::task::JoinSet;
 pub async fn run_with(settings: &Settings, stop: impl Future<Output = ()> + Send) -> Result<Stopped, Failure> {
     let runner = Runner::from_settings(settings)?;
     let listener = http::bind(settings.http.listen.or(Some(Listen::Off))).await?;
-    let monitors = Monitor::all(&Service::new(settings), &runner.streams);
+    let monitors = Monitor::all(&Service::new(settings), &runner.streams, &runner.receivers);
     let _dashboard = Dashboard::start(settings, settings.dashboard.as_ref(), monitors.clone())?;
     tokio::select! {
         outcome = runner.run(stop) => outcome,
@@ -43,7 +44,7 @@ pub async fn run(config: &Config, stop: impl Future<Output = ()> + Send) -> Resu
     run_with(&config.clone().into(), stop).await
 }
 
-/// Creates or upgrades the outbox in every configured database, like `postbox migrate`. It is safe to repeat, and to
+/// Creates or upgrades every configured outbox and queue, like `postbox migrate`. It is safe to repeat, and to
 /// call from several processes at once.
 ///
 /// # Errors
@@ -55,6 +56,12 @@ pub async fn migrate_with(settings: &Settings) -> Result<(), Failure> {
             tracing::warn!("{warning}");
         }
         service.migrate(database, "outbox").await.map_err(|error| error.in_database(database))?;
+    }
+    for queue in settings.queues() {
+        for part in ["inbox", "queue"] {
+            service.migrate(queue, part).await.map_err(|error| error.in_database(queue))?;
+        }
+        service.register_consumers(queue).await.map_err(|error| error.in_database(queue))?;
     }
     Ok(())
 }
@@ -79,9 +86,10 @@ pub(crate) async fn monitor_and_serve(monitors: Arc<[Monitor]>, listener: Option
 /// The backoff of a refused stream starts at one second and doubles up to this limit.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The streams of a configuration, built but not started.
+/// The streams and receivers of a configuration, built but not started.
 pub struct Runner {
     pub(crate) streams: Vec<NamedStream>,
+    pub(crate) receivers: Vec<Arc<Receiver>>,
 }
 
 impl Runner {
@@ -90,7 +98,8 @@ impl Runner {
     /// # Errors
     /// The configuration is invalid, or needs a feature that this build lacks.
     pub fn from_settings(settings: &Settings) -> Result<Runner, Failure> {
-        Ok(Runner { streams: streams::build_all(settings)? })
+        let streams = streams::build_all(settings)?;
+        Ok(Runner { streams, receivers: Receiver::all(settings)?.into_iter().map(Arc::new).collect() })
     }
 
     /// [`Runner::from_settings`] for a [`Config`].
@@ -116,6 +125,13 @@ impl Runner {
         let mut running = JoinSet::new();
         for stream in self.streams {
             running.spawn(supervise(stream, all.clone(), stopped.clone()));
+        }
+        for receiver in self.receivers {
+            let stopped = stopped.clone();
+            running.spawn(async move {
+                Box::pin(receiver.run(stopped)).await;
+                Ok(Stopped::Clean)
+            });
         }
         let mut stop = std::pin::pin!(stop);
         let mut outcome = Ok(Stopped::Clean);
@@ -160,7 +176,7 @@ impl Startup {
 async fn supervise(
     NamedStream { name, stream, .. }: NamedStream,
     all: Arc<Startup>,
-    mut stopped: Receiver<bool>,
+    mut stopped: watch::Receiver<bool>,
 ) -> Result<Stopped, SourceError> {
     let mut backoff = Duration::from_secs(1);
     loop {

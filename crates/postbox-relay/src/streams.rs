@@ -3,10 +3,12 @@
 use crate::config::{DeadName, RelaySection, Settings, StreamSettings};
 use crate::failure::{Failure, with_causes};
 use crate::identity;
+use crate::receive::QueueSink;
 use crate::telemetry::{Tally, Telemetry};
 use crate::validation::Validator;
 use postbox_engine::{DynSink, RelayOptions, Route, Stream, Throttle};
 use postbox_sinks::connector::Connector;
+use postbox_sinks::registry::SinkType;
 use postbox_sources::{BoxGroup, Databases, SourceConfig, Told};
 use std::sync::Arc;
 
@@ -50,7 +52,7 @@ fn build(
         Some(unused) => tracing::warn!("{unused}; hint: {}", unused.remedy),
         None => {}
     }
-    let (mut sink, route) = sink_and_route(name, stream)?;
+    let (mut sink, route) = sink_and_route(settings, name)?;
     if let Some(requests) = stream.concurrency {
         sink.set_concurrency(requests);
     }
@@ -76,10 +78,14 @@ fn build(
 }
 
 /// Builds the sink and the routes, and checks every configured destination against the sink's rules.
-pub(crate) fn sink_and_route(name: &str, stream: &StreamSettings) -> Result<(Box<dyn Connector>, Route), Failure> {
+pub(crate) fn sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Connector>, Route), Failure> {
+    let stream = &settings.stream[name];
     let invalid = |key: &str, problem: &str| Failure::usage(format!("stream.{name}{key}: {problem}"));
     let route = Route::new(stream.routes.clone()).map_err(|error| invalid(".routes", &error.to_string()))?;
-    let sink = stream.sink_options(name)?.build().map_err(|error| invalid("", &with_causes(&error)))?;
+    let sink: Box<dyn Connector> = match stream.sink {
+        SinkType::QUEUE => Box::new(QueueSink::new(settings, name)?),
+        _ => stream.sink_options(name)?.build().map_err(|error| invalid("", &with_causes(&error)))?,
+    };
     if let Some(topic) = &stream.dead_topic {
         let invalid = |problem: &str| invalid(".dead_topic", problem);
         if stream.dead == DeadName::Halt {

@@ -2,6 +2,7 @@
 //! without knowing its type. Only [`SinkOptions::build`] is required.
 
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use crate::internal::{Expiry, Search};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
@@ -31,6 +32,12 @@ pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
     /// to at least this value.
     fn message_bytes_max(&self) -> Option<usize> {
         None
+    }
+
+    /// Builds a receiver with the same connection options, without connecting. The registry lists the sinks that have one.
+    #[doc(hidden)]
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        Err(BuildError::new("receive", "postbox cannot receive from this sink"))
     }
 }
 

@@ -15,6 +15,7 @@ mod errors;
 mod lag;
 mod placement;
 mod produce;
+mod receiver;
 mod scratch;
 mod search;
 mod session;

@@ -41,6 +41,7 @@ pub mod notify;
 mod outcome;
 #[allow(dead_code, reason = "a build may contain no sink that needs it")]
 mod portable;
+mod queue;
 pub mod registry;
 pub mod scratch;
 pub mod secret;

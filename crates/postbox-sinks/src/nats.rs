@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod connector;
 mod message;
+mod receiver;
 mod scratch;
 mod search;
 mod streams;

@@ -8,6 +8,7 @@ mod confirms;
 mod connection;
 mod connector;
 mod message;
+mod receiver;
 mod scratch;
 
 pub use config::RabbitMqConfig;

@@ -6,6 +6,7 @@
 mod config;
 mod connection;
 mod connector;
+mod receiver;
 mod scratch;
 mod search;
 

@@ -1,17 +1,18 @@
 //! The list of all sinks. The relay's configuration, `postbox check` and the configuration reference are driven by it.
 
 use crate::connector::SinkOptions;
+use crate::queue::QueueOptions;
 use crate::stdout::StdoutConfig;
 use serde::de::{DeserializeSeed, Error, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use std::sync::Arc;
 
 /// A sink's name is also the name of its Cargo feature, of its configuration table, and of the folder that holds its
-/// `default.toml`. Stdout is part of every build and has no options, so it needs no line.
+/// `default.toml`. Stdout and the queue are part of every build and have no options, so they need no line.
 macro_rules! sinks {
     ($($name:literal => $options:ty,)*) => {
-        const NAMES: &[&str] = &[SinkType::STDOUT.0, $($name),*];
-        const BUILT: &[&str] = &[SinkType::STDOUT.0, $(#[cfg(feature = $name)] $name),*];
+        const NAMES: &[&str] = &[SinkType::STDOUT.0, $($name,)* SinkType::QUEUE.0];
+        const BUILT: &[&str] = &[SinkType::STDOUT.0, SinkType::QUEUE.0, $(#[cfg(feature = $name)] $name),*];
 
         /// The commented tables of all sinks, for the default configuration file.
         pub const DEFAULT_TOML: &str = concat!($("\n", include_str!(concat!($name, "/default.toml"))),*);
@@ -19,6 +20,7 @@ macro_rules! sinks {
         fn parse_table<'de, D: Deserializer<'de>>(sink: SinkType, table: D) -> Result<Option<SinkTable>, D::Error> {
             match sink {
                 SinkType::STDOUT => parse::<StdoutConfig, D>(table),
+                SinkType::QUEUE => parse::<QueueOptions, D>(table),
                 $(#[cfg(feature = $name)] SinkType($name) => parse::<$options, D>(table),)*
                 _ => Ok(Option::<IgnoredAny>::deserialize(table)?.map(|_| SinkTable(None))),
             }
@@ -38,6 +40,9 @@ sinks! {
     "webhook" => crate::webhook::WebhookOptions,
 }
 
+/// The sinks whose options also build a receiver.
+const RECEIVERS: &[&str] = &["kafka", "nats", "rabbitmq", "redis", "sqs"];
+
 /// A registered sink, which this build may or may not contain. Deserializes from its name.
 ///
 /// ```
@@ -56,6 +61,16 @@ pub struct SinkType(&'static str);
 impl SinkType {
     /// The default sink, which prints events instead of delivering them.
     pub const STDOUT: SinkType = SinkType("stdout");
+
+    /// Delivers into the queues of consumers, without a broker.
+    #[doc(hidden)]
+    pub const QUEUE: SinkType = SinkType("queue");
+
+    /// Whether `postbox receive` can read what this sink writes.
+    #[doc(hidden)]
+    pub fn has_receiver(self) -> bool {
+        RECEIVERS.contains(&self.0)
+    }
 
     /// All registered sinks.
     pub fn all() -> impl Iterator<Item = SinkType> {
@@ -79,7 +94,12 @@ impl SinkType {
 
     /// The options to use when the configuration has no table. `None` if the table is required.
     pub fn default_options(self) -> Option<&'static dyn SinkOptions> {
-        (self == SinkType::STDOUT).then_some(&StdoutConfig {})
+        static QUEUE: QueueOptions = QueueOptions(std::collections::BTreeMap::new());
+        match self {
+            SinkType::STDOUT => Some(&StdoutConfig {}),
+            SinkType::QUEUE => Some(&QUEUE),
+            _ => None,
+        }
     }
 }
 

@@ -1,12 +1,15 @@
 //! The Amazon SQS sink. A message's destination is the name, URL or ARN of a standard or FIFO queue.
 
+mod receiver;
 mod scratch;
 mod service;
+mod wrappers;
 
 use crate::aws::AwsSink;
 use crate::aws::service::Account;
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use serde::Deserialize;
 
 /// Sends events to SQS queues.
@@ -37,6 +40,10 @@ impl SinkOptions for SqsConfig {
     }
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(SqsSink::new(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
         Ok(Box::new(SqsSink::new(self)?))
     }
 }

@@ -4,7 +4,7 @@ mod script;
 
 use super::confirm::Confirm;
 use super::output::for_each_database;
-use crate::config::{Database, show_duration};
+use crate::config::{Database, Settings, show_duration};
 use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
@@ -19,7 +19,8 @@ use std::path::Path;
 Migrates every configured database. It is safe to repeat, and to run from several processes at once.
 
 The relay needs only the `outbox` part. The other parts also work without an outbox: `inbox` deduplicates events in a
-consumer, `requests` makes requests idempotent, and `audit` is an append-only audit trail.
+consumer, `requests` makes requests idempotent, and `audit` is an append-only audit trail. `queue` is the queue of
+`postbox receive`, and includes the inbox. Without a PART, each stream's database gets `outbox`, and each consumer's `queue`.
 
 `source.schema` (POSTBOX__SOURCE__SCHEMA, default `postbox`) is the schema on PostgreSQL, the database on MySQL and the
 table prefix on SQLite. With `shop`, the outbox is shop.outbox or shop_outbox.
@@ -33,7 +34,7 @@ Examples:
   postbox migrate --print --roles shop,shop_relay | psql                       # least privilege")]
 pub(crate) struct Args {
     /// The schema parts to install
-    #[arg(value_name = "PART", default_value = "outbox", value_parser = ["outbox", "inbox", "requests", "audit"])]
+    #[arg(value_name = "PART", value_parser = ["outbox", "inbox", "queue", "requests", "audit"])]
     parts: Vec<String>,
     /// Print the SQL instead of running it
     #[arg(long)]
@@ -64,22 +65,60 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return script::run(service, args);
     }
     super::config::note_missing_url(&service.settings);
-    let selected = service.settings.select_database(args.source.as_deref());
+    let mut databases = args.targets(&service.settings);
+    let selected = Settings::select(databases.clone(), args.source.as_deref());
     if let Some(database) = selected.as_ref().ok().filter(|database| database.location().is_mysql()) {
-        check_mysql_args(*database, args)?;
+        check_mysql_args(*database, args, &args.parts_for(&service.settings, *database))?;
     }
-    let databases = if args.source.is_some() { vec![selected?] } else { service.settings.databases() };
+    if args.source.is_some() || databases.is_empty() {
+        let name = selected?.name;
+        databases.retain(|database| database.name == name);
+    }
     for_each_database(service, databases, async |database| {
         if let Some(warning) = service.install_warning(database).await? {
             console::notice(&format!("warning: {warning}"));
             confirm_old_sqlite(database, Confirm { yes: args.yes })?;
         }
-        for part in &args.parts {
+        let parts = args.parts_for(&service.settings, database);
+        if parts.contains(&"queue") && database.location().sqlite_path().is_some() {
+            return Err(Failure::usage("there is no queue for SQLite").remedy("use PostgreSQL, MySQL or MariaDB"));
+        }
+        for part in &parts {
             report(database, part, service.migrate(database, part).await?);
+        }
+        if parts.contains(&"queue") {
+            service.register_consumers(database).await?;
         }
         Ok(())
     })
     .await
+}
+
+impl Args {
+    /// The outboxes and queues that get at least one part.
+    fn targets<'a>(&self, settings: &'a Settings) -> Vec<Database<'a>> {
+        settings.stores().into_iter().filter(|database| !self.parts_for(settings, *database).is_empty()).collect()
+    }
+
+    /// The queue goes where the consumers are, and the other parts where the streams are. If the configuration has only one
+    /// of the two, all parts go there.
+    fn parts_for(&self, settings: &Settings, database: Database<'_>) -> Vec<&str> {
+        let default = self.parts.is_empty().then_some(if database.is_queue { "queue" } else { "outbox" });
+        let is_here = |part: &&str| match *part {
+            "queue" => database.is_queue || settings.receive.is_empty(),
+            _ => !database.is_queue || settings.databases().is_empty(),
+        };
+        let mut parts = Vec::from_iter(self.parts.iter().map(String::as_str).chain(default).filter(is_here));
+        // Grants and a partial MySQL script concern only the named part.
+        if let Some(queue) =
+            parts.iter().position(|part| *part == "queue").filter(|_| self.roles.is_none() && self.from.is_none())
+            && !parts[..queue].contains(&"inbox")
+        {
+            parts.retain(|part| *part != "inbox");
+            parts.insert(queue, "inbox");
+        }
+        parts
+    }
 }
 
 /// Asks for confirmation if the application's SQLite is known to be too old for postbox's tables.
@@ -104,7 +143,7 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
-    let next = if part == "outbox" { "; next: postbox check" } else { "" };
+    let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };
     let part = if part == "outbox" && !database.is_own_outbox() { "side" } else { part };
     match from {
         0 => notice(format!("created the {part} tables at version {to}{next}")),
@@ -118,21 +157,22 @@ fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_cha
     }
 }
 
-fn check_mysql_args(database: Database<'_>, args: &Args) -> Result<(), Failure> {
-    if let Some(name) = args.parts.iter().find(|name| MYSQL.iter().all(|part| part.name != *name)) {
+fn check_mysql_args(database: Database<'_>, args: &Args, parts: &[&str]) -> Result<(), Failure> {
+    if let Some(name) = parts.iter().find(|name| MYSQL.iter().all(|part| part.name != **name)) {
         let problem = format!("there is no {name} for MySQL and MariaDB");
-        return Err(Failure::usage(problem).remedy("use one of: outbox, inbox, requests"));
+        return Err(Failure::usage(problem).remedy("use one of: outbox, inbox, queue, requests"));
     }
-    if args.roles.is_some() && args.parts != ["outbox"] {
+    if args.roles.is_some() && parts != ["outbox"] {
         let schema = database.section.schema.replace('`', "``");
-        let grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
+        let mut grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
+        if parts.contains(&"queue") {
+            grant += "; a receiver also needs SELECT, INSERT, UPDATE and DELETE there";
+        }
         return Err(Failure::usage("on MySQL and MariaDB, --roles applies only to the outbox").remedy(grant));
     }
-    if !cfg!(feature = "mysql") && !args.print && !args.parts.contains(&"outbox".into()) {
-        let hint = format!(
-            "run `postbox migrate {} --print | mysql`, or rebuild with `--features mysql`",
-            args.parts.join(" ")
-        );
+    if !cfg!(feature = "mysql") && !args.print && !parts.contains(&"outbox") {
+        let hint =
+            format!("run `postbox migrate {} --print | mysql`, or rebuild with `--features mysql`", parts.join(" "));
         return Err(Failure::usage("this build lacks MySQL support, and can only print the SQL").remedy(hint));
     }
     Ok(())

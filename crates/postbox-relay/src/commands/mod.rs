@@ -13,6 +13,7 @@ pub(crate) mod migrate;
 pub(crate) mod pause;
 pub(crate) mod publish;
 pub(crate) mod rebase;
+pub(crate) mod receive;
 pub(crate) mod reconcile;
 pub(crate) mod recover;
 pub(crate) mod relay;

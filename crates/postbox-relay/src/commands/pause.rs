@@ -11,6 +11,8 @@ pub(crate) const PAUSE_HELP: &str = "\
 The pause is stored in the database, so it applies to all relays and survives restarts. Relays stop sending at their next
 lease renewal, within a few seconds. Writers are not affected, and retention keeps the events that wait.
 
+A paused consumer's workers get no events. Its receiver continues until the queue is full.
+
 Examples:
   postbox pause --why 'broker maintenance'
   postbox pause billing";
@@ -24,7 +26,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The stream's name, as in `postbox status`. Optional if only one stream is configured
+    /// The stream's or consumer's name, as in `postbox status`. Optional if only one is configured
     stream: Option<String>,
     /// The reason to record in `postbox events log`
     #[arg(long, value_name = "TEXT")]
@@ -34,15 +36,19 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(), Failure> {
-    let stream = service.stream_name(args.stream.as_deref())?;
+    let stream = service.pausable_name(args.stream.as_deref())?;
     let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
     if args.format.json {
         return print_json(&json!({ "stream": stream, "paused": pauses, "record": record }));
     }
+    let (kind, effect) = match service.settings.receive.contains_key(stream) {
+        true => ("consumer", "its workers get no further events"),
+        false => ("stream", "its relays stop sending at their next lease renewal"),
+    };
     print(&match (record, pauses) {
-        (Some(_), true) => format!("stream {stream} is paused; its relays stop sending at their next lease renewal\n"),
-        (Some(_), false) => format!("stream {stream} is resumed\n"),
-        (None, true) => format!("stream {stream} was paused already\n"),
-        (None, false) => format!("stream {stream} was not paused\n"),
+        (Some(_), true) => format!("{kind} {stream} is paused; {effect}\n"),
+        (Some(_), false) => format!("{kind} {stream} is resumed\n"),
+        (None, true) => format!("{kind} {stream} was paused already\n"),
+        (None, false) => format!("{kind} {stream} was not paused\n"),
     })
 }

@@ -3,6 +3,7 @@
 use super::confirm::Confirm;
 use super::events::selection::moment;
 use super::output::{Format, print, table};
+use crate::config::Settings;
 use crate::failure::Failure;
 use crate::service::{ReconcileProgress, ReconcileRequest, Reconciliation, Service};
 use crate::{console, escape, identity};
@@ -47,8 +48,8 @@ pub(crate) struct Args {
     /// Compare with the inbox in this database
     #[arg(long, value_name = "URL", requires = "consumer")]
     inbox: Option<String>,
-    /// The consumer's name in that inbox
-    #[arg(long, value_name = "NAME", requires = "inbox")]
+    /// The consumer's name in that inbox. A consumer of this configuration needs no --inbox
+    #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
     /// The inbox's schema [default: postbox]
     #[arg(long, value_name = "NAME", requires = "inbox")]
@@ -72,9 +73,11 @@ enum Verdict {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Failure> {
-    let request = args.request()?;
-    let streams = match (&args.stream, &args.inbox) {
-        (None, None) => service.settings.stream.keys().map(String::as_str).collect(),
+    let request = args.request(&service.settings)?;
+    let streams = match (&args.stream, &args.consumer) {
+        (None, None) if !service.settings.stream.is_empty() => {
+            service.settings.stream.keys().map(String::as_str).collect()
+        }
         (name, _) => vec![service.stream_name(name.as_deref())?],
     };
     let mut results = Vec::new();
@@ -106,15 +109,22 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Fail
 }
 
 impl Args {
-    fn request(&self) -> Result<ReconcileRequest, Failure> {
+    fn request(&self, settings: &Settings) -> Result<ReconcileRequest, Failure> {
         let now = jiff::Timestamp::now().as_microsecond();
         if self.since.is_some_and(|since| since.micros(now) >= self.until.map_or(now, |until| until.micros(now))) {
             return Err(Failure::usage("the period is empty").remedy("make --since earlier than --until, and than now"));
         }
         let schema = self.inbox_schema.clone().unwrap_or("postbox".into());
         let location = self.inbox.clone().map(|url| Location { url, listen_url: None, password: None, schema });
-        let inbox = location.zip(self.consumer.clone());
-        Ok(ReconcileRequest { since: self.since, until: self.until, topics: self.topics.clone(), inbox })
+        let consumer = self.consumer.as_ref().and_then(|name| settings.receive.get(name)).cloned();
+        let inbox = location
+            .or(consumer.as_ref().map(|consumer| settings.queue_of(consumer).location()))
+            .zip(self.consumer.clone());
+        if let (Some(name), None) = (&self.consumer, &inbox) {
+            return Err(Failure::usage(format!("consumer {name} is not in this configuration"))
+                .remedy("name its database with --inbox"));
+        }
+        Ok(ReconcileRequest { since: self.since, until: self.until, topics: self.topics.clone(), inbox, consumer })
     }
 }
 

@@ -18,11 +18,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Reading, sending and settling overlap; the sinks' own threads do the rest.
 const WORKERS: usize = 2;
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 #[command(after_help = "\
 Ctrl-C or SIGTERM lets sends in flight finish (relay.drain_timeout) and releases the leases, so a standby takes over
 immediately. A second signal exits without waiting. If no database is configured, the relay creates and uses postbox.db
 in the working directory. The log goes to stderr; set RUST_LOG=debug for more detail.
+
+The relay also runs the receivers of its configuration, as `postbox receive` does.
 
 Examples:
   postbox relay --demo
@@ -57,7 +59,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     };
     // This validates everything before a file is created.
     let runner = if args.demo { demo::runner(settings) } else { Runner::from_settings(settings) }?;
-    let to_stdout = settings.stream.values().all(|stream| stream.prints());
+    let to_stdout = !settings.stream.is_empty() && settings.stream.values().all(|stream| stream.prints());
     if args.demo && !to_stdout {
         return Err(Failure::usage(
             "--demo writes fake orders, which a configured stream would deliver to a real sink",
@@ -75,7 +77,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
             created = create_tables(service, database, &console) => created?,
         }
     }
-    let (counters, monitors) = (runner.counters(), Monitor::all(service, &runner.streams));
+    let (counters, monitors) = (runner.counters(), Monitor::all(service, &runner.streams, &runner.receivers));
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
     let dashboard = Dashboard::start(settings, settings.dashboard.as_ref().or(for_demo.as_ref()), monitors.clone())?;
     let shop = shop.map(|path| demo::open(&path, &settings.source.schema)).transpose()?;
@@ -103,7 +105,10 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         return Err(Failure::failed("standard output is closed: the reader has exited")
             .remedy("events that were not printed stay pending; run the relay again to print them"));
     }
-    console.notice(&farewell(stopped, counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)));
+    console.notice(&match settings.stream.is_empty() {
+        true => "stopped: the broker keeps every message that was not stored".into(),
+        false => farewell(stopped, counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)),
+    });
     Ok(())
 }
 
@@ -152,6 +157,10 @@ fn announce(settings: &Settings, console: &Console, demo: bool) {
             ));
         }
     }
+    for (name, consumer) in settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
+        let url = settings.queue_of(consumer).section.url();
+        console.notice(&format!("receiver: consumer {name}, from {} to {url}; Ctrl-C stops it", consumer.origin()));
+    }
     if demo {
         console.notice(
             "demo: a small shop writes orders; each transaction also writes an event, which is printed here.\n\
@@ -161,6 +170,7 @@ fn announce(settings: &Settings, console: &Console, demo: bool) {
              postbox trace EVENT_ID",
         );
     } else if settings.source.url().expose_secret() == DEFAULT_URL
+        && settings.receive.is_empty()
         && settings.stream.values().all(|s| s.prints() && s.source.is_none())
     {
         console.notice("using the default database, postbox.db in this folder; try: postbox relay --demo");

@@ -1,11 +1,11 @@
-//! `postbox status`: prints the progress of each stream.
+//! `postbox status`: prints the progress of each stream and consumer.
 
 use super::output::{Format, print, print_json, report_errors, table};
 use crate::config::{DeadName, show_duration};
 use crate::failure::Failure;
-use crate::service::{Partial, Service, ShardStatus};
+use crate::service::{Consumer, Partial, Service, ShardStatus};
 use crate::{console, escape};
-use postbox_sources::admin::{SlotStatus, StreamStatus};
+use postbox_sources::admin::{Pause, SlotStatus, StreamStatus};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
@@ -25,6 +25,12 @@ Columns:
   LAST SETTLED   Time since the stream last recorded progress
   RETAINED       PostgreSQL: age of the oldest retained partition; up to 1.5 times the retention is normal
 
+Consumers have a second table. In the JSON, their objects follow those of the shards, and have the key `consumer`.
+  IN BROKER      Messages that the receiver has not read yet
+  LAG            Time since the oldest event arrived that is neither applied nor dead
+  EARLY          Events that wait for a lower aggregate_seq
+  DUPLICATES     Messages that were dropped because the consumer had their event already
+
 Examples:
   postbox status
   postbox status --json | jq '.[].oldest_unpublished_s'")]
@@ -34,10 +40,18 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    let Partial { value, errors } = service.status().await;
+    let (Partial { value, mut errors }, consumers) = (service.status().await, service.consumers().await);
+    errors.extend(consumers.errors);
+    let (consumers, has_table) = (consumers.value, value.as_ref().is_some_and(|status| !status.shards.is_empty()));
+    if args.format.json {
+        if value.is_some() || !consumers.is_empty() {
+            let shards = value.iter().flat_map(|status| &status.shards).map(ShardStatus::to_json);
+            print_json(&shards.chain(consumers.iter().map(Consumer::to_json)).collect())?;
+        }
+        return report_errors(errors);
+    }
     match value {
         None => {}
-        Some(status) if args.format.json => print_json(&status.shards.iter().map(ShardStatus::to_json).collect())?,
         Some(status) if status.shards.is_empty() => {
             console::notice("no stream yet: no relay has run on this database; start one with `postbox relay`");
         }
@@ -51,7 +65,56 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             print(&text)?;
         }
     }
+    if !consumers.is_empty() {
+        let table = table(&CONSUMER_NAMES, &Vec::from_iter(consumers.iter().map(consumer_row)));
+        let remarks = String::from_iter(consumers.iter().flat_map(consumer_remarks));
+        print(&format!("{}{table}{remarks}", if has_table { "\n" } else { "" }))?;
+    }
     report_errors(errors)
+}
+
+const CONSUMER_NAMES: [&str; 12] = [
+    "CONSUMER",
+    "RECEIVER",
+    "IN BROKER",
+    "LAG",
+    "PENDING",
+    "RETRY",
+    "WAITING",
+    "EARLY",
+    "DEAD",
+    "RECEIVED",
+    "DUPLICATES",
+    "LAST APPLIED",
+];
+
+fn consumer_row(consumer: &Consumer<'_>) -> Vec<String> {
+    let status = &consumer.status;
+    let receiver = status.receiver.as_deref().unwrap_or(if consumer.needs_receiver { "none" } else { "-" });
+    let backlog = status.backlog.map_or("-".into(), |backlog| backlog.to_string());
+    let counts =
+        [status.pending, status.retry, status.waiting, status.early, status.dead, status.received, status.duplicates];
+    let first = [status.consumer.clone(), receiver.into(), backlog, age(status.lag)];
+    first.into_iter().chain(counts.map(|count| count.to_string())).chain([age(status.last_applied)]).collect()
+}
+
+fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
+    let (status, name) = (&consumer.status, &consumer.status.consumer);
+    let list = |state: &str| format!("hint: run `postbox events list --consumer {name} --state {state}`");
+    let remarks = [
+        status.pause.as_ref().map(|pause| describe_pause(name, pause)),
+        status.stall.as_deref().map(escape::line),
+        consumer.lacks_receiver().then(|| "no receiver is running; hint: run `postbox receive`".into()),
+        (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
+        (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
+    ];
+    remarks.into_iter().flatten().map(|remark| format!("{name}: {remark}\n")).collect()
+}
+
+fn describe_pause(name: &str, pause: &Pause) -> String {
+    let why = pause.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+    let by = escape::line(&format!("{}{why}", pause.who));
+    format!("paused since {} by {by}; hint: run `postbox resume {name}`", pause.since)
 }
 
 /// The lines below the table.
@@ -83,11 +146,10 @@ fn remarks(ShardStatus { database, status, slot, pause, stall }: &ShardStatus<'_
             if status.owner.is_none() { "; the events in it are not counted while no relay runs" } else { "" };
         format!("{name}: {}{unknown}\n", describe_slot(slot))
     });
-    let pause = pause.as_ref().filter(|_| status.shard == 0).map(|pause| {
-        let why = pause.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
-        let by = escape::line(&format!("{}{why}", pause.who));
-        format!("{stream}: paused since {} by {by}; hint: run `postbox resume {stream}`\n", pause.since)
-    });
+    let pause = pause
+        .as_ref()
+        .filter(|_| status.shard == 0)
+        .map(|pause| format!("{stream}: {}\n", describe_pause(stream, pause)));
     pause.into_iter().chain(stall).chain(error).chain(slot).chain(retention).chain(dead).collect()
 }
 

@@ -1,13 +1,15 @@
-//! `postbox trace`: shows whether and when an event was published.
+//! `postbox trace`: shows whether and when an event was published, received and applied.
 
-use super::output::{Format, print, print_json, table};
+use super::output::{Format, print, print_json, report_errors, table};
 use crate::failure::Failure;
-use crate::service::{ErrorKind, Service};
+use crate::service::{ErrorKind, Partial, Service};
 use postbox_sources::admin::Trace;
-use serde_json::json;
+use serde_json::{Value, json};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+If the configuration has consumers, it also shows a timeline. Each time is by the clock of the database that recorded it.
+
 Examples:
   postbox trace 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b")]
 pub(crate) struct Args {
@@ -20,8 +22,21 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     match service.trace(service.event_uuid(&args.event_id).await?).await {
-        Ok(traces) if args.format.json => print_json(&json!(traces)),
-        Ok(traces) => print(&render(&traces)),
+        Ok(Partial { value, errors }) => {
+            let (consumers, streams): (Vec<_>, Vec<_>) =
+                value.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
+            if args.format.json {
+                print_json(
+                    &streams.iter().map(|trace| json!(trace)).chain(consumers.iter().map(consumer_json)).collect(),
+                )?;
+            } else {
+                let of_streams = (!streams.is_empty()).then(|| render(&streams));
+                let timeline = (!service.settings.receive.is_empty()).then(|| timeline(service, &streams, &consumers));
+                print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
+            }
+            // Without this, a consumer whose database is unavailable would seem not to have the event.
+            if service.settings.receive.is_empty() { Ok(()) } else { report_errors(errors) }
+        }
         Err(error) => {
             if args.format.json && error.kind == ErrorKind::EventNotFound {
                 print_json(&json!([]))?;
@@ -29,6 +44,33 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             Err(error.into())
         }
     }
+}
+
+fn consumer_json(Trace { stream, state, written_at, published_at, attempts, error, .. }: &Trace) -> Value {
+    json!({ "consumer": stream, "state": state, "received_at": written_at, "applied_at": published_at, "attempts": attempts, "error": error })
+}
+
+/// One row per step. A step that has not happened, or whose time is no longer known, has no time.
+fn timeline(service: &Service, streams: &[Trace], consumers: &[Trace]) -> String {
+    let row = |at: Option<&String>, step: &str, by: &str, trace: Option<&Trace>| {
+        let error = trace.and_then(|trace| Some(format!("{} (attempts: {})", trace.error.as_ref()?, trace.attempts)));
+        vec![at.map_or("-", |at| at).to_owned(), step.into(), by.into(), error.unwrap_or_else(|| "-".into())]
+    };
+    let mut rows = Vec::from_iter(streams.first().map(|trace| row(Some(&trace.written_at), "written", "-", None)));
+    for trace in streams {
+        rows.push(row(trace.published_at.as_ref(), &trace.state, &format!("stream {}", trace.stream), Some(trace)));
+    }
+    for name in service.settings.receive.keys() {
+        let by = format!("consumer {name}");
+        rows.extend(match consumers.iter().find(|trace| trace.stream == *name) {
+            None => vec![row(None, "not received", &by, None)],
+            Some(trace) => vec![
+                row(Some(&trace.written_at), "received", &by, None),
+                row(trace.published_at.as_ref(), &trace.state, &by, Some(trace)),
+            ],
+        });
+    }
+    table(&["AT", "STEP", "BY", "ERROR"], &rows)
 }
 
 /// A table with one row per stream.

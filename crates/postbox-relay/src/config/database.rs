@@ -1,28 +1,69 @@
-//! The databases that a configuration names, and which streams read them.
+//! The databases that a configuration names, and which streams and consumers use them.
 
 use super::error::{ConfigError, invalid};
+use super::receive::ReceiveSettings;
 use super::settings::{Settings, SourceSettings};
 use super::stream::StreamSettings;
 use super::table::SourceType;
 use postbox_engine::SourceError;
 use postbox_sources::admin::Admin;
+use postbox_sources::internal::queue::Queue;
 use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
 use std::sync::Arc;
 
-/// `[source]`, which has no name, or one `[sources.NAME]`.
+/// The outbox or the queue in `[source]`, which has no name, or in one `[sources.NAME]`.
 #[derive(Clone, Copy)]
 pub(crate) struct Database<'a> {
     pub(crate) name: Option<&'a str>,
     pub(crate) section: &'a SourceSettings,
+    pub(crate) is_queue: bool,
     settings: &'a Settings,
 }
 
 impl Settings {
-    /// `[source]` if a stream reads it, followed by the named sources.
+    /// The outboxes: `[source]` if a stream reads it, followed by the named sources that are not only for consumers.
     pub(crate) fn databases(&self) -> Vec<Database<'_>> {
-        let named = self.sources.keys().map(|name| Some(name.as_str()));
-        self.is_read(None).then_some(None).into_iter().chain(named).map(|name| self.database(name)).collect()
+        let is_outbox = |name: &Option<&str>| self.is_read(*name) || name.is_some() && !self.is_used(*name);
+        self.source_names().filter(is_outbox).map(|name| self.database(name)).collect()
+    }
+
+    /// The queues of the consumers.
+    pub(crate) fn queues(&self) -> Vec<Database<'_>> {
+        let all = self.source_names().map(|name| Database { is_queue: true, ..self.database(name) });
+        all.filter(|queue| queue.consumers().next().is_some()).collect()
+    }
+
+    /// Whatever holds events: the outboxes, followed by the queues.
+    pub(crate) fn stores(&self) -> Vec<Database<'_>> {
+        [self.databases(), self.queues()].concat()
+    }
+
+    fn source_names(&self) -> impl Iterator<Item = Option<&str>> {
+        std::iter::once(None).chain(self.sources.keys().map(|name| Some(name.as_str())))
+    }
+
+    pub(crate) fn queue_of(&self, consumer: &ReceiveSettings) -> Database<'_> {
+        Database { is_queue: true, ..self.database(consumer.source.as_deref()) }
+    }
+
+    /// The configuration of `postbox receive`: the named consumers, or all that read a broker, and no stream.
+    pub(crate) fn only_receivers(&self, names: &[String]) -> Result<Settings, ConfigError> {
+        let mut only = Settings { stream: Default::default(), heartbeat: Default::default(), ..self.clone() };
+        only.receive.retain(|_, consumer| !consumer.is_fed_by_streams());
+        let known = Vec::from_iter(only.receive.keys().cloned()).join(", ");
+        if known.is_empty() {
+            let hint = "add a table such as [receive.billing], which `postbox config default` explains; `postbox relay` \
+                        fills the queues that have from = \"queue\"";
+            return Err(invalid("no consumer reads a broker", hint));
+        } else if let Some(unknown) = names.iter().find(|name| !only.receive.contains_key(*name)) {
+            return Err(invalid(format!("no consumer {unknown} reads a broker"), format!("name one of: {known}")));
+        }
+        only.receive.retain(|name, _| names.is_empty() || names.contains(name));
+        let used = Vec::from_iter(only.receive.values().map(|consumer| consumer.source.clone()));
+        only.sources.retain(|name, _| used.contains(&Some(name.clone())));
+        only.source.url.take_if(|_| !used.contains(&None));
+        Ok(only)
     }
 
     /// The database that a stream reads.
@@ -32,10 +73,17 @@ impl Settings {
 
     /// The database that `--source` names. Without a name: `[source]`, or the only database.
     pub(crate) fn select_database(&self, name: Option<&str>) -> Result<Database<'_>, ConfigError> {
-        let all = self.databases();
+        Settings::select(self.databases(), name)
+    }
+
+    /// Like [`Settings::select_database`], among these databases.
+    pub(crate) fn select<'a>(all: Vec<Database<'a>>, name: Option<&str>) -> Result<Database<'a>, ConfigError> {
         match (all.iter().find(|database| database.name == name), &all[..]) {
             (Some(database), _) => Ok(*database),
             (None, [only]) if name.is_none() => Ok(*only),
+            (None, []) => {
+                Err(invalid("the configuration has only consumers, and no outbox", "add a table [stream.main]"))
+            }
             _ => {
                 let problem = match name {
                     Some(name) => format!("there is no source {name}"),
@@ -55,10 +103,15 @@ impl Settings {
         self.stream.values().any(|stream| stream.source.as_deref() == name)
     }
 
+    /// Whether a stream or a consumer uses the source with this name.
+    pub(super) fn is_used(&self, name: Option<&str>) -> bool {
+        self.is_read(name) || self.receive.values().any(|consumer| consumer.source.as_deref() == name)
+    }
+
     fn database(&self, name: Option<&str>) -> Database<'_> {
         match name.and_then(|name| self.sources.get_key_value(name)) {
-            Some((name, section)) => Database { name: Some(name), section, settings: self },
-            None => Database { name: None, section: &self.source, settings: self },
+            Some((name, section)) => Database { name: Some(name), section, is_queue: false, settings: self },
+            None => Database { name: None, section: &self.source, is_queue: false, settings: self },
         }
     }
 }
@@ -139,7 +192,19 @@ impl<'a> Database<'a> {
 
     /// The stream with this name, if it is configured to read this database.
     pub(crate) fn stream(self, name: &str) -> Option<&'a StreamSettings> {
-        self.settings.stream.get(name).filter(|stream| stream.source.as_deref() == self.name)
+        self.settings.stream.get(name).filter(|stream| !self.is_queue && stream.source.as_deref() == self.name)
+    }
+
+    /// The names of the consumers in this queue.
+    pub(crate) fn consumers(self) -> impl Iterator<Item = &'a str> {
+        let all = self.settings.receive.iter();
+        all.filter(move |(_, consumer)| self.is_queue && consumer.source.as_deref() == self.name)
+            .map(|(name, _)| &**name)
+    }
+
+    /// Does not connect.
+    pub(crate) fn open_queue(self) -> Result<Arc<Queue>, SourceError> {
+        Queue::new(&self.location(), self.consumers().map(Into::into).collect()).map(Arc::new)
     }
 
     /// The name of the database's table in the configuration.
@@ -154,7 +219,9 @@ impl<'a> Database<'a> {
 
     /// Turns an error that the source raised before connecting into a configuration error.
     pub(crate) fn misconfigured(self, error: SourceError) -> ConfigError {
-        if let Some((problem, hint)) = error.message.split_once("; hint: ").filter(|_| !self.is_own_outbox()) {
+        if let Some((problem, hint)) =
+            error.message.split_once("; hint: ").filter(|_| self.is_queue || !self.is_own_outbox())
+        {
             return invalid(self.label(problem), hint);
         }
         let (key, variable) = (self.key(), self.key().replace('.', "__").to_uppercase());

@@ -43,7 +43,7 @@ impl Settings {
         if let Some(main) = settings.stream.get_mut("main") {
             main.sink_is_implicit = sink.is_none();
         }
-        let needs_url = settings.is_read(None) && settings.source.dynamodb.is_none();
+        let needs_url = settings.is_used(None) && settings.source.dynamodb.is_none();
         if settings.source.url.is_none() && settings.source.url_file.is_none() && needs_url {
             settings.source.url = environment.get("DATABASE_URL").map(|url| DatabaseUrl::from(url.as_str()));
         }

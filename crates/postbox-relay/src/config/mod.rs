@@ -11,6 +11,7 @@ mod error;
 mod load;
 mod observability;
 mod overlay;
+mod receive;
 pub(crate) mod reference;
 mod released;
 mod scratch;
@@ -34,6 +35,7 @@ pub(crate) use load::log_format;
 #[cfg(feature = "otlp")]
 pub(crate) use observability::OtlpSection;
 pub(crate) use observability::{LogFormat, NotifySection};
+pub(crate) use receive::{Begin, Field, ReceiveSettings};
 pub use reference::DEFAULT_TOML;
 pub use released::{Config, SinkName, SourceSection, StreamSection, load};
 pub(crate) use scratch::SCRATCH_STREAM;

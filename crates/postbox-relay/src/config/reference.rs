@@ -10,7 +10,8 @@ pub const DEFAULT_TOML: &str = constcat::concat!(
     include_str!("debezium.toml"),
     include_str!("dynamodb.toml"),
     include_str!("default.toml"),
-    postbox_sinks::registry::DEFAULT_TOML
+    postbox_sinks::registry::DEFAULT_TOML,
+    include_str!("receive.toml")
 );
 
 /// A table header or a key in the default file.

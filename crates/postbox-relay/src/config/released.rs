@@ -163,6 +163,7 @@ impl TryFrom<Settings> for Config {
             heartbeat,
             schemas,
             stream,
+            receive,
         } = settings
         else {
             return Err(invalid(
@@ -170,6 +171,9 @@ impl TryFrom<Settings> for Config {
                 "use `Settings` instead",
             ));
         };
+        if !receive.is_empty() {
+            return Err(invalid("`Config` cannot hold [receive]", "use `Settings` instead"));
+        }
         let sources = sources.into_iter().map(|(name, source)| Ok((name, source.try_into()?)));
         let sources = sources.collect::<Result<_, ConfigError>>()?;
         let stream = stream.into_iter().map(|(name, stream)| Ok((name, stream.try_into()?)));

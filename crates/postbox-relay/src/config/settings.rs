@@ -3,6 +3,7 @@
 use super::dashboard::DashboardSection;
 use super::dynamodb::DynamodbSection;
 use super::observability::{LogSection, NotifySection, OtlpSection};
+use super::receive::ReceiveSettings;
 use super::secret::{DatabaseUrl, Secret};
 use super::sections::{HeartbeatSection, HttpSection, RelaySection, SchemasSection};
 use super::stream::StreamSettings;
@@ -28,7 +29,7 @@ pub const DEFAULT_URL: &str = "sqlite:postbox.db";
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(from = "Tables")]
 pub struct Settings {
     pub(crate) source: SourceSettings,
     pub(crate) sources: BTreeMap<String, SourceSettings>,
@@ -41,23 +42,41 @@ pub struct Settings {
     pub(crate) heartbeat: HeartbeatSection,
     pub(crate) schemas: SchemasSection,
     pub(crate) stream: BTreeMap<String, StreamSettings>,
+    pub(crate) receive: BTreeMap<String, ReceiveSettings>,
+}
+
+/// The tables as they are written.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default, expecting = "a table")]
+struct Tables {
+    source: SourceSettings,
+    sources: BTreeMap<String, SourceSettings>,
+    relay: RelaySection,
+    http: HttpSection,
+    dashboard: Option<DashboardSection>,
+    log: Option<LogSection>,
+    otlp: Option<OtlpSection>,
+    notify: Option<NotifySection>,
+    heartbeat: HeartbeatSection,
+    schemas: SchemasSection,
+    stream: Option<BTreeMap<String, StreamSettings>>,
+    receive: BTreeMap<String, ReceiveSettings>,
+}
+
+/// The default stream exists only in a configuration without consumers, whose database may have no outbox.
+impl From<Tables> for Settings {
+    fn from(tables: Tables) -> Settings {
+        let Tables { source, sources, relay, http, dashboard, log, otlp, notify, heartbeat, schemas, stream, receive } =
+            tables;
+        let main = receive.is_empty().then(|| ("main".into(), StreamSettings::default()));
+        let stream = stream.unwrap_or_else(|| main.into_iter().collect());
+        Settings { source, sources, relay, http, dashboard, log, otlp, notify, heartbeat, schemas, stream, receive }
+    }
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings {
-            source: SourceSettings::default(),
-            sources: BTreeMap::new(),
-            relay: RelaySection::default(),
-            http: HttpSection::default(),
-            dashboard: None,
-            log: None,
-            otlp: None,
-            notify: None,
-            heartbeat: HeartbeatSection::default(),
-            schemas: SchemasSection::default(),
-            stream: BTreeMap::from([("main".into(), StreamSettings::default())]),
-        }
+        Tables::default().into()
     }
 }
 

@@ -35,11 +35,14 @@ pub(crate) fn effective_toml(
         let sources = sources.keys().map(|name| (name.clone(), known.clone()));
         defaults.insert("sources".into(), Value::Table(sources.collect()));
     }
+    if given.contains_key("receive") && !given.contains_key("stream") {
+        defaults.remove("stream");
+    }
     merge(&mut defaults, given);
     let mut config = defaults;
-    // `[source]` has no effect if no stream reads it.
-    if config["stream"].as_table().is_some_and(|streams| streams.values().all(|stream| stream.get("source").is_some()))
-    {
+    // `[source]` has no effect if no stream or consumer uses it.
+    let users = ["stream", "receive"].into_iter().filter_map(|name| config.get(name)?.as_table());
+    if users.flat_map(Table::values).all(|user| user.get("source").is_some()) {
         config.remove("source");
     }
     if let Some(Value::Table(source)) = config.get_mut("source")
@@ -94,8 +97,8 @@ fn masked(path: &[&str], text: &str) -> String {
     let is_url = |key: &str| key.ends_with("url") || key == "proxy" || text.contains("://");
     match path {
         ["stream", _, _, .., "header_files", _] => text.into(),
-        ["stream", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
-        ["stream", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
+        ["stream" | "receive", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
+        ["stream" | "receive", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
         ["otlp", "url"] | ["otlp", "headers", _] => "***".into(),
         [.., key] if SECRET.iter().any(|suffix| key.ends_with(suffix)) => "***".into(),
         // A database's user name is not a secret. A broker's may be a token.

@@ -80,7 +80,10 @@ fn the_default_file_names_every_key() {
             ["source.event_store", "source.wal"].contains(&table).then(|| table_with("source.table", |_, _| true));
         let text = table_with(table, |_, _| true) + &shared.unwrap_or_default();
         for key in known_keys(table) {
-            let is_table = key == "stdout" || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
+            // A consumer has the sinks' tables, and two sinks have no keys.
+            let is_sink =
+                ["stdout", "queue"].contains(&&*key) || table == "receive.billing" && SinkType::named(&key).is_some();
+            let is_table = is_sink || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
             assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");
         }
     }
@@ -127,7 +130,8 @@ fn the_released_config_converts_without_loss() {
     for table in tables().filter(|table| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name())))
     {
         let text = table_with(table, |_, _| true);
-        if table.starts_with("source.") || ["dashboard", "log", "otlp", "notify"].contains(&table) {
+        let is_new = ["source.", "receive."].iter().any(|prefix| table.starts_with(prefix));
+        if is_new || ["dashboard", "log", "otlp", "notify"].contains(&table) {
             assert!(Config::try_from(read(&text, &[]).unwrap()).unwrap_err().remedy.contains("Settings"));
             continue;
         }

@@ -19,7 +19,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 impl Settings {
     /// The checks that every command needs.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        if self.stream.is_empty() {
+        if self.stream.is_empty() && self.receive.is_empty() {
             return Err(invalid("no stream is configured", "add a table [stream.main]"));
         }
         check_ranges(self)?;
@@ -30,6 +30,7 @@ impl Settings {
         self.dashboard.as_ref().map_or(Ok(()), |dashboard| dashboard.validate())?;
         self.otlp.as_ref().map_or(Ok(()), |otlp| otlp.validate())?;
         self.notify.as_ref().map_or(Ok(()), |notify| notify.validate())?;
+        self.receive.iter().try_for_each(|(name, consumer)| consumer.validate(self, name))?;
         check_sources(self)?;
         self.databases().into_iter().try_for_each(|database| check_source_type(self, database))?;
         check_distinct_outboxes(self)?;
@@ -41,7 +42,7 @@ impl Settings {
 
     /// Refuses a source that no stream reads. Only the relay checks this, because `postbox retire` needs such a source.
     pub(crate) fn refuse_unread_sources(&self) -> Result<(), ConfigError> {
-        let Some(name) = self.sources.keys().find(|name| !self.is_read(Some(name))) else { return Ok(()) };
+        let Some(name) = self.sources.keys().find(|name| !self.is_used(Some(name))) else { return Ok(()) };
         Err(invalid(
             format!("no stream reads [sources.{name}]"),
             format!(
@@ -88,20 +89,22 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
     Ok(())
 }
 
-fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
+/// Checks the value of a key that names a source.
+pub(super) fn check_source_name(settings: &Settings, key: &str, name: Option<&str>) -> Result<(), ConfigError> {
     let known: Vec<&str> = settings.sources.keys().map(String::as_str).collect();
-    for (stream, section) in &settings.stream {
-        let Some(name) = section.source.as_deref().filter(|name| !known.contains(name)) else { continue };
-        let hint = match known[..] {
-            [] => "add the table with its url, or remove the key to read [source]".into(),
-            _ => suggest(name, &known),
-        };
-        return Err(invalid(
-            format!("stream.{stream}.source is {name:?}, but there is no table [sources.{name}]"),
-            hint,
-        ));
+    let Some(name) = name.filter(|name| !known.contains(name)) else { return Ok(()) };
+    let hint = match known[..] {
+        [] => "add the table with its url, or remove the key to read [source]".into(),
+        _ => suggest(name, &known),
+    };
+    Err(invalid(format!("{key} is {name:?}, but there is no table [sources.{name}]"), hint))
+}
+
+fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
+    for (name, stream) in &settings.stream {
+        check_source_name(settings, &format!("stream.{name}.source"), stream.source.as_deref())?;
     }
-    if settings.source.url.is_some() && !settings.is_read(None) {
+    if settings.source.url.is_some() && !settings.is_used(None) {
         return Err(invalid("no stream reads [source]", "remove its url, or add a stream without the key `source`"));
     }
     for (name, section) in &settings.sources {
@@ -202,7 +205,7 @@ fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
 }
 
 /// Names are database keys and appear in logs, so they must be visible.
-fn check_name(subject: &str, name: &str) -> Result<(), ConfigError> {
+pub(super) fn check_name(subject: &str, name: &str) -> Result<(), ConfigError> {
     // Control characters, zero-width and directional marks, and the byte order mark.
     let hidden = |c: char| {
         c.is_control()

@@ -45,7 +45,7 @@ impl App {
     }
 
     fn databases(&self) -> usize {
-        self.service.settings.databases().len()
+        self.service.settings.stores().len()
     }
 }
 
@@ -58,6 +58,7 @@ async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Acces
         "shows_payloads": app.section.payloads,
         "lists_only_stored_events": settings.databases().iter().any(|database| database.is_change_log()),
         "streams": Vec::from_iter(settings.stream.keys()),
+        "consumers": Vec::from_iter(settings.receive.keys()),
     }))
 }
 

@@ -1,7 +1,8 @@
-//! Judges the health of the streams from their status, and from the readiness of a relay in this process.
+//! Judges the health of the streams and consumers from their status, and from the readiness of a relay in this process.
 
 use crate::config::show_duration;
 use crate::monitor::Reason;
+use crate::service::Consumer;
 use postbox_sources::admin::{Pause, StreamStatus};
 use serde::Serialize;
 use std::time::Duration;
@@ -88,6 +89,49 @@ pub(super) fn diagnose(
         add(Severity::Warning, "error", error.clone(), "run `postbox check`");
     }
     problems
+}
+
+/// The problems of one consumer, whose name takes the place of a stream's.
+pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> Vec<Problem> {
+    use Severity::{Failing, Warning};
+    let status = &consumer.status;
+    let count = |count: u64, state: &str| (count > 0).then(|| format!("Events that are {state}: {count}"));
+    let lag =
+        status.lag.filter(|lag| *lag > lag_max && status.pause.is_none()).map(|lag| Duration::from_secs(lag.as_secs()));
+    let all = [
+        (
+            Failing,
+            "unowned",
+            consumer.lacks_receiver().then(|| "No receiver holds the lease".into()),
+            "run `postbox receive`",
+        ),
+        (Failing, "error", status.stall.clone(), "run `postbox check`"),
+        (
+            Warning,
+            "paused",
+            status.pause.as_ref().map(|pause| format!("Paused by {}", pause.who)),
+            "resume the consumer",
+        ),
+        (
+            Failing,
+            "lag",
+            lag.map(|lag| format!("An event has waited {}", show_duration(lag))),
+            "check the workers and dead events",
+        ),
+        (Warning, "dead", count(status.dead, "dead"), "fix the cause, then retry or discard"),
+        (Warning, "retry", count(status.retry, "failing"), "workers retry with a backoff"),
+        (Warning, "early", count(status.early, "early"), "they wait for a lower aggregate_seq"),
+    ];
+    let problem = |(severity, code, message, hint): (_, _, Option<String>, &str)| {
+        Some(Problem {
+            severity,
+            stream: Some(status.consumer.clone()),
+            code,
+            message: message?,
+            hint: Some(hint.into()),
+        })
+    };
+    all.into_iter().filter_map(problem).collect()
 }
 
 /// Adds the cause for which a relay makes no progress. It replaces the same error as a mere warning.

@@ -5,7 +5,7 @@ use super::App;
 use super::error::ApiError;
 use super::health::{self, Problem, Severity};
 use crate::monitor::locked;
-use crate::service::{ShardStatus, Status};
+use crate::service::{Consumer, ShardStatus, Status};
 use postbox_sources::admin::StreamStatus;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -86,7 +86,7 @@ pub(super) async fn overview(app: &App) -> Value {
         last.overview =
             tokio::time::timeout(app.section.query_timeout, sample(app, &mut last)).await.unwrap_or_else(|_| {
                 let error = ApiError::invalid("the database did not answer in time").hint("run `postbox check`");
-                render(vec![database_problem(error)], &[])
+                render(vec![database_problem(error)], &[], &[])
             });
         let interval = (started.elapsed() * COST_FACTOR).clamp(INTERVAL_MIN, IDLE_INTERVAL);
         *locked(&app.sampler.valid_until) = Some(Instant::now() + interval);
@@ -98,10 +98,10 @@ fn database_problem(ApiError { error, hint, .. }: ApiError) -> Problem {
     Problem { severity: Severity::Failing, stream: None, code: "database", message: error, hint }
 }
 
-fn render(mut problems: Vec<Problem>, streams: &[Value]) -> Value {
+fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) -> Value {
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     let health = problems.first().map_or(Severity::Ok, |problem| problem.severity);
-    json!({ "at": jiff::Timestamp::now().to_string(), "health": health, "problems": problems, "streams": streams })
+    json!({ "at": jiff::Timestamp::now().to_string(), "health": health, "problems": problems, "streams": streams, "consumers": consumers })
 }
 
 async fn sample(app: &App, last: &mut Last) -> Value {
@@ -128,6 +128,10 @@ async fn sample(app: &App, last: &mut Last) -> Value {
         streams.push(json!({ "name": name, "source": database.name, "sink": sink, "paused": pause, "shards": shards }));
     }
     problems.extend(unstarted.iter().flat_map(|name| health::diagnose(name, None, false, None, lag_max)));
+    let mut consumers = app.service.consumers().await;
+    app.redact(consumers.value.iter_mut().flat_map(|consumer| &mut consumer.status.stall));
+    problems.extend(consumers.errors.into_iter().map(|error| database_problem(error.into())));
+    problems.extend(consumers.value.iter().flat_map(|consumer| health::diagnose_consumer(consumer, lag_max)));
     for reason in app.monitors.iter().flat_map(|monitor| monitor.observations().reasons) {
         let mut problem = Problem::from(reason);
         app.redact([&mut problem.message]);
@@ -138,7 +142,7 @@ async fn sample(app: &App, last: &mut Last) -> Value {
         problems.push(problem);
     }
     app.sampler.add(Point { at_ms: jiff::Timestamp::now().as_millisecond(), streams: measures });
-    render(problems, &streams)
+    render(problems, &streams, &Vec::from_iter(consumers.value.iter().map(Consumer::to_json)))
 }
 
 /// The rate and latency of each stream since the last sample. They cover all relays if the database records their

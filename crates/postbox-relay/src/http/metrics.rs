@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// Older database metrics are omitted. Alerts take the maximum over all relays, so a stale value could hide a fresh
 /// one.
-const STALE_AFTER: Duration = Duration::from_secs(120);
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(120);
 
 /// A metric's name, its help text, and the function that reads its value.
 type Metric<F> = (&'static str, &'static str, F);
@@ -194,11 +194,15 @@ impl std::fmt::Debug for Scrape {
 
 impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        let outboxes = self.0.iter().filter(|monitor| monitor.queue.is_none());
         let databases: Vec<_> =
-            self.0.iter().map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
+            outboxes.map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
         encode_local_shards(&mut encoder, &LocalShard::all(&self.0))?;
         encode_streams(&mut encoder, &databases)?;
         super::delivery_metrics::encode(&mut encoder, &self.0)?;
+        if databases.len() < self.0.len() {
+            super::consumer_metrics::encode(&mut encoder, &self.0)?;
+        }
         encode_databases(&mut encoder, &databases)
     }
 }

@@ -2,6 +2,7 @@
 //! the monitors' cached state. They need no authentication, change nothing, and expose no payload, key, id or secret.
 
 pub(crate) mod connection_limit;
+mod consumer_metrics;
 mod delivery_metrics;
 mod metrics;
 

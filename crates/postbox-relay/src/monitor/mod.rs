@@ -5,6 +5,7 @@
 //! so an unresponsive database does not delay the others.
 
 mod consumer_lag;
+mod consumers;
 mod diagnosis;
 mod heartbeat;
 mod notifications;
@@ -31,6 +32,10 @@ pub(crate) fn spawn(monitors: &Arc<[Monitor]>) -> JoinSet<()> {
 }
 
 async fn run(monitor: &Monitor) {
+    if let Some(queue) = &monitor.queue {
+        tokio::join!(readiness::run(monitor), consumers::poll(monitor, queue));
+        return;
+    }
     let Some(admin) = monitor.admin.as_deref() else {
         return readiness::run(monitor).await;
     };

@@ -1,6 +1,7 @@
 //! Decides which streams are ready. It passes the counters and the cached database status to each shard's diagnosis,
 //! stores the resulting reasons for `/readyz`, and logs changes.
 
+use super::consumers;
 use super::diagnosis::{Problem, Sample};
 use super::reason::Reason;
 use super::state::{CHECK_INTERVAL, Monitor, MonitoredStream, Observations, locked};
@@ -13,8 +14,9 @@ use std::time::{Duration, Instant};
 pub(super) async fn run(monitor: &Monitor) {
     loop {
         let before = monitor.observations();
-        let reasons: Vec<Reason> =
-            monitor.served.iter().filter_map(|served| reason_not_ready(served, &before)).collect();
+        let of_streams = monitor.served.iter().filter_map(|served| reason_not_ready(served, &before));
+        let of_receivers = monitor.receivers.iter().filter_map(|receiver| consumers::reason_not_ready(receiver));
+        let reasons: Vec<Reason> = of_streams.chain(of_receivers).collect();
         log_changes(&before.reasons, &reasons);
         monitor.lock().reasons = reasons;
         tokio::time::sleep(CHECK_INTERVAL).await;

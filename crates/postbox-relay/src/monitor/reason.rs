@@ -6,7 +6,7 @@ use postbox_engine::SourceError;
 use postbox_sources::admin::Finding;
 use serde::Serialize;
 
-/// Why a stream is not ready. The field names are the JSON keys of `/readyz`. Contains no payload, key, id or secret.
+/// Why a stream, or a consumer's receiver, is not ready. The field names are the JSON keys of `/readyz`. Contains no payload, key, id or secret.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Reason {
     pub(crate) stream: String,
@@ -74,7 +74,7 @@ impl Reason {
 /// Extracts the fix from an error message, for display only. In order of preference, the fix is the hint, a `postbox`
 /// command in backticks, or the text after PostgreSQL's SQLSTATE. A hint that only says to run a command yields the
 /// bare command.
-fn remedy(error: &str) -> Option<&str> {
+pub(super) fn remedy(error: &str) -> Option<&str> {
     if let Some((_, hint)) = error.split_once("hint: ") {
         let command = hint.strip_prefix("run `").and_then(|rest| rest.strip_suffix('`'));
         return Some(command.filter(|command| !command.contains('`')).unwrap_or(hint));

@@ -1,15 +1,18 @@
 //! The state that the monitoring tasks write, and that the HTTP routes and the live line read.
 
+use super::consumers;
 use super::diagnosis::{History, Problem};
 use super::reason::Reason;
 use super::recipient::Recipient;
 use crate::config::{Database, StreamSettings};
+use crate::receive::Receiver;
 use crate::service::Service;
 use crate::streams::NamedStream;
 use crate::telemetry::Tally;
 use postbox_engine::StreamCounters;
 use postbox_sinks::connector::ConsumerLag;
 use postbox_sources::admin::{Admin, Finding, Pause, SlotStatus, StreamStatus};
+use postbox_sources::internal::queue::{ConsumerStatus, Queue};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -34,13 +37,15 @@ pub(crate) struct MonitoredStream {
     pub(super) recipients: Vec<Recipient>,
 }
 
-/// The monitoring state of one database and of the streams that read from it.
+/// The monitoring state of one outbox and the streams that read it, or of one queue and its receivers.
 pub(crate) struct Monitor {
     /// The database's name, if it has one.
     pub(crate) source: Option<String>,
-    /// `None` for the in-memory source.
+    /// `None` for a queue, and for the in-memory source.
     pub(super) admin: Option<Arc<dyn Admin>>,
     pub(crate) served: Vec<MonitoredStream>,
+    pub(crate) queue: Option<Arc<Queue>>,
+    pub(crate) receivers: Vec<Arc<Receiver>>,
     pub(crate) retention: Duration,
     /// `None` disables heartbeats.
     pub(super) heartbeat_interval: Option<Duration>,
@@ -54,6 +59,8 @@ pub(crate) struct Observations {
     pub(crate) streams: Vec<StreamStatus>,
     /// The replication slots, from the same poll.
     pub(crate) slots: Vec<SlotStatus>,
+    /// The consumers of a queue, from the last successful poll.
+    pub(crate) consumers: Vec<ConsumerStatus>,
     /// The paused streams, from the same poll.
     pub(crate) pauses: Vec<Pause>,
     /// The time of the last successful poll, or of startup until then. `None` for the in-memory source.
@@ -85,12 +92,17 @@ impl Observations {
 }
 
 impl Monitor {
-    /// Creates one monitor for each configured database.
-    pub(crate) fn all(service: &Service, streams: &[NamedStream]) -> Arc<[Monitor]> {
-        service.settings.databases().into_iter().map(|database| Monitor::new(service, database, streams)).collect()
+    /// Creates one monitor for each configured outbox and queue.
+    pub(crate) fn all(service: &Service, streams: &[NamedStream], receivers: &[Arc<Receiver>]) -> Arc<[Monitor]> {
+        service
+            .settings
+            .stores()
+            .into_iter()
+            .map(|database| Monitor::new(service, database, streams, receivers))
+            .collect()
     }
 
-    fn new(service: &Service, database: Database<'_>, all: &[NamedStream]) -> Monitor {
+    fn new(service: &Service, database: Database<'_>, all: &[NamedStream], receivers: &[Arc<Receiver>]) -> Monitor {
         let served = all.iter().filter_map(|NamedStream { name, stream, tally }| {
             let settings = database.stream(name)?;
             Some(MonitoredStream {
@@ -109,13 +121,17 @@ impl Monitor {
         // `/readyz` can be read before the first readiness check.
         let starting =
             |served: &MonitoredStream| Reason::new(&served.stream, Vec::new(), Problem::Starting, None, None);
-        let reasons = served.iter().map(starting).collect();
-        let admin = service.admin(database).ok();
+        let receivers = receivers.iter().filter(|receiver| database.consumers().any(|name| name == receiver.name));
+        let of_receivers = receivers.clone().filter_map(|receiver| consumers::reason_not_ready(receiver));
+        let reasons = served.iter().map(starting).chain(of_receivers).collect();
+        let admin = service.admin(database).ok().filter(|_| !database.is_queue);
         let polled_at = admin.as_ref().map(|_| Instant::now());
         Monitor {
             source: database.name.map(str::to_owned),
             admin,
             served,
+            queue: database.is_queue.then(|| service.queue(database).ok()).flatten(),
+            receivers: receivers.cloned().collect(),
             retention: database.section.retention,
             heartbeat_interval: service.settings.heartbeat.every,
             observations: Mutex::new(Observations { polled_at, reasons, ..Observations::default() }),
@@ -178,7 +194,7 @@ mod tests {
     async fn no_stream_is_ready_before_the_first_check() {
         let config = "source.url = 'sqlite:unopened.db'\nstream.main.sink = 'stdout'\nstream.audit.sink = 'stdout'";
         let settings: Settings = toml::from_str(config).unwrap();
-        let monitors = Monitor::all(&Service::new(&settings), &crate::streams::build_all(&settings).unwrap());
+        let monitors = Monitor::all(&Service::new(&settings), &crate::streams::build_all(&settings).unwrap(), &[]);
         let reasons = monitors[0].observations().reasons;
         let reasons = Vec::from_iter(reasons.iter().map(|reason| (reason.stream.as_str(), reason.reason)));
         assert_eq!(reasons, [("audit", "starting"), ("main", "starting")]);

@@ -60,6 +60,12 @@ impl Service {
         for database in self.settings.databases().into_iter().filter(|database| healthy.contains(&database.name)) {
             report.add(self.check_progress(database).await);
         }
+        for queue in self.settings.queues() {
+            report.add(self.check_queue(queue).await);
+        }
+        for (name, _) in self.settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
+            report.add(self.check_broker(name).await);
+        }
         if report.problems() == 0 {
             // Parts that are valid on their own may still conflict.
             report.add(self.blocking(|settings| streams::build_all(settings).map(|_| Vec::new())).await);
@@ -151,8 +157,7 @@ impl Service {
 
     async fn check_sink(&self, name: &str, stream: &StreamSettings, sample: bool) -> Result<Vec<Finding>, Failure> {
         let key = name.to_owned();
-        let (sink, route) =
-            self.blocking(move |settings| streams::sink_and_route(&key, &settings.stream[&key])).await?;
+        let (sink, route) = self.blocking(move |settings| streams::sink_and_route(settings, &key)).await?;
         let sampled = if sample { self.sampled_destinations(name, stream, &route).await? } else { BTreeSet::new() };
         let fixed = route.fixed_topics().chain(stream.dead_topic.as_deref()).chain(sampled.iter().map(String::as_str));
         let fixed = Vec::from_iter(BTreeSet::from_iter(fixed));

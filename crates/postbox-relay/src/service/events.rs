@@ -81,10 +81,11 @@ impl Service {
             selection.states = vec!["dead".into(), "retry".into()];
         }
         let selection = &selection;
-        let databases = match &selection.stream {
+        let mut databases = match &selection.stream {
             Some(stream) => vec![self.database_of_stream(stream).await?],
-            None => self.settings.databases(),
+            None => self.settings.stores(),
         };
+        databases.retain(|database| database.is_queue || selection.states != [search::EARLY]);
         let results = self
             .query_each(databases, |admin| async move { Ok(admin.list_where(selection, filter, limit).await?) })
             .await;
@@ -93,27 +94,50 @@ impl Service {
 
     /// The newest admin operations.
     pub(crate) async fn operation_log(&self, limit: usize) -> Partial<Vec<Record>> {
-        let databases = self.settings.databases();
+        let databases = self.settings.stores();
         let results = self.query_each(databases, |admin| async move { Ok(admin.records(limit).await?) }).await;
         results.map(|results| merge_newest(results, limit, |record| &record.at))
     }
 
-    /// An event's state in each stream.
-    pub(crate) async fn trace(&self, id: Uuid) -> Result<Vec<Trace>, Error> {
-        let databases = self.settings.databases();
+    /// An event's state in each stream, and then for each consumer.
+    pub(crate) async fn trace(&self, id: Uuid) -> Result<Partial<Vec<Trace>>, Error> {
+        let databases = self.settings.stores();
         let results = self.query_each(databases, |admin| async move { self.traces(&*admin, id).await }).await;
         let traces: Vec<Trace> = results.value.into_iter().flat_map(|(_, traces)| traces).collect();
-        if traces.is_empty() { Err(not_found(id, results.errors)) } else { Ok(traces) }
+        if traces.is_empty() {
+            Err(self.not_found(id, results.errors))
+        } else {
+            Ok(Partial { value: traces, errors: results.errors })
+        }
     }
 
     pub(crate) async fn show(&self, id: Uuid) -> Result<EventDetail, Error> {
-        let results = self.query_each(self.settings.databases(), |admin| async move {
+        let results = self.query_each(self.settings.stores(), |admin| async move {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
             let (traces, failures) = (self.traces(&*admin, id).await?, admin.attempts(&id.to_string()).await?);
             Ok(Some(EventDetail { event, traces, failures }))
         });
         let Partial { value, errors } = results.await;
-        value.into_iter().find_map(|(_, event)| event).ok_or_else(|| not_found(id, errors))
+        let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
+        // A queue still knows an event that it has applied, and no longer holds.
+        let of_queues =
+            self.query_each(self.settings.queues(), |admin| async move { self.traces(&*admin, id).await }).await;
+        detail.traces.retain(|trace| !self.settings.receive.contains_key(&trace.stream));
+        detail.traces.extend(of_queues.value.into_iter().flat_map(|(_, traces)| traces));
+        Ok(detail)
+    }
+
+    /// An event counts as missing only if every database answered.
+    fn not_found(&self, id: Uuid, mut errors: Vec<Error>) -> Error {
+        let (place, hint) = match self.settings.stream.is_empty() {
+            true => ("queue", "it has not arrived, or it was applied; `postbox trace` tells which"),
+            false => (
+                "outbox",
+                "it was never committed, retention has deleted it, or its source stores only events that were held",
+            ),
+        };
+        let message = format!("no event {id} is in the {place}");
+        errors.pop().unwrap_or(Error { kind: ErrorKind::EventNotFound, message, hint: Some(hint.into()) })
     }
 
     /// Validates an event against `[schemas]`, and writes it in its own transaction.
@@ -144,17 +168,6 @@ impl Service {
         }
         Ok(traces)
     }
-}
-
-/// An event counts as missing only if every database answered.
-fn not_found(id: Uuid, mut errors: Vec<Error>) -> Error {
-    errors.pop().unwrap_or_else(|| Error {
-        kind: ErrorKind::EventNotFound,
-        message: format!("no event {id} is in the outbox"),
-        hint: Some(
-            "it was never committed, retention has deleted it, or its source stores only events that were held".into(),
-        ),
-    })
 }
 
 /// Merges the rows of several databases, newest first. The rows of a single database keep their order.

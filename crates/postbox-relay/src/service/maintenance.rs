@@ -3,7 +3,8 @@
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
-use postbox_sources::admin::{Migrated, Resend, Roles, SlotStatus, StatusUpdates};
+use postbox_sources::admin::{Admin, Migrated, Resend, Roles, SlotStatus, StatusUpdates};
+use std::sync::Arc;
 
 const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
 
@@ -24,12 +25,22 @@ impl Service {
     }
 
     pub(crate) async fn migrate(&self, database: Database<'_>, part: &str) -> Result<Migrated, Error> {
-        Ok(self.admin(database)?.migrate(part).await?)
+        Ok(self.installer(database)?.migrate(part).await?)
+    }
+
+    /// A queue is installed like the other parts of postbox's schema.
+    pub(crate) fn installer(&self, database: Database<'_>) -> Result<Arc<dyn Admin>, Error> {
+        let admin = self.admin(database)?;
+        if database.is_queue {
+            Ok(postbox_sources::open_admin(&database.location(), database.section.retention)?)
+        } else {
+            Ok(admin)
+        }
     }
 
     /// The SQL that installs a schema part or, with `roles`, grants access to it.
     pub(crate) fn script(&self, database: Database<'_>, part: &str, roles: Option<&Roles>) -> Result<String, Error> {
-        let admin = self.admin(database)?;
+        let admin = self.installer(database)?;
         match roles {
             Some(roles) => admin.roles_script(part, roles).map_err(|e| Error { kind: ErrorKind::Invalid, ..e.into() }),
             None => Ok(admin.migrate_script(part)?),

@@ -5,6 +5,7 @@
 //! steps: `plan_..` applies the guards and returns a plan, and only that plan can be executed.
 
 mod check;
+mod consumers;
 mod error;
 mod events;
 mod maintenance;
@@ -18,6 +19,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use consumers::Consumer;
 pub(crate) use error::{Error, ErrorKind};
 pub(crate) use events::EventDetail;
 pub(crate) use operations::{OperationPlan, OperationRequest};

@@ -45,7 +45,10 @@ impl Service {
     ) -> Result<OperationPlan, Error> {
         let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
         validate(verb, &selection, &filter)?;
-        let database = self.single_database(selection.stream.as_deref().or(to.as_deref())).await?;
+        let database = self.single_database(verb, selection.stream.as_deref().or(to.as_deref())).await?;
+        if !database.is_queue && selection.states.iter().any(|state| state == search::EARLY) {
+            return Err(Error::invalid("only a consumer's queue has early events", "add --consumer"));
+        }
         if let Some(to) =
             to.as_ref().filter(|to| self.settings.stream.contains_key(*to) && database.stream(to).is_none())
         {
@@ -80,15 +83,21 @@ impl Service {
         })
     }
 
-    /// An operation changes exactly one outbox, and is recorded there.
-    async fn single_database(&self, stream: Option<&str>) -> Result<Database<'_>, Error> {
-        match (stream, &self.settings.databases()[..]) {
+    /// An operation changes exactly one outbox or queue, and is recorded there.
+    async fn single_database(&self, verb: Verb, stream: Option<&str>) -> Result<Database<'_>, Error> {
+        let mut all = self.settings.stores();
+        all.retain(|database| !database.is_queue || verb != Verb::Replay || self.settings.stream.is_empty());
+        match (stream, &all[..]) {
             (Some(stream), _) => self.database_of_stream(stream).await,
             (None, [only]) => Ok(*only),
             (None, _) => {
-                let streams = self.settings.stream.keys().cloned().collect::<Vec<_>>().join(", ");
-                let problem = "the configuration has several databases; nothing was changed";
-                Err(Error::invalid(problem, format!("add --stream with one of {streams}")))
+                let streams = Vec::from_iter(self.settings.stream.keys().cloned()).join(", ");
+                let consumers = Vec::from_iter(self.settings.receive.keys().cloned()).join(", ");
+                let choices =
+                    [("stream", streams), ("consumer", consumers)].into_iter().filter(|(_, names)| !names.is_empty());
+                let choices = Vec::from_iter(choices.map(|(flag, names)| format!("--{flag} with one of {names}")));
+                let problem = "the configuration has several databases or queues; nothing was changed";
+                Err(Error::invalid(problem, format!("add {}", choices.join(", or "))))
             }
         }
     }
@@ -112,7 +121,8 @@ fn validate(verb: Verb, selection: &Selection, filter: &Filter) -> Result<(), Er
     if verb == Verb::Replay && filter.error.is_some() {
         return Err(Error::invalid("a published event has no error to search for", "omit the error filter"));
     }
-    if let Some(state) = selection.states.iter().find(|state| !verb.states().contains(&state.as_str())) {
+    let is_allowed = |state: &str| verb.states().contains(&state) || (verb, state) == (Verb::Retry, search::EARLY);
+    if let Some(state) = selection.states.iter().find(|state| !is_allowed(state)) {
         let problem = format!("cannot {} events in the state {state}", verb.name());
         return Err(Error::invalid(problem, format!("use one of these states: {}", verb.states().join(", "))));
     }

@@ -18,12 +18,26 @@ impl Service {
 
     /// The named stream, or else the only configured one.
     pub(crate) fn stream_name<'a>(&'a self, name: Option<&'a str>) -> Result<&'a str, Error> {
-        let all = Vec::from_iter(self.settings.stream.keys().map(String::as_str));
-        match (name, &all[..]) {
-            (Some(name), _) | (None, &[name]) => Ok(name),
-            _ => {
-                Err(Error::invalid("the configuration has several streams", format!("name one of {}", all.join(", "))))
-            }
+        only(name, self.settings.stream.keys(), "streams")
+    }
+
+    /// Like [`Service::stream_name`], among streams and consumers.
+    pub(crate) fn pausable_name<'a>(&'a self, name: Option<&'a str>) -> Result<&'a str, Error> {
+        let kinds = if self.settings.receive.is_empty() { "streams" } else { "streams or consumers" };
+        only(name, self.settings.stream.keys().chain(self.settings.receive.keys()), kinds)
+    }
+}
+
+fn only<'a>(name: Option<&'a str>, all: impl Iterator<Item = &'a String>, kinds: &str) -> Result<&'a str, Error> {
+    let all = Vec::from_iter(all.map(String::as_str));
+    match (name, &all[..]) {
+        (Some(name), _) | (None, &[name]) => Ok(name),
+        (None, []) => {
+            Err(Error::invalid("the configuration has no stream", "add the publisher's database and [stream.main]"))
         }
+        _ => Err(Error::invalid(
+            format!("the configuration has several {kinds}"),
+            format!("name one of {}", all.join(", ")),
+        )),
     }
 }

@@ -6,6 +6,7 @@
 use super::error::{Error, ErrorKind};
 use super::operations::OperationRequest;
 use super::sources::Service;
+use crate::config::ReceiveSettings;
 use crate::streams;
 use postbox_engine::{Event, Route};
 use postbox_sinks::connector::Connector;
@@ -29,6 +30,17 @@ pub(crate) struct ReconcileRequest {
     pub(crate) topics: Vec<String>,
     /// The inbox and the consumer to compare with, instead of the destination.
     pub(crate) inbox: Option<(Location, String)>,
+    /// The consumer's configuration, which says what it receives.
+    pub(crate) consumer: Option<ReceiveSettings>,
+}
+
+impl ReconcileRequest {
+    fn covers(&self, topic: &str) -> bool {
+        match &self.topics[..] {
+            [] => self.consumer.as_ref().is_none_or(|consumer| consumer.may_receive(topic)),
+            topics => topics.iter().any(|wanted| wanted == topic),
+        }
+    }
 }
 
 /// Counts that another task may read while a comparison runs.
@@ -87,7 +99,7 @@ impl Service {
             return Err(Error::invalid(format!("stream {name} is not configured"), format!("name one of {known}")));
         };
         let key = name.to_owned();
-        let built = self.blocking(move |settings| streams::sink_and_route(&key, &settings.stream[&key])).await;
+        let built = self.blocking(move |settings| streams::sink_and_route(settings, &key)).await;
         let (sink, route) =
             built.map_err(|failure| Error { kind: ErrorKind::Invalid, message: failure.what, hint: failure.remedy })?;
         let mut result = Reconciliation { stream: name.into(), ..Reconciliation::default() };
@@ -96,7 +108,9 @@ impl Service {
             None if sink.can_search() => Target::Sink(&*sink),
             None => {
                 let sink = stream.sink.name();
-                let reason = format!("the {sink} sink cannot be read; hint: compare with a consumer, using --inbox");
+                let reason = format!(
+                    "the {sink} sink cannot be read; hint: compare with a consumer, using --consumer and --inbox"
+                );
                 result.cannot_verify(&reason, 0);
                 return Ok(result);
             }
@@ -150,9 +164,7 @@ async fn list(
     let mut visit = |event: &Event, written_at: Option<i64>| {
         progress.listed.fetch_add(1, Relaxed);
         match route.message(event, false) {
-            Ok(Some(message))
-                if request.topics.is_empty() || request.topics.iter().any(|t| **t == *message.destination) =>
-            {
+            Ok(Some(message)) if request.covers(&message.destination) => {
                 let search =
                     searches.entry(message.destination.clone()).or_insert_with(|| Search::new(progress.found.clone()));
                 search.add(&message, written_at.unwrap_or_default(), sink.placement(&message));

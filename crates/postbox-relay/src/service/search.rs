@@ -9,9 +9,11 @@ use postbox_sources::admin::{ErrorMatch, Filter, SearchIndex};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Only in a consumer's queue: the event waits for a lower `aggregate_seq`.
+pub(super) const EARLY: &str = "early";
 /// The states that a search can name.
-pub(crate) const STATES: [&str; 9] =
-    ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded"];
+pub(crate) const STATES: [&str; 10] =
+    ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded", EARLY];
 /// The states in which an event has no stored error.
 const STATES_WITHOUT_ERROR: [&str; 3] = ["pending", "published", "skipped"];
 const HEADER_FILTERS_MAX: usize = 10;

@@ -3,6 +3,7 @@
 use super::error::Error;
 use crate::config::{Database, Settings};
 use postbox_sources::admin::Admin;
+use postbox_sources::internal::queue::Queue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -11,9 +12,11 @@ pub(crate) struct Service {
     pub(crate) settings: Arc<Settings>,
     /// By the source's key. An invalid source fails only the requests that need it.
     admins: BTreeMap<String, Result<Arc<dyn Admin>, Error>>,
+    queues: BTreeMap<String, Result<Arc<Queue>, Error>>,
 }
 
 /// The results from the databases that answered, and the errors of the others.
+#[derive(Debug)]
 pub(crate) struct Partial<T> {
     pub(crate) value: T,
     pub(crate) errors: Vec<Error>,
@@ -32,12 +35,19 @@ impl Service {
             let admin = database.open_admin();
             (database.key(), admin.map_err(|error| database.misconfigured(error).into()))
         });
-        Service { admins: admins.collect(), settings: Arc::new(settings.clone()) }
+        let queues = settings.queues().into_iter().map(|database| {
+            (database.key(), database.open_queue().map_err(|error| database.misconfigured(error).into()))
+        });
+        Service { admins: admins.collect(), queues: queues.collect(), settings: Arc::new(settings.clone()) }
     }
 
     /// Direct access without guards, for the service itself and for the relay's monitoring.
     pub(crate) fn admin(&self, database: Database<'_>) -> Result<Arc<dyn Admin>, Error> {
-        self.admins[&database.key()].clone()
+        if database.is_queue { Ok(self.queue(database)?) } else { self.admins[&database.key()].clone() }
+    }
+
+    pub(crate) fn queue(&self, database: Database<'_>) -> Result<Arc<Queue>, Error> {
+        self.queues[&database.key()].clone()
     }
 
     /// Queries each database in turn. A database that fails does not hide the results of the others.
@@ -57,11 +67,12 @@ impl Service {
     }
 
     /// The database that the stream is configured to read, or else the one that stores its progress. Falls back to the
-    /// first database, which then reports the unknown stream.
+    /// first database, which then reports the unknown stream. A consumer's name gives its queue.
     pub(super) async fn database_of_stream(&self, stream: &str) -> Result<Database<'_>, Error> {
-        match self.settings.stream.get(stream) {
-            Some(section) => Ok(self.settings.database_of(section)),
-            None => Ok(self.database_with_leftovers(stream).await?.unwrap_or(self.settings.databases()[0])),
+        match (self.settings.stream.get(stream), self.settings.receive.get(stream)) {
+            (Some(section), _) => Ok(self.settings.database_of(section)),
+            (None, Some(consumer)) => Ok(self.settings.queue_of(consumer)),
+            (None, None) => Ok(self.database_with_leftovers(stream).await?.unwrap_or(self.settings.stores()[0])),
         }
     }
 

@@ -166,7 +166,7 @@ async fn poison(trial: &mut Trial) -> Verdict {
     let others = write_rounds(trial, 3).await?;
     trial.expect(&others).await?;
     let is_dead = async |trial: &Trial| {
-        let traces = trial.service.trace(poison.id).await.map_err(|error| Stop::Error(error.message))?;
+        let traces = trial.service.trace(poison.id).await.map_err(|error| Stop::Error(error.message))?.value;
         Ok(traces.iter().any(|trace| trace.state == "dead" && trace.error.is_some()))
     };
     let is_dead = trial.until(is_dead).await?;

@@ -63,7 +63,7 @@ impl Plan {
             ));
         }
         let suffix = format!("{:08x}", uuid::Uuid::now_v7().as_u128() as u32);
-        let (sink, _) = streams::sink_and_route(name, stream)?;
+        let (sink, _) = streams::sink_and_route(settings, name)?;
         let scratch = sink.into_scratch(destination.unwrap_or(&format!("{DESTINATION_MARK}-{suffix}")));
         if scratch.is_none() && destination.is_some() {
             return Err(Failure::usage(format!("the {} sink cannot be read back", stream.sink.name()))

@@ -1,7 +1,7 @@
 //! Checks the rules in deploy/alerts and the metrics reference against the runbook and a relay's exported metrics.
 
-use crate::harness::Folder;
 use crate::monitoring::{address, get};
+use crate::postgres::fresh;
 use std::collections::BTreeSet;
 use std::process::Command;
 
@@ -36,7 +36,10 @@ fn names(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn alarms_and_guide_name_the_metrics_that_are_exported() {
-    let folder = Folder::new();
+    // Only a configuration with a consumer exports the consumers' metrics.
+    let (folder, _) = fresh();
+    std::fs::write(folder.file("postbox.toml"), "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'").unwrap();
+    folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
     let (_, _, text) = get(&address(&relay), "/metrics");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

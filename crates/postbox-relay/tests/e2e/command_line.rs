@@ -132,7 +132,7 @@ fn what_a_consumer_needs_is_printed_for_the_client_of_mysql() {
         folder.run(&["migrate"]).failed_with(2, &["--features mysql"]);
     }
     folder.run(&["migrate", "inbox", "--print", "--roles", "shop"]).failed_with(2, &["GRANT EXECUTE ON `inbox```.*"]);
-    folder.run(&["migrate", "audit"]).failed_with(2, &["no audit for MySQL", "outbox, inbox, requests"]);
+    folder.run(&["migrate", "audit"]).failed_with(2, &["no audit for MySQL", "outbox, inbox, queue, requests"]);
 }
 
 #[cfg(feature = "kafka")]

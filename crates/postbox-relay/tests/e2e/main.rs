@@ -60,6 +60,8 @@ mod poison;
 mod pooler;
 mod postgres;
 #[cfg(feature = "full")]
+mod receive;
+#[cfg(feature = "full")]
 mod reconcile;
 #[cfg(feature = "webhook")]
 mod recovery;

@@ -47,7 +47,7 @@ fn a_consumers_database_has_what_it_needs_and_no_outbox() {
     let grants = folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
     assert!(grants.contains("ON \"postbox\".inbox TO \"billing\""), "{grants}");
     folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
-    folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, requests, audit"]);
+    folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, queue, requests, audit"]);
 }
 
 #[test]

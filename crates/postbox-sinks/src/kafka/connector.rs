@@ -4,6 +4,7 @@ use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
 use crate::connector::{Connector, ConsumerLag, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use crate::internal::{Expiry, Search};
 use crate::scratch::Scratch;
 use async_trait::async_trait;
@@ -21,6 +22,10 @@ impl SinkOptions for KafkaConfig {
 
 impl SinkOptions for KafkaSettings {
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(KafkaSink::with_settings(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
         Ok(Box::new(KafkaSink::with_settings(self)?))
     }
 

@@ -96,7 +96,7 @@ impl Endpoint for Servers {
 }
 
 pub(super) struct Connection {
-    client: Client,
+    pub(super) client: Client,
     events: broadcast::Sender<Event>,
     /// The JetStream domain that queries go to, unless it is the server's own.
     pub(super) domain: Option<String>,

@@ -6,6 +6,7 @@ use super::scratch::ScratchStream;
 use super::{NatsConfig, NatsSink, no_stream, streams};
 use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use crate::internal::{Expiry, Search};
 use crate::outcome::invalid_topic;
 use crate::scratch::Scratch;
@@ -16,6 +17,10 @@ use serde_json::Value;
 impl SinkOptions for NatsConfig {
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(NatsSink::new(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        Ok(Box::new(self.servers().map_err(|message| BuildError::new("nats", message))?))
     }
 }
 

@@ -22,25 +22,35 @@ pub(super) struct ApiError {
 
 /// A forbidden query fails with `PlaceUnavailable`.
 pub(super) async fn query(connection: &Connection, operation: &str, body: Value) -> Result<Value, SendError> {
+    request(connection, operation, Some(body)).await?.map_err(|error| cannot_query(&error.to_string()))
+}
+
+/// Like [`query`], but returns the API's own error as it is.
+pub(super) async fn request(
+    connection: &Connection,
+    operation: &str,
+    body: Option<Value>,
+) -> Result<Result<Value, ApiError>, SendError> {
     let subject = &format!("{}.{operation}", connection.api_prefix());
-    let request = Request { subject, headers: HeaderMap::new(), body: body.to_string().into() };
+    let body = body.map(|body| body.to_string()).unwrap_or_default().into();
+    let request = Request { subject, headers: HeaderMap::new(), body };
     let mut requests = connection.request(std::iter::once(Ok(request))).await;
     _ = tokio::time::timeout(QUERY_TIMEOUT, requests.wait()).await;
-    let problem = match &requests.replies()[0] {
-        Some(Reply::Error(error)) => return Err(error.clone()),
-        Some(Reply::Body(body)) => match serde_json::from_slice::<Value>(body) {
-            Ok(reply) => match ApiError::deserialize(&reply["error"]) {
-                Ok(error) => error.to_string(),
-                Err(_) => return Ok(reply),
-            },
-            Err(_) => "the reply is not JSON".into(),
-        },
-        Some(Reply::NoResponders) | None => "no reply".into(),
-    };
-    Err(unavailable(format!(
+    match &requests.replies()[0] {
+        Some(Reply::Error(error)) => Err(error.clone()),
+        Some(Reply::Body(body)) => {
+            let reply: Value = serde_json::from_slice(body).map_err(|_| cannot_query("the reply is not JSON"))?;
+            Ok(ApiError::deserialize(&reply["error"]).map_or(Ok(reply), Err))
+        }
+        Some(Reply::NoResponders) | None => Err(cannot_query("no reply")),
+    }
+}
+
+fn cannot_query(problem: &str) -> SendError {
+    unavailable(format!(
         "cannot query JetStream: {problem}; hint: enable JetStream for the server and the account, or, on a leaf \
          node, set `domain` to that of the hub"
-    )))
+    ))
 }
 
 pub(super) async fn require_jetstream(connection: &Connection) -> Outcome {

@@ -146,6 +146,11 @@ impl Connection {
         result
     }
 
+    /// A channel outside the pool, without confirms.
+    pub(super) async fn plain_channel(&self) -> lapin::Result<Channel> {
+        self.amqp.create_channel().await
+    }
+
     async fn channel(&self) -> lapin::Result<Channel> {
         let pop = || self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         if let Some(channel) = std::iter::from_fn(pop).find(|channel| channel.status().connected()) {

@@ -6,6 +6,7 @@ use super::scratch::ScratchQueue;
 use super::{RabbitMqConfig, RabbitMqSink, missing_exchange, missing_queue};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use crate::scratch::Scratch;
 use async_trait::async_trait;
 use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};
@@ -25,6 +26,11 @@ impl SinkOptions for RabbitMqConfig {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(RabbitMqSink::new(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        RabbitMqSink::new(self)?;
+        Ok(Box::new(self.clone()))
     }
 
     fn message_bytes_max(&self) -> Option<usize> {

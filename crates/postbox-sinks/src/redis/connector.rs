@@ -1,9 +1,11 @@
 //! Builds, validates and diagnoses the Redis sink for the relay. A query that the user may not run is skipped.
 
+use super::connection::Server;
 use super::scratch::ScratchStream;
 use super::{RedisConfig, RedisSink, missing_stream, validate_key};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
+use crate::internal::receive::Receiver;
 use crate::internal::{Expiry, Search};
 use crate::outcome::{Outcome, failed, invalid_topic, unavailable};
 use crate::scratch::Scratch;
@@ -19,6 +21,12 @@ impl SinkOptions for RedisConfig {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(RedisSink::new(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        let server = self.server().map_err(|message| BuildError::new("redis", message))?;
+        // A reader writes nothing that must be synced.
+        Ok(Box::new(Server { synced: [0, 0], ..server }))
     }
 
     fn message_bytes_max(&self) -> Option<usize> {
@@ -108,7 +116,7 @@ impl RedisSink {
 }
 
 /// Reports the settings with which a server refuses writes or loses acknowledged entries.
-fn diagnose_server(info: &str) -> Vec<Diagnosis> {
+pub(super) fn diagnose_server(info: &str) -> Vec<Diagnosis> {
     let info: BTreeMap<&str, &str> = info.lines().filter_map(|line| line.split_once(':')).collect();
     let get = |key| info.get(key).copied().unwrap_or_default();
     let evicts = get("maxmemory") != "0" && get("maxmemory_policy").starts_with("allkeys");

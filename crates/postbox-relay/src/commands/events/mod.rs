@@ -41,10 +41,13 @@ Fix the cause first. Retrying a dead event retries all dead events of its aggreg
 wait behind them. Their attempts restart at zero. The default states are dead and retry. --state discarded restores
 discarded events, which are kept as long as published ones.
 
+For a consumer, only the selected events are retried. --state early gives up the missing numbers before them.
+
 Examples:
   postbox events retry                    # all dead and failing events
   postbox events retry 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b
-  postbox events retry --type 'invoice.*' --yes --why 'created the topic'")]
+  postbox events retry --type 'invoice.*' --yes --why 'created the topic'
+  postbox events retry --consumer billing --aggregate order/42 --state early")]
     Retry(ChangeArgs),
     /// Discard events without sending them, and release the events that wait behind them
     #[command(after_help = "\

@@ -34,8 +34,8 @@ pub(crate) struct SelectionArgs {
     #[arg(long, value_delimiter = ',', ignore_case = true)]
     #[arg(value_parser = PossibleValuesParser::new(STATES).map(|state| state.to_lowercase()))]
     state: Vec<String>,
-    /// Filter by stream
-    #[arg(long)]
+    /// Filter by stream, or by consumer
+    #[arg(long, visible_alias = "consumer")]
     stream: Option<String>,
 }
 

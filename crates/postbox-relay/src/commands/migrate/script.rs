@@ -45,31 +45,37 @@ impl Dialect {
 }
 
 pub(super) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    let name = service.settings.select_database(args.source.as_deref())?.name;
+    let name = Settings::select(args.targets(&service.settings), args.source.as_deref())?.name;
     let chosen = args.dialect.map(|dialect| Service::new(&with_dialect(&service.settings, name, dialect)));
     let service = chosen.as_ref().unwrap_or(service);
-    let database = service.settings.select_database(name)?;
+    // One database can be both an outbox and a queue.
+    let targets = Vec::from_iter(args.targets(&service.settings).into_iter().filter(|target| target.name == name));
+    let scripts = targets.iter().map(|target| script(service, *target, args)).collect::<Result<String, _>>()?;
+    if targets[0].section.url.is_none() {
+        console::notice(
+            "no database URL is set, so this SQL is for SQLite; hint: pass --dialect postgres, mysql or sqlite",
+        );
+    }
+    print(&format!("-- Dialect: {}\n{scripts}", Dialect::of(targets[0]).name()))
+}
+
+fn script(service: &Service, database: Database<'_>, args: &Args) -> Result<String, Failure> {
+    let parts = args.parts_for(&service.settings, database);
     let dialect = Dialect::of(database);
-    let script = match dialect {
-        Dialect::Mysql => mysql_script(service, database, args)?,
+    Ok(match dialect {
+        Dialect::Mysql => mysql_script(service, database, args, &parts)?,
         Dialect::Postgres if args.from.is_some() => {
             return Err(Failure::usage("--from is for MySQL, MariaDB and SQLite").remedy("omit --from"));
         }
         _ => {
-            let scripts = args.parts.iter().map(|part| match args.from {
-                Some(installed) => Ok(service.admin(database)?.upgrade_script(part, installed)?),
+            let scripts = parts.iter().map(|part| match args.from {
+                Some(installed) => Ok(service.installer(database)?.upgrade_script(part, installed)?),
                 None => service.script(database, part, args.roles.as_ref()),
             });
             let script = scripts.collect::<Result<String, _>>()?;
             if args.no_transaction { without_transaction(&script, dialect) } else { script }
         }
-    };
-    if database.section.url.is_none() {
-        console::notice(
-            "no database URL is set, so this SQL is for SQLite; hint: pass --dialect postgres, mysql or sqlite",
-        );
-    }
-    print(&format!("-- Dialect: {}\n{script}", dialect.name()))
+    })
 }
 
 /// The settings, with the named source moved to a database of this dialect.
@@ -82,17 +88,17 @@ fn with_dialect(settings: &Settings, name: Option<&str>, dialect: Dialect) -> Se
 }
 
 /// A script for the `mysql` client. Only the outbox, which the relay must read, needs a build with MySQL support.
-fn mysql_script(service: &Service, database: Database<'_>, args: &Args) -> Result<String, Failure> {
-    check_mysql_args(database, args)?;
+fn mysql_script(service: &Service, database: Database<'_>, args: &Args, parts: &[&str]) -> Result<String, Failure> {
+    check_mysql_args(database, args, parts)?;
     if args.no_transaction {
         let problem = "--no-transaction is for PostgreSQL and SQLite, because MySQL commits every schema change";
         return Err(Failure::usage(problem).remedy("omit --no-transaction"));
     }
     let mut script = String::new();
-    for part in args.parts.iter().filter_map(|name| MYSQL.iter().find(|part| part.name == name)) {
+    for part in parts.iter().filter_map(|name| MYSQL.iter().find(|part| part.name == *name)) {
         script += &match (part.name, args.from) {
             ("outbox", None) => service.script(database, part.name, args.roles.as_ref())?,
-            ("outbox", Some(from)) => service.admin(database)?.upgrade_script(part.name, from)?,
+            ("outbox", Some(from)) => service.installer(database)?.upgrade_script(part.name, from)?,
             (_, from) => postbox_sources::mysql::script(&database.section.schema, part, from.unwrap_or(0)),
         };
     }

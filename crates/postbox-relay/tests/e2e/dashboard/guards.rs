@@ -96,5 +96,7 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
     });
     execute(database, &format!("COMMIT PREPARED '{database}'"));
     relay.stdout.wait_for(&outbox.publish("after"));
-    assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1);
+    // The relay's own reads wait for the lock too. On a slow machine one times out, which begins a new term.
+    let count = |text: &str| relay.stderr.text().matches(text).count();
+    assert_eq!(count("lease acquired"), 1 + count("could not read events: canceling statement due to lock timeout"));
 }

@@ -1,0 +1,298 @@
+//! The `[receive.NAME]` table: one consumer, its broker and its policy.
+
+use super::error::{ConfigError, invalid};
+use super::settings::Settings;
+use super::sink_tables::{SinkTables, Splitter};
+use super::units::{self, show_duration, show_size};
+use super::validate::{check_name, check_source_name};
+use postbox_sinks::connector::{RelayContext, SinkOptions, check_range};
+use postbox_sinks::registry::{SinkTable, SinkType};
+use postbox_sources::admin::ErrorMatch;
+use postbox_sources::internal::queue::Policy;
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use std::time::Duration;
+
+/// The name is part of every key in the queue.
+const NAME_BYTES_MAX: usize = 100;
+
+/// `[receive.NAME]`. `receive.toml` describes the keys.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(remote = "Self", default)]
+pub(crate) struct ReceiveSettings {
+    from: Option<SinkType>,
+    #[serde(deserialize_with = "topics")]
+    pub(crate) topics: Vec<String>,
+    pub(crate) source: Option<String>,
+    pub(crate) group: Option<String>,
+    pub(crate) begin: Begin,
+    order: Order,
+    dead: Dead,
+    #[serde(deserialize_with = "units::duration")]
+    lease: Duration,
+    pub(crate) events_max: u64,
+    #[serde(deserialize_with = "units::size")]
+    pub(crate) event_bytes_max: usize,
+    pub(crate) batch_max: usize,
+    retry: Retry,
+    pub(crate) fields: Fields,
+    #[serde(skip)]
+    tables: SinkTables,
+}
+
+impl Default for ReceiveSettings {
+    fn default() -> ReceiveSettings {
+        ReceiveSettings {
+            from: None,
+            topics: Vec::new(),
+            source: None,
+            group: None,
+            begin: Begin::Oldest,
+            order: Order::Arrival,
+            dead: Dead::Block,
+            lease: Duration::from_secs(5),
+            events_max: 1_000_000,
+            event_bytes_max: 16 << 20,
+            batch_max: 4096,
+            retry: Retry::default(),
+            fields: Fields::default(),
+            tables: SinkTables::new(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Begin {
+    Oldest,
+    Now,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum Order {
+    Arrival,
+    Sequence,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum Dead {
+    Block,
+    Skip,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Retry {
+    #[serde(deserialize_with = "units::duration")]
+    base: Duration,
+    #[serde(deserialize_with = "units::duration")]
+    pause_max: Duration,
+    attempts_max: u32,
+}
+
+impl Default for Retry {
+    fn default() -> Retry {
+        Retry { base: Duration::from_secs(1), pause_max: Duration::from_secs(300), attempts_max: 10 }
+    }
+}
+
+/// `[receive.NAME.fields]`. `None` means the usual places.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Fields {
+    pub(crate) event_id: Option<Field>,
+    pub(crate) event_type: Option<Field>,
+    pub(crate) aggregate_type: Option<Field>,
+    pub(crate) aggregate_id: Option<Field>,
+    pub(crate) aggregate_seq: Option<Field>,
+    pub(crate) schema_version: Option<Field>,
+    pub(crate) payload: Option<Field>,
+}
+
+/// A part of a message.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Field {
+    Header(String),
+    /// Names, separated by dots.
+    Json(String),
+    Key,
+    Topic,
+    Position,
+}
+
+impl<'de> Deserialize<'de> for Field {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Field, D::Error> {
+        let text = String::deserialize(from)?;
+        let (kind, name) = text.split_once(':').unwrap_or((&text, ""));
+        match (&*kind.trim().to_lowercase(), name.trim().trim_start_matches("$.")) {
+            ("key", "") => Ok(Field::Key),
+            ("topic", "") => Ok(Field::Topic),
+            ("position", "") => Ok(Field::Position),
+            ("header", name) if !name.is_empty() => Ok(Field::Header(name.into())),
+            ("json", path) if !path.is_empty() => Ok(Field::Json(path.into())),
+            _ => Err(D::Error::custom(format!("{text:?} is not header:NAME, json:PATH, key, topic or position"))),
+        }
+    }
+}
+
+/// A list, or one text with commas, which suits an environment variable.
+fn topics<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    let all = postbox_input::de::comma_separated(from)?;
+    let mut topics = Vec::new();
+    for topic in all.split(',').map(|topic| topic.trim().to_owned()).filter(|topic| !topic.is_empty()) {
+        topics.extend((!topics.contains(&topic)).then_some(topic));
+    }
+    Ok(topics)
+}
+
+impl<'de> Deserialize<'de> for ReceiveSettings {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<ReceiveSettings, D::Error> {
+        from.deserialize_map(TableVisitor)
+    }
+}
+
+struct TableVisitor;
+
+impl<'de> Visitor<'de> for TableVisitor {
+    type Value = ReceiveSettings;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a table [receive.NAME]")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ReceiveSettings, A::Error> {
+        let mut tables = SinkTables::new();
+        // This calls the derived function, which `remote = "Self"` makes inherent.
+        let consumer = ReceiveSettings::deserialize(Splitter::new(map, &mut tables))?;
+        Ok(ReceiveSettings { tables, ..consumer })
+    }
+}
+
+impl ReceiveSettings {
+    /// The name of the broker, or `queue`.
+    pub(crate) fn origin(&self) -> &'static str {
+        self.from.map_or("", SinkType::name)
+    }
+
+    /// Whether streams deliver into the queue, so that it has no receiver.
+    pub(crate) fn is_fed_by_streams(&self) -> bool {
+        self.from == Some(SinkType::QUEUE)
+    }
+
+    /// Whether an event that a route sends to this topic reaches the consumer. A queue's bindings are not known.
+    pub(crate) fn may_receive(&self, topic: &str) -> bool {
+        let matches =
+            |pattern: &String| pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic);
+        self.topics.is_empty() || !self.reads_groups() || self.topics.iter().any(matches)
+    }
+
+    pub(crate) fn policy(&self) -> Policy {
+        Policy {
+            attempts_max: self.retry.attempts_max,
+            backoff: self.retry.base,
+            backoff_max: self.retry.pause_max,
+            lease: self.lease,
+            dead_blocks: self.dead == Dead::Block,
+            requires_sequence: self.order == Order::Sequence,
+        }
+    }
+
+    /// The connection options of the broker.
+    pub(crate) fn broker_options(&self, consumer: &str) -> Result<&dyn SinkOptions, ConfigError> {
+        let name = self.origin();
+        if self.from.is_some_and(|from| !from.is_built()) {
+            let hint = format!("rebuild with `cargo build --release --features {name}`");
+            return Err(invalid(format!("this build cannot receive from {name}"), hint));
+        }
+        self.from.and_then(|from| self.tables.get(&from)).and_then(SinkTable::options).ok_or_else(|| {
+            invalid(
+                format!("receive.{consumer}.from is \"{name}\", but there is no table [receive.{consumer}.{name}]"),
+                format!("add the table; `postbox config default` lists its keys under [stream.main.{name}]"),
+            )
+        })
+    }
+
+    pub(super) fn validate(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {
+        let key = |key: &str| format!("receive.{name}.{key}");
+        check_name("the name of a consumer", name)?;
+        if name.len() > NAME_BYTES_MAX || settings.stream.contains_key(name) {
+            let hint = format!("use a name of at most {NAME_BYTES_MAX} bytes that no stream has");
+            return Err(invalid(format!("{name} cannot be the name of a consumer"), hint));
+        }
+        self.group.iter().try_for_each(|group| check_name(&key("group"), group))?;
+        check_source_name(settings, &key("source"), self.source.as_deref())?;
+        self.validate_origin(settings, name)?;
+        self.require_own_messages(settings, name)?;
+        if self.fields.event_id == Some(Field::Topic) {
+            let problem = format!("{} is \"topic\", so every message would be a duplicate", key("fields.event_id"));
+            return Err(invalid(problem, "name a field that differs for each event, or use \"position\""));
+        }
+        let (second, day) = (Duration::from_secs(1), Duration::from_secs(86_400));
+        check_range(&key("lease"), self.lease, second / 10..=3600 * second, show_duration)?;
+        check_range(&key("events_max"), self.events_max, 1..=1_000_000_000, |n| n.to_string())?;
+        check_range(&key("event_bytes_max"), self.event_bytes_max, 1 << 10..=512 << 20, show_size)?;
+        check_range(&key("batch_max"), self.batch_max, 1..=10_000, |n| n.to_string())?;
+        check_range(&key("retry.base"), self.retry.base, second / 1000..=day, show_duration)?;
+        check_range(&key("retry.pause_max"), self.retry.pause_max, second / 1000..=30 * day, show_duration)?;
+        Ok(check_range(&key("retry.attempts_max"), self.retry.attempts_max, 1..=1_000_000, |n| n.to_string())?)
+    }
+
+    /// Two consumers that read one queue, or one topic in one group, would each get a part of its messages.
+    fn require_own_messages(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {
+        let position = |consumer: &ReceiveSettings, name: &str| {
+            let group = consumer.reads_groups().then(|| consumer.group.as_deref().unwrap_or(name).to_owned());
+            (group, format!("{:?}", consumer.tables))
+        };
+        let others = settings.receive.iter().filter(|(other, _)| *other != name && !self.is_fed_by_streams());
+        for (other, consumer) in others.filter(|(other, consumer)| position(consumer, other) == position(self, name)) {
+            if let Some(topic) = self.topics.iter().find(|topic| consumer.topics.contains(topic)) {
+                let problem = format!("the consumers {name} and {other} would each get only a part of {topic}");
+                let own = if self.reads_groups() { "`group`" } else { "queue" };
+                return Err(invalid(problem, format!("give each consumer its own {own}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Otherwise a topic is a queue.
+    fn reads_groups(&self) -> bool {
+        !["rabbitmq", "sqs"].contains(&self.origin())
+    }
+
+    fn validate_origin(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {
+        let is_possible = |from: &SinkType| from.has_receiver() || *from == SinkType::QUEUE;
+        let Some(from) = self.from.filter(is_possible) else {
+            let known = Vec::from_iter(SinkType::all().filter(is_possible).map(SinkType::name)).join(", ");
+            let problem =
+                self.from.map_or("is missing".into(), |from| format!("is {}, which cannot be read", from.name()));
+            let hint = format!("set it to one of: {known}; SNS and EventBridge deliver through an SQS queue");
+            return Err(invalid(format!("receive.{name}.from {problem}"), hint));
+        };
+        let relay = RelayContext::new(settings.relay.send_timeout);
+        for (broker, table) in &self.tables {
+            if *broker != from {
+                let problem = format!("[receive.{name}.{}] is not used: `from` is {}", broker.name(), from.name());
+                return Err(invalid(problem, "correct `from`, or remove the table"));
+            } else if let Some(Err(error)) = table.options().map(|options| options.validate(&relay)) {
+                return Err(invalid(format!("receive.{name}.{}.{error}", from.name()), error.hint));
+            }
+        }
+        match from {
+            SinkType::QUEUE if settings.stream.values().all(|stream| stream.sink != from) => Err(invalid(
+                format!("receive.{name}.from is \"queue\", but no stream has that sink"),
+                "set sink = \"queue\" under [stream.main]",
+            )),
+            SinkType::QUEUE if self.begin == Begin::Now => Err(invalid(
+                format!("receive.{name}.begin does not apply to the queue sink"),
+                "set `begin` in the stream",
+            )),
+            SinkType::QUEUE => Ok(()),
+            _ if self.topics.is_empty() => {
+                Err(invalid(format!("receive.{name} has no topics"), "list them, as in topics = [\"order\"]"))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Takes a message out of its wrapping: postbox's format for brokers without arbitrary headers and bodies, a structured
+//! CloudEvent, or Kafka Connect's JSON. Afterwards, every CloudEvents attribute is a header `ce_NAME`.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use postbox_sinks::internal::receive::Incoming;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+/// The prefixes of CloudEvents attributes on NATS and on AMQP.
+const ATTRIBUTE_PREFIXES: [&str; 4] = ["ce-", "Ce-", "cloudEvents_", "cloudEvents:"];
+
+pub(super) struct Opened<'a> {
+    pub(super) key: Option<Cow<'a, str>>,
+    /// The first value of each name.
+    pub(super) headers: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    pub(super) body: Option<Cow<'a, [u8]>>,
+}
+
+/// Bytes that are not UTF-8 are escaped, as in `a\xff`.
+pub(super) fn text(bytes: &[u8]) -> Cow<'_, str> {
+    std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::Borrowed)
+}
+
+pub(super) fn open(message: &Incoming) -> Result<Opened<'_>, String> {
+    // A binary key may well contain a NUL, which no text column can store.
+    let key = |key| {
+        Some(text(key)).filter(|key| !key.contains('\0')).unwrap_or_else(|| key.escape_ascii().to_string().into())
+    };
+    let body = message.body.as_deref().map(Cow::Borrowed);
+    let mut opened = Opened { key: message.key.as_deref().map(key), headers: BTreeMap::new(), body };
+    for (name, value) in message.headers.iter() {
+        let attribute = ATTRIBUTE_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
+        let name = match attribute {
+            Some(attribute) => format!("ce_{}", attribute.to_lowercase()).into(),
+            None if name.eq_ignore_ascii_case("content-type") => "content-type".into(),
+            None => Cow::Borrowed(name),
+        };
+        opened.headers.entry(name).or_insert_with(|| text(value));
+    }
+    // Where messages have keys, postbox packs nothing, and these names would be the application's.
+    if opened.key.is_none() {
+        opened.unpack()?;
+    }
+    if opened.is_structured() {
+        opened.open_cloudevent()?;
+    } else if opened.header("id").is_some() && opened.header("event_id").is_none() {
+        opened.open_connect_json();
+    }
+    Ok(opened)
+}
+
+impl Opened<'_> {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).map(|value| &**value)
+    }
+
+    fn unpack(&mut self) -> Result<(), String> {
+        if let Some(packed) = self.headers.remove("postbox_headers") {
+            let packed: BTreeMap<String, String> =
+                serde_json::from_str(&packed).map_err(|_| "its header postbox_headers is not an object of strings")?;
+            self.headers.extend(packed.into_iter().map(|(name, value)| (name.into(), value.into())));
+        }
+        self.body = match (self.headers.remove("postbox_encoding").as_deref(), self.body.take()) {
+            (None, body) => body,
+            (Some("empty"), _) => Some(Vec::new().into()),
+            (Some("base64"), Some(body)) => {
+                Some(BASE64_STANDARD.decode(body).map_err(|_| "its body is not base64")?.into())
+            }
+            (Some(_), _) => return Err("its header postbox_encoding is unknown to this release".into()),
+        };
+        if self.header("tombstone") == Some("true") && self.body.as_deref().is_none_or(<[u8]>::is_empty) {
+            self.headers.remove("tombstone");
+            self.body = None;
+        }
+        Ok(())
+    }
+
+    /// Where a broker has no content type, only the document itself tells.
+    fn is_structured(&self) -> bool {
+        #[derive(Deserialize)]
+        struct Version {
+            #[serde(rename = "specversion")]
+            _version: String,
+        }
+        let is_document =
+            |body: &[u8]| body.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<Version>(body).is_ok();
+        match self.header("content-type") {
+            _ if self.header("ce_id").is_some() => false,
+            Some(media) if media.starts_with("application/cloudevents+json") => true,
+            _ => {
+                self.header("event_id").or(self.header("id")).is_none() && self.body.as_deref().is_some_and(is_document)
+            }
+        }
+    }
+
+    fn open_cloudevent(&mut self) -> Result<(), String> {
+        let body = self.body.take().unwrap_or_default();
+        let mut document: BTreeMap<String, &RawValue> =
+            serde_json::from_slice(&body).map_err(|_| "it is declared as a CloudEvent, but is not a JSON object")?;
+        let string = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
+        let (data, binary) = (document.remove("data"), document.remove("data_base64"));
+        self.headers.remove("content-type");
+        for (name, value) in document.into_iter().filter(|(_, value)| value.get() != "null") {
+            self.headers
+                .insert(format!("ce_{name}").into(), string(value).unwrap_or_else(|| value.get().into()).into());
+        }
+        let is_json = self.header("ce_datacontenttype").is_none_or(|media| media.to_lowercase().contains("json"));
+        self.body = match (data, binary) {
+            (Some(data), _) => {
+                Some(string(data).filter(|_| !is_json).unwrap_or_else(|| data.get().into()).into_bytes().into())
+            }
+            (None, Some(binary)) => {
+                let bytes = string(binary).and_then(|binary| BASE64_STANDARD.decode(binary).ok());
+                Some(bytes.ok_or("its data_base64 is not base64")?.into())
+            }
+            (None, None) => None,
+        };
+        Ok(())
+    }
+
+    /// Debezium's JsonConverter may add a schema, and writes the key and an unexpanded payload as JSON strings.
+    fn open_connect_json(&mut self) {
+        let string = |json: &[u8]| serde_json::from_slice::<String>(json).ok();
+        if let Some(key) = self.key.take() {
+            let bare = without_schema(key.as_bytes()).unwrap_or(key.as_bytes());
+            self.key = Some(string(bare).unwrap_or_else(|| text(bare).into()).into());
+        }
+        let Some(body) = &self.body else { return };
+        let bare = without_schema(body);
+        match string(bare.unwrap_or(body)).filter(|text| serde_json::from_str::<&RawValue>(text).is_ok()) {
+            Some(document) => self.body = Some(document.into_bytes().into()),
+            None if bare == Some(b"null") => self.body = None,
+            None => self.body = bare.map(|bare| bare.to_vec().into()).or(self.body.take()),
+        }
+    }
+}
+
+/// The payload of `{"schema": .., "payload": ..}`.
+fn without_schema(json: &[u8]) -> Option<&[u8]> {
+    #[derive(Deserialize)]
+    struct Schema {
+        #[serde(rename = "optional")]
+        _is_optional: bool,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Described<'a> {
+        #[serde(rename = "schema")]
+        _schema: Schema,
+        #[serde(borrow)]
+        payload: &'a RawValue,
+    }
+    Some(serde_json::from_slice::<Described<'_>>(json).ok()?.payload.get().as_bytes())
+}
+
+/// postbox writes the aggregate type as a percent-encoded path, such as `/order`. Any other source stays as it is.
+pub(super) fn aggregate_type_of(source: &str) -> Cow<'_, str> {
+    let decoded =
+        source.strip_prefix('/').and_then(|path| percent_encoding::percent_decode_str(path).decode_utf8().ok());
+    decoded.unwrap_or(source.into())
+}

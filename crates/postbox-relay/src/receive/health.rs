@@ -1,0 +1,57 @@
+//! What a running receiver knows about itself. The log, `/readyz` and its lease all report the same [`Trouble`].
+
+use postbox_sources::internal::queue::Report;
+use std::collections::BTreeMap;
+
+/// Why a receiver does not read.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Trouble {
+    Starting,
+    Database(String),
+    Broker(String),
+    Full(String),
+}
+
+#[derive(Default)]
+pub(super) struct Health {
+    /// Whether the receiver has acquired the lease, or has seen another one hold it.
+    pub(super) has_started: bool,
+    /// By the task that failed, because a renewal can succeed while every batch fails.
+    pub(super) database_errors: BTreeMap<String, String>,
+    pub(super) full: Option<String>,
+    /// Empty on a standby.
+    pub(super) topics: BTreeMap<String, TopicHealth>,
+}
+
+#[derive(Default)]
+pub(super) struct TopicHealth {
+    pub(super) is_open: bool,
+    pub(super) error: Option<String>,
+    pub(super) backlog: Option<u64>,
+}
+
+impl Health {
+    pub(super) fn trouble(&self) -> Option<Trouble> {
+        self.trouble_without(None)
+    }
+
+    fn trouble_without(&self, task: Option<&str>) -> Option<Trouble> {
+        let of_broker = || self.topics.values().find_map(|topic| topic.error.clone()).map(Trouble::Broker);
+        let is_starting = !self.has_started || self.topics.values().any(|topic| !topic.is_open);
+        let of_database = self.database_errors.iter().find(|(other, _)| Some(other.as_str()) != task);
+        let of_database = of_database.map(|(_, error)| Trouble::Database(error.clone()));
+        of_database
+            .or_else(of_broker)
+            .or(self.full.clone().map(Trouble::Full))
+            .or(is_starting.then_some(Trouble::Starting))
+    }
+
+    /// Leaves out the error of the task that stores the report, because that error has ended if it succeeds.
+    pub(super) fn report_without(&self, task: &str) -> Report {
+        let error = self.trouble_without(Some(task)).and_then(|trouble| match trouble {
+            Trouble::Starting => None,
+            Trouble::Database(error) | Trouble::Broker(error) | Trouble::Full(error) => Some(error),
+        });
+        Report { error, backlog: self.topics.values().map(|topic| topic.backlog).sum() }
+    }
+}

@@ -1,0 +1,16 @@
+//! Moves messages from a broker into a consumer's queue.
+//!
+//! One receiver per consumer is active, under a lease in the consumer's database (`receiver`). For each topic, its `pump`
+//! fetches a batch, `decode`s it, commits it to the `store`, and only then acknowledges it. `sink` fills the same queue
+//! straight from a stream.
+
+mod decode;
+mod health;
+mod pump;
+mod receiver;
+mod sink;
+mod store;
+
+pub(crate) use health::Trouble;
+pub(crate) use receiver::Receiver;
+pub(crate) use sink::QueueSink;

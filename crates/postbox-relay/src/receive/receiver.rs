@@ -1,0 +1,245 @@
+//! One consumer's receiver: it stands by, acquires the lease, and runs a pump for each topic while it holds the lease.
+
+use super::decode;
+use super::health::{Health, TopicHealth, Trouble};
+use super::pump::Pump;
+use super::store::Store;
+use crate::config::{Begin, ReceiveSettings, Settings};
+use crate::failure::{Failure, with_causes};
+use crate::identity;
+use futures_util::future::try_join_all;
+use postbox_engine::SourceError;
+use postbox_sinks::connector::Diagnosis;
+use postbox_sinks::internal::receive::{self as broker, Start, Subscription};
+use postbox_sources::internal::queue::Fate;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
+
+/// The longest wait before a standby asks for the lease again, and before a failed call is repeated.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The name under which the lease's errors are kept, beside those of the topics.
+const LEASE_TASK: &str = "";
+
+pub(crate) struct Receiver {
+    pub(crate) name: String,
+    pub(super) settings: ReceiveSettings,
+    pub(super) broker: Box<dyn broker::Receiver>,
+    pub(super) store: Store,
+    owner: String,
+    lease: Duration,
+    drain_timeout: Duration,
+    health: Mutex<Health>,
+}
+
+/// One period of holding the lease.
+pub(super) struct Term {
+    pub(super) id: Uuid,
+    /// The topics that any receiver has read so far.
+    topics: Mutex<Vec<String>>,
+}
+
+/// Another receiver has taken over.
+pub(super) struct LeaseLost;
+
+impl Receiver {
+    /// Builds the receivers of all consumers that read a broker, without connecting.
+    pub(crate) fn all(settings: &Settings) -> Result<Vec<Receiver>, Failure> {
+        let names = settings.receive.iter().filter(|(_, section)| !section.is_fed_by_streams());
+        names.map(|(name, _)| Receiver::new(settings, name)).collect()
+    }
+
+    pub(crate) fn new(settings: &Settings, name: &str) -> Result<Receiver, Failure> {
+        let section = &settings.receive[name];
+        let invalid = |key: &str, problem: &str| Failure::usage(format!("receive.{name}{key}: {problem}"));
+        let broker = section.broker_options(name)?.receiver().map_err(|error| invalid("", &with_causes(&error)))?;
+        section
+            .topics
+            .iter()
+            .try_for_each(|topic| broker.validate_topic(topic))
+            .map_err(|why| invalid(".topics", &why))?;
+        if !broker.has_groups() && (section.group.is_some() || section.begin == Begin::Now) {
+            let problem =
+                format!("{} delivers whatever the queue holds, so `group` and `begin` do not apply", section.origin());
+            return Err(invalid("", &problem).remedy("remove the keys, and give each consumer a queue of its own"));
+        }
+        Ok(Receiver {
+            name: name.into(),
+            settings: section.clone(),
+            broker,
+            store: Store::new(settings, name)?,
+            owner: settings.relay.name.clone().unwrap_or_else(identity::relay_name),
+            lease: settings.relay.lease,
+            drain_timeout: settings.relay.drain_timeout,
+            health: Mutex::default(),
+        })
+    }
+
+    /// `None` while the receiver reads, or stands by.
+    pub(crate) fn trouble(&self) -> Option<Trouble> {
+        self.health().trouble()
+    }
+
+    /// The lines of `postbox check` about the broker.
+    pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
+        let mut results = Vec::new();
+        for topic in &self.settings.topics {
+            let found = timeout(DIAGNOSIS_TIMEOUT, self.broker.diagnose(&self.subscription(topic, false))).await;
+            let found = found.unwrap_or_else(|_| Err("the broker does not respond; hint: check the network".into()));
+            for mut line in found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]) {
+                line.message = format!("topic {topic}: {}", line.message);
+                results.push(line);
+            }
+        }
+        results
+    }
+
+    /// Runs until the stop signal. Every error is reported and retried.
+    pub(crate) async fn run(&self, mut stopped: watch::Receiver<bool>) {
+        // After an outage, the lease's holder gets time to return, so that the broker need not deliver its batch again.
+        let mut patient_until = Instant::now();
+        while !*stopped.borrow() {
+            let (id, only_released) = (Uuid::now_v7(), Instant::now() < patient_until);
+            let acquire = self
+                .store
+                .call(|inlet| async move { inlet.acquire((&self.owner, id), self.lease, only_released).await });
+            let acquired = tokio::select! {
+                biased; // a stop signal interrupts the wait for the database
+                _ = stopped.wait_for(|stop| *stop) => return,
+                acquired = acquire => self.note(LEASE_TASK, acquired),
+            };
+            match acquired {
+                Some(Some(topics)) => Box::pin(self.lead(&Term { id, topics: Mutex::new(topics) }, &stopped)).await,
+                Some(None) if !std::mem::replace(&mut self.health().has_started, true) => {
+                    tracing::info!(consumer = %self.name, "standing by: another receiver holds the lease");
+                }
+                Some(None) => {}
+                None if self.health().has_started => patient_until = Instant::now() + self.lease,
+                None => {}
+            }
+            drop(timeout(RETRY_INTERVAL.min(self.lease / 10), stopped.wait_for(|stop| *stop)).await);
+        }
+    }
+
+    async fn lead(&self, term: &Term, stopped: &watch::Receiver<bool>) {
+        let topics = &self.settings.topics;
+        tracing::info!(consumer = %self.name, from = self.settings.origin(), topics = %topics.join(","), "receiving");
+        let opening = topics.iter().map(|topic| (topic.clone(), TopicHealth::default()));
+        *self.health() = Health { has_started: true, topics: opening.collect(), ..Health::default() };
+        let pumps = topics.iter().map(|topic| Pump::new(self, term, topic, stopped.clone()).run());
+        let overdue = async {
+            drop(stopped.clone().wait_for(|stop| *stop).await);
+            sleep(self.drain_timeout).await;
+        };
+        let outcome = tokio::select! {
+            biased; // renewals first, so that busy pumps cannot cost the lease
+            lost = self.keep(term) => Err(lost),
+            ended = try_join_all(pumps) => ended.map(drop),
+            () = overdue => Ok(()),
+        };
+        *self.health() = Health { has_started: true, ..Health::default() };
+        match outcome {
+            Err(LeaseLost) => tracing::warn!(consumer = %self.name, "another receiver has taken over"),
+            // If the release fails, the lease expires.
+            Ok(()) => drop(
+                timeout(RENEWAL_INTERVAL_MAX, self.store.call(|inlet| async move { inlet.release(term.id).await }))
+                    .await,
+            ),
+        }
+    }
+
+    async fn keep(&self, term: &Term) -> LeaseLost {
+        loop {
+            sleep(RENEWAL_INTERVAL_MAX.min(self.lease / 3)).await;
+            if let Err(lost) = self.renew(term).await {
+                return lost;
+            }
+        }
+    }
+
+    async fn renew(&self, term: &Term) -> Result<(), LeaseLost> {
+        let renewal = async {
+            let topics = &term.topics.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let report = &self.health().report_without(LEASE_TASK);
+            let is_held =
+                self.store.call(|inlet| async move { inlet.renew(term.id, self.lease, topics, report).await }).await?;
+            Ok(is_held && self.decode_again(term).await?)
+        };
+        if self.note(LEASE_TASK, renewal.await) == Some(false) { Err(LeaseLost) } else { Ok(()) }
+    }
+
+    /// Decodes some of the undecodable messages that an operator has retried, with today's configuration. Returns whether
+    /// the lease is still held.
+    async fn decode_again(&self, term: &Term) -> Result<bool, SourceError> {
+        let started = Instant::now();
+        while started.elapsed() < self.lease / 6 {
+            let messages = self.store.call(|inlet| async move { inlet.rereads().await }).await?;
+            if messages.is_empty() {
+                break;
+            }
+            let events = Vec::from_iter(messages.iter().map(|message| decode::again(&message.event, &self.settings)));
+            let error = |n: usize| if let Fate::Undecodable(error) = &events[n].fate { Some(&**error) } else { None };
+            let outcomes = &Vec::from_iter(messages.iter().enumerate().map(|(n, message)| (message, error(n))));
+            let decoded = Vec::from_iter((0..events.len()).filter(|n| error(*n).is_none()).map(|n| events[n].clone()));
+            if !decoded.is_empty() && !self.store.add(Some(term.id), &decoded).await? {
+                return Ok(false);
+            }
+            self.store.call(|inlet| async move { inlet.finish_rereads(outcomes).await }).await?;
+        }
+        Ok(true)
+    }
+
+    /// Records that the broker has the consumer's position from now on.
+    pub(super) async fn note_opened(&self, term: &Term, topic: &str) -> Result<(), LeaseLost> {
+        self.topic_health(topic, |health| health.is_open = true);
+        if term.has_read(topic) {
+            return Ok(());
+        }
+        term.topics.lock().unwrap_or_else(PoisonError::into_inner).push(topic.into());
+        self.renew(term).await
+    }
+
+    pub(super) fn subscription(&self, topic: &str, has_read: bool) -> Subscription {
+        let start = match self.settings.begin {
+            _ if has_read => Start::Resume,
+            Begin::Oldest => Start::Oldest,
+            Begin::Now => Start::Now,
+        };
+        let group = self.settings.group.clone().unwrap_or_else(|| self.name.clone());
+        Subscription { topic: topic.into(), group, start, batch_max: self.settings.batch_max, reservation: self.lease }
+    }
+
+    /// Keeps a task's database error for the health reports, and logs it once.
+    pub(super) fn note<T>(&self, task: &str, result: Result<T, SourceError>) -> Option<T> {
+        let errors = &mut self.health().database_errors;
+        match &result {
+            Ok(_) => drop(errors.remove(task)),
+            Err(error) => {
+                let error = with_causes(error);
+                if errors.values().all(|known| *known != error) {
+                    tracing::warn!(consumer = %self.name, %error, "the consumer's database is unavailable; messages wait in the broker");
+                }
+                errors.insert(task.into(), error);
+            }
+        }
+        result.ok()
+    }
+
+    pub(super) fn topic_health<T>(&self, topic: &str, change: impl FnOnce(&mut TopicHealth) -> T) -> T {
+        change(self.health().topics.entry(topic.into()).or_default())
+    }
+
+    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Term {
+    pub(super) fn has_read(&self, topic: &str) -> bool {
+        self.topics.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|known| known == topic)
+    }
+}

@@ -1,0 +1,185 @@
+//! Consumers: the queue's rules on both databases, the Rust worker, the conformance suite of all receivers, and the
+//! commands for operators.
+
+mod operations;
+mod queue;
+mod suite;
+mod worker;
+
+use crate::harness::{Folder, Running, until};
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use serde_json::Value;
+
+/// Runs each function with a consumer's database on PostgreSQL, and with one on MariaDB.
+macro_rules! on_both {
+    ($($test:ident)*) => {
+        mod postgres {$(
+            #[test]
+            fn $test() {
+                super::$test(crate::receive::Server::Postgres);
+            }
+        )*}
+        mod mysql {$(
+            #[test]
+            fn $test() {
+                super::$test(crate::receive::Server::MySql);
+            }
+        )*}
+    };
+}
+use on_both;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Server {
+    Postgres,
+    MySql,
+}
+
+/// An outbox on SQLite, and the consumer `billing` in another database.
+struct Shop {
+    folder: Folder,
+    server: Server,
+    database: String,
+    url: String,
+}
+
+/// The result of `take`. The tests name their events by their types.
+#[derive(Debug, Default)]
+struct Lease {
+    id: String,
+    events: String,
+}
+
+impl Shop {
+    /// Without a broker. `consumer` has further keys of `[receive.billing]`.
+    fn direct(server: Server, consumer: &str) -> Shop {
+        Shop::new(server, "sink = 'queue'", &format!("from = 'queue'\n{consumer}"))
+    }
+
+    fn new(server: Server, stream: &str, consumer: &str) -> Shop {
+        let url = match server {
+            Server::Postgres => Postgres::shared(PgVersion::V15).create_database(),
+            Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
+        };
+        let shop = Shop { folder: Folder::new(), server, database: url.rsplit('/').next().unwrap().into(), url };
+        shop.configure(stream, consumer);
+        shop.folder.ok(&["migrate"]);
+        shop
+    }
+
+    fn schema(&self) -> &str {
+        if self.server == Server::Postgres { "postbox" } else { &self.database }
+    }
+
+    /// The lease is short, because receivers report their state, and relays notice a replay, when they renew it.
+    fn configure(&self, stream: &str, consumer: &str) {
+        let config = format!(
+            "source.url = 'sqlite:shop.db'\nrelay.lease = '{}'\n[sources.billing]\nurl = '{}'\nschema = '{}'\n\
+             [stream.main]\n{stream}\n[receive.billing]\nsource = 'billing'\n{consumer}\n",
+            crate::lease::SHORT,
+            self.url,
+            self.schema(),
+        );
+        std::fs::write(self.folder.file("postbox.toml"), config).unwrap();
+    }
+
+    fn outbox_sql(&self, sql: &str) {
+        let outbox = rusqlite::Connection::open(self.folder.file("shop.db")).unwrap();
+        outbox.busy_timeout(crate::harness::DEADLINE).unwrap();
+        outbox.execute_batch(sql).unwrap();
+    }
+
+    /// Publishes events such as `a1 a2 b1`. The letter is the aggregate. The number is the payload and the header `number`.
+    fn publish(&self, names: &str) {
+        let rows = names.split(' ').map(|name| format!("('order', '{}', '{name}', '{}')", &name[..1], &name[1..]));
+        let rows = Vec::from_iter(rows).join(", ");
+        self.outbox_sql(&format!(
+            "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload, headers)
+             SELECT column1, column2, column3, column4, json_object('number', column4) FROM (VALUES {rows})"
+        ));
+    }
+
+    /// Publishes events, and waits until they are in the queue.
+    fn deliver(&self, names: &str) {
+        let expected = self.received() + names.split(' ').count();
+        self.publish(names);
+        until("the events are received", || self.received() == expected);
+    }
+
+    fn received(&self) -> usize {
+        self.sql("SELECT received FROM postbox.queue_receiver")[0][0].parse().unwrap()
+    }
+
+    fn try_sql(&self, sql: &str) -> Result<Vec<Vec<String>>, String> {
+        let rows = match self.server {
+            Server::Postgres => Postgres::shared(PgVersion::V15).execute(&self.database, sql).map(|rows| {
+                rows.into_iter()
+                    .map(|row| row.into_iter().map(|cell| cell.unwrap_or("NULL".into())).collect())
+                    .collect()
+            }),
+            Server::MySql => MariaDb::shared()
+                .run("root", &format!("USE {}; {}", self.database, sql.replace("postbox.", "")))
+                .map(|text| text.lines().map(|line| line.split('\t').map(Into::into).collect()).collect()),
+        };
+        rows.map_err(|error| format!("{error:#}"))
+    }
+
+    fn sql(&self, sql: &str) -> Vec<Vec<String>> {
+        self.try_sql(sql).unwrap()
+    }
+
+    fn take_sql(&self, arguments: &str) -> String {
+        format!("{} postbox.take({arguments})", if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" })
+    }
+
+    fn take(&self, max: usize) -> Lease {
+        let rows = self.sql(&self.take_sql(&format!("'billing', {max}")));
+        let events = Vec::from_iter(rows.iter().map(|row| &*row[2])).join(" ");
+        Lease { id: rows.first().map(|row| row[0].clone()).unwrap_or_default(), events }
+    }
+
+    /// Waits until `take` returns events.
+    fn next(&self, max: usize) -> Lease {
+        let mut lease = Lease::default();
+        until("an event is due", || {
+            lease = self.take(max);
+            !lease.events.is_empty()
+        });
+        lease
+    }
+
+    /// Calls `complete`, `fail` or `defer`, and returns the lease's events.
+    fn end(&self, lease: Lease, function: &str, arguments: &str) -> String {
+        self.sql(&format!("SELECT postbox.{function}('{}'{arguments})", lease.id));
+        lease.events
+    }
+
+    /// Applies this many events, and returns them in order.
+    fn apply(&self, count: usize) -> String {
+        let mut applied: Vec<String> = Vec::new();
+        while applied.len() < count {
+            applied.extend(self.end(self.next(count - applied.len()), "complete", "").split(' ').map(Into::into));
+        }
+        applied.join(" ")
+    }
+
+    fn status(&self) -> Value {
+        let all = self.folder.json(&["status", "--json"]);
+        all.as_array().unwrap().iter().find(|row| row["consumer"] == "billing").unwrap().clone()
+    }
+
+    /// Each event in the queue as `type:state`, in the order of the types.
+    fn states(&self) -> String {
+        let rows = self.sql("SELECT event_type, state FROM postbox.queue_event ORDER BY event_type");
+        Vec::from_iter(rows.iter().map(|row| row.join(":"))).join(" ")
+    }
+
+    /// Runs `postbox events VERB` for the consumer.
+    fn events(&self, verb: &str, filter: &[&str]) {
+        self.folder.ok(&[&["events", verb, "--consumer", "billing", "--yes"], filter].concat());
+    }
+
+    fn receiver(&self) -> Running {
+        self.folder.start(&["receive"])
+    }
+}

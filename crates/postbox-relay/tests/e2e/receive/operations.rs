@@ -1,0 +1,159 @@
+//! What operators see of consumers, and the configurations and privileges that a consumer needs.
+
+use super::{Server, Shop};
+use crate::harness::{Folder, until};
+use crate::monitoring::{address, get, metrics, not_ready};
+use crate::postgres::{execute, fresh};
+use serde_json::Value;
+
+super::on_both! {
+    trace_shows_one_timeline
+    a_paused_consumer_receives_but_applies_nothing
+}
+
+fn trace_shows_one_timeline(server: Server) {
+    let shop = Shop::direct(server, "lease = '1h'");
+    let id =
+        shop.folder.ok(&["publish", "order", "42", "order.placed", r#"{"sum": 1}"#, "--header", "tenant=7"]).stdout;
+    let steps = || {
+        let text = shop.folder.ok(&["trace", id.trim()]).stdout;
+        let rows = text.split_once("AT ").map(|_| text.rsplit("\n\n").next().unwrap()).unwrap().lines().skip(1);
+        let step = |row: &str| {
+            format!("{}{}", if row.starts_with('-') { "no time: " } else { "" }, row.split_whitespace().nth(1).unwrap())
+        };
+        Vec::from_iter(rows.map(step)).join(", ")
+    };
+    let _relay = shop.folder.leading_relay();
+    until("it is received", || steps() == "written, published, received, no time: pending");
+    let found = shop.folder.json(&[
+        "events",
+        "list",
+        "--consumer",
+        "billing",
+        "--header",
+        "tenant=7",
+        "--since",
+        "1h",
+        "--json",
+    ]);
+    assert_eq!(found[0]["event_id"], id.trim());
+    shop.apply(1);
+    assert_eq!(steps(), "written, published, received, applied");
+    shop.take(1);
+    assert_eq!(steps(), "written, published, received, applied");
+    let traces = shop.folder.json(&["trace", id.trim(), "--json"]);
+    assert!(traces[1]["applied_at"].as_str() >= traces[1]["received_at"].as_str(), "{traces}");
+    assert!(shop.status()["last_applied_s"].is_number());
+}
+
+fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
+    let shop = Shop::direct(server, "lease = '1h'");
+    shop.folder.run(&["pause"]).failed_with(2, &["main, billing"]);
+    shop.folder.ok(&["pause", "billing", "--why", "a release"]);
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    assert_eq!(shop.take(1).events, "");
+    assert!(shop.folder.ok(&["status"]).stdout.contains("(a release); hint: run `postbox resume billing`"));
+    shop.folder.ok(&["resume", "billing"]);
+    assert_eq!(shop.apply(1), "a1");
+}
+
+#[test]
+fn metrics_and_the_dashboard_show_a_dead_event() {
+    let shop = Shop::direct(Server::Postgres, "lease = '1h'\nretry.attempts_max = 1");
+    let relay = shop.folder.relay(&[]);
+    shop.deliver("a1 a2");
+    shop.end(shop.take(1), "fail", ", 'no such customer'");
+    shop.take(1);
+    relay.stop();
+    let relay = shop.folder.relay(&[]);
+    let value = |name: &str| {
+        metrics(&address(&relay)).get(&format!("postbox_consumer_{name}{{consumer=\"billing\"}}")).copied()
+    };
+    until("the monitor has polled", || value("dead_events") == Some(1.0));
+    assert_eq!([value("waiting_events"), value("received_events_total")], [Some(1.0), Some(2.0)]);
+
+    let dashboard = shop.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let line = dashboard.stderr.wait_for("dashboard: http://");
+    let api = |path: &str| get(line.split('/').nth(2).unwrap(), &format!("/api/v1/{path}")).2.parse::<Value>().unwrap();
+    let overview = api("overview");
+    assert_eq!((&overview["consumers"][0]["dead"], &overview["problems"][0]["code"]), (&1.into(), &"dead".into()));
+    assert_eq!(api("dead-letters")["groups"][0]["error"], "no such customer");
+    assert_eq!(api("operations/retry?stream=billing")["total"], 1);
+}
+
+#[test]
+fn a_topic_without_a_consumer_is_held() {
+    let shop = Shop::direct(Server::Postgres, "topics = ['invoice.*']");
+    let relay = shop.folder.relay(&[]);
+    shop.publish("a1 b1");
+    not_ready(&relay, "destination", &["no consumer receives the topic"]);
+    assert_eq!(shop.received(), 0);
+}
+
+#[test]
+fn an_outbox_and_two_consumers_share_one_postgres_database_with_least_privileges() {
+    let (folder, database) = fresh();
+    let config = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'\nreceive.audit = { from = 'queue', topics = 'user' }";
+    std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    execute(&database, &folder.ok(&["migrate", "--print"]).stdout);
+    assert!(folder.ok(&["migrate"]).stderr.contains("nothing to do"));
+    let role = postbox_testkit::unique_name("worker");
+    execute(&database, &folder.ok(&["migrate", "queue", "--print", "--roles", &role]).stdout);
+    let _relay = folder.relay(&[]);
+    for aggregate in ["order", "user"] {
+        folder.ok(&["publish", aggregate, "1", "changed", "{}"]);
+    }
+    until("both have arrived", || folder.json(&["status", "--json"])[2]["pending"] == 2);
+    let take = |consumer: &str| {
+        execute(&database, &format!("SET ROLE {role}; SELECT lease FROM postbox.take('{consumer}', 9)"))
+    };
+    assert_eq!(take("billing").len(), 2);
+    let lease = take("audit").remove(0).remove(0).unwrap();
+    execute(&database, &format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
+    assert!(take("audit").is_empty());
+    folder.ok(&["check"]);
+}
+
+#[test]
+fn a_consumers_database_needs_no_outbox() {
+    let (folder, database) = fresh();
+    let port = postbox_testkit::services::free_port().unwrap();
+    let config =
+        format!("[receive.billing]\nfrom = 'Redis'\ntopics = 'order'\nredis.url = 'redis://:hunter2@127.0.0.1:{port}'");
+    std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    let receiver = folder.start(&["receive"]);
+    not_ready(&receiver, "database", &["the queue does not exist"]);
+    folder.ok(&["migrate", "queue"]);
+    not_ready(&receiver, "broker", &["is unavailable"]);
+    assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')"), [[None]]);
+    let printed = folder.ok(&["config", "print"]).stdout;
+    assert!(!printed.contains("hunter2") && !printed.contains("[stream"), "{printed}");
+    folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(2, &["no outbox"]);
+    folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
+    receiver.stop();
+}
+
+#[test]
+fn mistakes_in_the_configuration_are_explained() {
+    let redis = "[receive.billing]\nfrom = 'redis'\ntopics = ['order']\n";
+    let with_url = format!("{redis}redis.url = 'redis://127.0.0.1:1'\n");
+    for (config, words) in [
+        ("", "no consumer reads a broker"),
+        ("[receive.billing]", "from is missing"),
+        ("[receive.billing]\nfrom = 'sns'", "through an SQS queue"),
+        ("[receive.billing]\nfrom = 'redis'", "has no topics"),
+        ("[receive.billing]\nfrom = 'queue'", "no stream has that sink"),
+        ("stream.main = { sink = 'queue', queue.url = 'x' }", "[receive.NAME]"),
+        (redis, "no table [receive.billing.redis]"),
+        (&format!("{with_url}nats.url = 'x'"), "is not used"),
+        (&format!("{with_url}topic = 'x'"), "did you mean `topics`"),
+        (&format!("{with_url}fields.event_id = 'id'"), "header:NAME"),
+        (&format!("{with_url}source = 'other'"), "no table [sources.other]"),
+        (&format!("{with_url}fields.event_id = 'topic'"), "every message would be a duplicate"),
+        (&format!("{with_url}{}group = 'billing'", with_url.replace("billing", "audit")), "only a part of order"),
+        (&with_url, "needs PostgreSQL, MySQL or MariaDB"),
+    ] {
+        Folder::with_config(config).run(&["receive"]).failed_with(2, &[words]);
+    }
+}

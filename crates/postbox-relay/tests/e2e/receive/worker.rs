@@ -1,0 +1,134 @@
+//! The Rust worker under failures, while a stream keeps filling the queue.
+
+use super::{Server, Shop};
+use crate::harness::{DEADLINE, until};
+use postbox::worker::{HandlerError, QueuedEvent, Worker};
+use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+use sqlx::{AssertSqlSafe, MySql, MySqlPool, PgPool, Transaction, raw_sql};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+const AGGREGATES: usize = 8;
+const NUMBERS: usize = 25;
+const POLICY: &str = "lease = '500ms'\nretry = { base = '1ms', pause_max = '10ms', attempts_max = 1000 }";
+
+/// Runs workers until every event is applied. Some calls fail, defer, panic or lose their connection after their effect.
+macro_rules! apply_all {
+    ($shop:expr, $pool:expr, $database:ty, $disconnect:expr) => {{
+        let (shop, calls, (stop, stopped)) = (&$shop, AtomicU64::new(0), oneshot::channel());
+        let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
+            let (name, number) = (&event.aggregate_id, event.json::<i64>()?);
+            let sql = format!("UPDATE effect SET applied = concat(applied, ' {number}') WHERE name = '{name}'");
+            raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
+            match calls.fetch_add(1, Relaxed) % 61 {
+                7 => return Err("it failed".into()),
+                19 => return Err(HandlerError::later(Duration::from_millis(5), "not now")),
+                31 => std::panic::resume_unwind(Box::new("it panicked")),
+                43 => _ = raw_sql($disconnect).execute(&mut **tx).await?,
+                _ => {}
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                feed(shop);
+                stop.send(()).unwrap();
+            });
+            tokio::runtime::Runtime::new().unwrap().block_on(async {
+                let worker = Worker::new($pool.await.unwrap(), "billing").schema(shop.schema()).concurrency(4).batch(5);
+                let stop = async { drop(stopped.await) };
+                tokio::time::timeout(DEADLINE, worker.run(stop, handler)).await.unwrap().unwrap();
+            });
+        });
+        let expected = String::from_iter((1..=NUMBERS).map(|number| format!(" {number}")));
+        assert_eq!(shop.sql("SELECT concat('x', applied) FROM effect"), vec![[format!("x{expected}")]; AGGREGATES]);
+    }};
+}
+
+fn names() -> impl Iterator<Item = char> {
+    ('a'..='z').take(AGGREGATES)
+}
+
+fn shop(server: Server) -> Shop {
+    let shop = Shop::direct(server, POLICY);
+    let rows = Vec::from_iter(names().map(|name| format!("('{name}', '')"))).join(", ");
+    shop.sql(&format!(
+        "CREATE TABLE effect (name varchar(9) PRIMARY KEY, applied text); INSERT INTO effect VALUES {rows}"
+    ));
+    shop
+}
+
+/// Returns once the workers have emptied the queue.
+fn feed(shop: &Shop) {
+    let _relay = shop.folder.relay(&[]);
+    for number in 1..=NUMBERS {
+        shop.publish(&Vec::from_iter(names().map(|name| format!("{name}{number}"))).join(" "));
+    }
+    until("all are applied", || shop.received() == AGGREGATES * NUMBERS && shop.states().is_empty());
+}
+
+fn on_postgres(level: &str, is_pooled: bool) {
+    let shop = shop(Server::Postgres);
+    shop.sql(&format!("ALTER DATABASE {} SET default_transaction_isolation = '{level}'", shop.database));
+    let pooler = is_pooled.then(|| PgBouncer::start(Postgres::shared(PgVersion::V15).port(), "transaction").unwrap());
+    let url = pooler.as_ref().map_or(shop.url.clone(), |pooler| pooler.url(&shop.database));
+    let config = std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap();
+    std::fs::write(shop.folder.file("postbox.toml"), config.replace(&shop.url, &url)).unwrap();
+    let options = url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
+    apply_all!(shop, PgPool::connect_with(options), sqlx::Postgres, "SELECT pg_terminate_backend(pg_backend_pid())");
+}
+
+#[test]
+fn one_effect_on_postgres_at_read_committed() {
+    on_postgres("read committed", false);
+}
+
+#[test]
+fn one_effect_on_postgres_at_serializable() {
+    on_postgres("serializable", false);
+}
+
+#[test]
+fn one_effect_on_postgres_at_repeatable_read_through_a_pooler() {
+    on_postgres("repeatable read", true);
+}
+
+#[test]
+fn one_effect_on_mysql() {
+    for level in ["REPEATABLE READ", "SERIALIZABLE"] {
+        let shop = shop(Server::MySql);
+        let options = sqlx::mysql::MySqlPoolOptions::new().after_connect(move |connection, _| {
+            let sql = AssertSqlSafe(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
+            Box::pin(async move { raw_sql(sql).execute(connection).await.map(drop) })
+        });
+        apply_all!(shop, options.connect(&shop.url), MySql, "KILL connection_id()");
+    }
+}
+
+#[test]
+fn a_mistyped_consumer_ends_the_worker() {
+    let (postgres, mysql) = (shop(Server::Postgres), shop(Server::MySql));
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let worker = Worker::new(PgPool::connect(&postgres.url).await.unwrap(), "biling");
+        let error = worker.run(std::future::pending(), async |_, _| Ok(())).await.unwrap_err();
+        assert_eq!(error.sqlstate(), Some("PB011"));
+        let worker = Worker::new(MySqlPool::connect(&mysql.url).await.unwrap(), "biling").schema(mysql.schema());
+        // A worker can run in a task of its own.
+        let ended = tokio::spawn(async move { worker.run(std::future::pending(), async |_, _| Ok(())).await });
+        assert_eq!(ended.await.unwrap().unwrap_err().sqlstate(), Some("PB011"));
+    });
+}
+
+#[test]
+fn a_handler_may_outlast_its_lease_and_still_defer_for_free() {
+    let shop = Shop::direct(Server::Postgres, "lease = '1s'\nretry.attempts_max = 1");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    let lease = shop.take(1);
+    shop.sql("UPDATE postbox.queue_lease SET expires_at = now()");
+    // The handler has just rolled back, and another worker looks first.
+    assert_eq!(shop.take(1).events, "");
+    shop.end(lease, "defer", ", 3600");
+    assert_eq!([shop.take(1).events, shop.states()], ["", "a1:retry"]);
+}

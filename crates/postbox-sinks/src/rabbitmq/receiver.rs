@@ -1,0 +1,230 @@
+//! Reads a queue for `postbox receive`. RabbitMQ puts a lost consumer's messages back at the head of the queue, so order
+//! holds as long as the queue has one consumer at a time. Quorum queues have no exclusive consumers, so the reader counts
+//! them instead.
+
+use super::RabbitMqConfig;
+use super::connection::{Connection, reply_code};
+use super::message::is_short_string;
+use crate::connector::Diagnosis;
+use crate::internal::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
+use async_trait::async_trait;
+use futures_util::{FutureExt, StreamExt};
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
+use lapin::protocol::AMQPSoftError;
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Consumer, ErrorKind, Queue};
+use postbox_engine::Headers;
+use std::sync::Arc;
+use std::time::Duration;
+
+const WAIT: Duration = Duration::from_secs(1);
+/// The server sends this many messages ahead, whatever their size. Quorum queues allow 2,000.
+const PREFETCH_MAX: usize = 1_000;
+
+/// An open channel, and the queue that it reads.
+struct Session {
+    /// Dropping it closes the socket.
+    _connection: Arc<Connection>,
+    channel: Channel,
+    queue: ShortString,
+}
+
+struct RabbitMqReader {
+    session: Session,
+    deliveries: Consumer,
+    last_tag: Option<u64>,
+    /// Whether RabbitMQ has confirmed that the queue has no other consumer.
+    is_alone: bool,
+    has_unreadable_message: bool,
+}
+
+#[async_trait]
+impl Receiver for RabbitMqConfig {
+    fn validate_topic(&self, queue: &str) -> Result<(), String> {
+        let is_name = !queue.is_empty() && is_short_string(queue);
+        is_name.then_some(()).ok_or_else(|| "a queue's name has 1 to 255 bytes and no NUL".into())
+    }
+
+    fn has_groups(&self) -> bool {
+        false
+    }
+
+    async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
+        let session = Session::open(self, subscription).await?;
+        if session.declared().await.map_err(explain)?.consumer_count() > 0 {
+            return Err(shared_queue());
+        }
+        let (channel, prefetch) = (&session.channel, subscription.batch_max.min(PREFETCH_MAX) as u16);
+        channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(explain)?;
+        let consume = channel.basic_consume(
+            session.queue.clone(),
+            "postbox".into(),
+            BasicConsumeOptions::default(),
+            FieldTable::default(),
+        );
+        let deliveries = consume.await.map_err(explain)?;
+        let (is_alone, has_unreadable_message) = (false, false);
+        Ok(Box::new(RabbitMqReader { session, deliveries, last_tag: None, is_alone, has_unreadable_message }))
+    }
+
+    async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
+        let queue = Session::open(self, subscription).await?.declared().await.map_err(explain)?;
+        if queue.consumer_count() > 1 {
+            return Err(shared_queue());
+        }
+        Ok(vec![Diagnosis::passed(format!(
+            "the queue has {} messages; its bindings and limits are not visible over AMQP; hint: give a quorum queue a \
+             dead-letter exchange, or delivery-limit = -1",
+            queue.message_count()
+        ))])
+    }
+}
+
+impl Session {
+    /// Each session has its own connection.
+    async fn open(config: &RabbitMqConfig, subscription: &Subscription) -> Result<Session, String> {
+        let connection = config.endpoint()?.connection().await.map_err(|error| error.message)?;
+        let channel = connection.plain_channel().await.map_err(explain)?;
+        Ok(Session { _connection: connection, channel, queue: subscription.topic.as_str().into() })
+    }
+
+    async fn declared(&self) -> lapin::Result<Queue> {
+        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()).await
+    }
+}
+
+impl RabbitMqReader {
+    fn explain(&mut self, error: lapin::Error) -> String {
+        self.has_unreadable_message |= matches!(error.kind(), ErrorKind::ParsingError(_));
+        if !self.has_unreadable_message {
+            return explain(error);
+        }
+        "a message has a property or a header name that is not UTF-8, and cannot be read; the receiver does not try again, \
+         because each try counts as a delivery of the messages near it; hint: move that message out of the queue, and \
+         restart the receiver"
+            .into()
+    }
+
+    /// Finds the cause of a closed connection, which only the subscription reports.
+    fn explain_closed(&mut self, mut error: lapin::Error) -> String {
+        while let Some(Some(delivery)) = self.deliveries.next().now_or_never() {
+            if let Err(cause) = delivery {
+                error = cause;
+                break;
+            }
+        }
+        self.explain(error)
+    }
+}
+
+#[async_trait]
+impl Reader for RabbitMqReader {
+    async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
+        while !self.is_alone && self.inspect().await?.is_none() {
+            tokio::time::sleep(WAIT / 10).await;
+        }
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut next = tokio::time::timeout(WAIT, self.deliveries.next()).await.ok();
+        while let Some(delivery) = next {
+            let ended = "RabbitMQ has ended the subscription; hint: check that the queue exists, and the server's log";
+            let delivery = delivery.ok_or(ended)?.map_err(|error| self.explain(error))?;
+            bytes += delivery.data.len();
+            self.last_tag = Some(delivery.delivery_tag);
+            batch.push(Fetched::Message(incoming(delivery)?));
+            next = (bytes < BATCH_BYTES).then(|| self.deliveries.next().now_or_never()).flatten();
+        }
+        Ok(batch)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), String> {
+        let Some(tag) = self.last_tag.take() else { return Ok(()) };
+        let acknowledged = self.session.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await;
+        acknowledged.map_err(|error| self.explain_closed(error))
+    }
+
+    async fn inspect(&mut self) -> Result<Option<u64>, String> {
+        let queue = self.session.declared().await.map_err(|error| self.explain_closed(error))?;
+        match queue.consumer_count() {
+            0 => Ok(None), // the reply of a quorum queue that is busy or has no leader
+            1 => {
+                self.is_alone = true;
+                Ok(Some(queue.message_count().into()))
+            }
+            _ => Err(shared_queue()),
+        }
+    }
+
+    fn must_not_reopen(&self) -> bool {
+        self.has_unreadable_message
+    }
+}
+
+fn incoming(Delivery { properties, data, .. }: Delivery) -> Result<Incoming, String> {
+    let mut headers = Headers::with_capacity(256);
+    for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
+        match (name.as_str(), value) {
+            ("x-stream-offset", _) => {
+                return Err(
+                    "the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into()
+                );
+            }
+            ("x-delivery-count" | "x-acquired-count", _) | (_, AMQPValue::Void) => {}
+            (name, AMQPValue::LongString(text)) => headers.push(name, text.as_bytes()),
+            (name, AMQPValue::ByteArray(bytes)) => headers.push(name, bytes.as_slice()),
+            (name, other) => match json(other) {
+                serde_json::Value::String(text) => headers.push(name, text.as_bytes()),
+                value => headers.push(name, value.to_string().as_bytes()),
+            },
+        }
+    }
+    // postbox repeats its own headers in the properties.
+    if headers.get("event_id").is_none() {
+        let named = [
+            ("message_id", properties.message_id()),
+            ("type", properties.kind()),
+            ("content-type", properties.content_type()),
+            ("content-encoding", properties.content_encoding()),
+            ("correlation_id", properties.correlation_id()),
+        ];
+        for (name, value) in named {
+            if let Some(value) = value.as_ref().filter(|_| headers.get(name).is_none()) {
+                headers.push(name, value.as_str().as_bytes());
+            }
+        }
+    }
+    Ok(Incoming { headers, body: Some(data), ..Incoming::default() })
+}
+
+fn json(value: &AMQPValue) -> serde_json::Value {
+    match value {
+        AMQPValue::LongString(text) => String::from_utf8_lossy(text.as_bytes()).into(),
+        AMQPValue::FieldArray(items) => items.as_slice().iter().map(json).collect(),
+        AMQPValue::FieldTable(table) => {
+            table.inner().iter().map(|(name, value)| (name.as_str(), json(value))).collect()
+        }
+        // The other values serialize as an object whose only key names their type.
+        other => {
+            let tagged = serde_json::to_value(other).unwrap_or_default();
+            tagged.as_object().and_then(|object| object.values().next().cloned()).unwrap_or_default()
+        }
+    }
+}
+
+fn shared_queue() -> String {
+    "the queue has another consumer, which would take messages away; hint: give each consumer a queue of its own; if a \
+     receiver's host has just failed, wait for RabbitMQ's heartbeat timeout"
+        .into()
+}
+
+fn explain(error: lapin::Error) -> String {
+    let hint = match reply_code(&error) {
+        Some((AMQPSoftError::NOTFOUND, _)) => "declare the queue and bind it to the exchange, or correct `topics`",
+        Some((AMQPSoftError::ACCESSREFUSED, _)) => {
+            "give the user the read permission on the queue, and the configure permission if the error names it"
+        }
+        _ => "check the network and the server's log",
+    };
+    format!("RabbitMQ: {error}; hint: {hint}")
+}
