@@ -5,10 +5,13 @@
 //! machine's timing.
 
 mod matrix;
+mod receive;
 mod relays;
 mod servers;
 mod sinks;
 mod sources;
+
+pub(crate) use receive::worker;
 
 use crate::audit::{Audit, Listener, Mismatch, Seen};
 use crate::relay::Relay;
@@ -56,6 +59,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "NAMES", group = "servers", value_delimiter = ',')]
     #[arg(value_parser = PossibleValuesParser::new(sources::names()))]
     source: Vec<String>,
+    /// Consume from these brokers, and kill relays, receivers and workers this often each, and the consumer's database
+    #[arg(long, value_name = "NAMES", group = "servers", value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(crate::receive_world::BROKERS.into_iter().chain(["all"])))]
+    receive: Vec<String>,
     /// Kill one of three Kafka brokers instead of a relay
     #[arg(long, group = "servers")]
     broker: bool,
@@ -90,6 +97,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
             (Some(server), _) => servers::run(kills, seed, server).await,
             (None, Some(sink)) => sinks::run(sink, kills, seed).await,
             (None, None) if !options.source.is_empty() => sources::run(&options.source, kills, seed).await,
+            (None, None) if !options.receive.is_empty() => receive::run(&options.receive, kills, seed).await,
             (None, None) => relays::run(kills, seed, options.shards).await,
         }
     })

@@ -14,6 +14,7 @@ mod lean;
 mod load;
 mod machine;
 mod mutate;
+mod receive_world;
 mod relay;
 mod semver;
 mod shell;
@@ -48,6 +49,7 @@ const EXAMPLES: &str = "Examples:
   cargo x crash --kills 50                  Kill one of two relays 50 times, with real PostgreSQL and Kafka
   cargo x crash --broker                    Kill Kafka brokers instead (--database or --failover for PostgreSQL)
   cargo x crash --kills 20 --source all     Kill relays that read existing tables, an event store and MySQL
+  cargo x crash --kills 20 --receive all    Kill relays, receivers, workers and the consumer's database, on each broker
   cargo x crash --matrix                    Crash at every failpoint on each source, and around a send on each sink
   cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
   cargo x mutate                            Remove each safety mechanism in turn and check that its test fails
@@ -104,6 +106,9 @@ enum Task {
     /// Run the textbook polling loop without a separate build, for `bench table --small`
     #[command(hide = true)]
     Textbook { args: Vec<String> },
+    /// Apply a consumer's events, for `crash --receive`
+    #[command(hide = true)]
+    Worker { url: String },
     /// Build the relay with all connectors, as a tarball and a Debian package in target/dist
     Dist(dist::Options),
     /// Test the crates, packages and deployment files that users install, as `test --release-checks` does
@@ -136,7 +141,12 @@ impl Task {
     fn prints_json(&self) -> bool {
         !matches!(
             self,
-            Task::Services | Task::Guide | Task::Ci | Task::Textbook { .. } | Task::WithSharedServers { .. }
+            Task::Services
+                | Task::Guide
+                | Task::Ci
+                | Task::Textbook { .. }
+                | Task::Worker { .. }
+                | Task::WithSharedServers { .. }
         )
     }
 }
@@ -182,6 +192,7 @@ fn run(task: Task) -> Result<()> {
         Task::Soak(options) => soak::run(options),
         Task::Bench { scenarios, scale } => bench::run(scenarios, scale),
         Task::Textbook { args } => xtask_textbook::run(&args),
+        Task::Worker { url } => crash::worker(&url),
         Task::Services => checks::services(),
         Task::Dist(options) => dist::run(&options),
         Task::Installation(options) => installation::run(&options),

@@ -10,6 +10,7 @@ mod interference;
 mod latency;
 mod operations;
 mod peers;
+mod receive;
 mod sinks;
 mod steady;
 mod sustained;
@@ -53,6 +54,8 @@ pub(crate) enum Scenario {
     C2,
     /// Drain rate into each broker other than Kafka, compared with its bare client
     Sinks,
+    /// A consumer: the rate of receiving, compared with COPY, and of applying, compared with an unordered queue
+    Receive,
     /// An existing outbox table: drain rate, latency and memory, compared with the textbook polling loop
     Table,
     /// postbox beside Debezium and the textbook loop: drain rate, latency, memory, writer rate and recovery from a kill
@@ -72,8 +75,8 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2, sinks, table, peers, operations: number of events [default: 2000000 for s5, operations and for s4 with one shard and
-    /// relay, 100000 for sinks (a hundredth on emulators), 200000 for table, 500000 for peers, otherwise 1000000]
+    /// s3, s4, s5, s7, s12, c2, sinks, receive, table, peers, operations: number of events [default: 2000000 for s5, operations and for s4 with one shard and
+    /// relay, 100000 for receive and sinks (a hundredth on emulators), 200000 for table, 500000 for peers, otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
     /// s4: number of already published events in the outbox before the backlog is written
@@ -97,7 +100,7 @@ pub(crate) struct Scale {
     /// Duration of one measurement [default: s1 30, s2 60, s6 5, s9 15, s12 60, c1 0.1, c2 5, table and peers 15 (writers 10)]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks, table, peers and operations 3]
+    /// Number of rounds [default: s6 5, s9 3, s11 7, c1 200, c2 5, sinks, receive, table, peers and operations 3]
     #[arg(long)]
     rounds: Option<usize>,
     /// peers: write the results, the table and the chart into docs/
@@ -193,6 +196,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S11 => idle::run(scale).await,
         Scenario::S12 => due::run(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
+        Scenario::Receive => receive::run(scale).await,
         Scenario::Table => table::run(scale).await,
         Scenario::Peers => peers::run(scale).await,
         Scenario::Operations => operations::run(scale).await,

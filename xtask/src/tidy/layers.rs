@@ -10,6 +10,7 @@ const STACKS: &[(&str, &str, &[&str])] = &[
         &[
             "config",
             "telemetry",
+            "receive",
             "streams",
             "service",
             "monitor",

@@ -5,9 +5,9 @@ use super::Tree;
 const LINES_MAX: usize = 700;
 const HEADER_LINES_MAX: usize = 10;
 
-/// No file is longer than 700 lines.
+/// No file is longer than 700 lines, unless it is generated.
 pub(super) fn size(tree: &Tree) -> Vec<String> {
-    let own = tree.files().filter(|(path, _)| *path != "Cargo.lock");
+    let own = tree.files().filter(|(path, _)| *path != "Cargo.lock" && !path.starts_with("clients/go/schema/"));
     let long = own.map(|(path, text)| (path, text.lines().count())).filter(|(_, lines)| *lines > LINES_MAX);
     long.map(|(path, lines)| format!("{path}: {lines} lines, limit {LINES_MAX}; hint: split it by responsibility"))
         .collect()

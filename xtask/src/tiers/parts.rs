@@ -55,6 +55,8 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("redis", &["redis"], &["crash --kills 5 --sink redis"]),
     Part::new("postgres-sink", &["postgres_sink", "brokers::postgres"], &["crash --kills 5 --sink postgres"])
         .and("package(=postbox-sinks) & test(postgres)"),
+    // Consumers.
+    Part { runs_on_mysql: true, ..Part::new("receive", &["receive"], &["crash --kills 3 --receive all"]) },
     // Libraries.
     Part::new("postbox", &[], &[]).and("package(=postbox) | binary(~released)"),
     Part::new("postbox-consumer", &[], &[]).and("package(=postbox-consumer)"),

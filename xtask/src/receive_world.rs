@@ -1,0 +1,101 @@
+//! The environment for crash runs and benchmarks of a consumer: a PostgreSQL server with an outbox, a broker, and a second
+//! server with the consumer's queue.
+
+use crate::relay::Relay;
+use crate::shell;
+use crate::world::{PARTITIONS, Setup, TOPIC, connect, postbox, start_postgres};
+use anyhow::Result;
+use postbox_testkit::brokers::{self, Target};
+use postbox_testkit::services::{Kafka, KafkaOptions, Postgres};
+use std::path::{Path, PathBuf};
+use tokio_postgres::Client;
+
+/// With `queue`, the relay fills the consumer's queue itself.
+pub(crate) const BROKERS: [&str; 6] = ["kafka", "rabbitmq", "sqs", "nats", "redis", "queue"];
+
+pub(crate) struct ReceiveWorld {
+    pub(crate) outbox: Client,
+    pub(crate) consumer: Postgres,
+    pub(crate) consumer_url: String,
+    pub(crate) written: u64,
+    binary: PathBuf,
+    folder: tempfile::TempDir,
+    target: Option<Box<dyn Target>>,
+    _kafka: Option<Kafka>,
+    _publisher: Postgres,
+}
+
+impl ReceiveWorld {
+    /// `setup.relay` has the lines for `[relay]`, and `policy` those for `[receive.billing]`.
+    pub(crate) async fn start(binary: &Path, broker: &str, setup: Setup, policy: &str) -> Result<ReceiveWorld> {
+        let (publisher, consumer) = (start_postgres(setup)?, start_postgres(setup)?);
+        let (outbox_url, consumer_url) = (publisher.create_database(), consumer.create_database());
+        let (mut kafka, mut target) = (None, None);
+        let (topic, options) = match broker {
+            "queue" => (TOPIC.into(), String::new()),
+            "kafka" => {
+                let server =
+                    kafka.insert(Kafka::start_with(&KafkaOptions { bench_jit: setup.bench, ..Default::default() })?);
+                server.create_topic(TOPIC, PARTITIONS as u32, &[])?;
+                (TOPIC.into(), format!("brokers = {:?}\n", server.bootstrap()))
+            }
+            _ => {
+                let target = target.insert(brokers::target(broker).await?);
+                (target.topic(), target.options())
+            }
+        };
+        let relay = format!("[relay]\n{}\n", setup.relay);
+        let stream = format!(
+            "source.url = '{outbox_url}?sslmode=disable'\n{relay}\
+             [stream.main]\nsink = '{broker}'\nroutes = [{{ topic = '{topic}' }}]\n[stream.main.{broker}]\n{options}"
+        );
+        let receive = format!(
+            "[sources.billing]\nurl = '{consumer_url}?sslmode=disable'\n\
+             [receive.billing]\nsource = 'billing'\nfrom = '{broker}'\ntopics = ['{topic}']\n{policy}\n\
+             [receive.billing.{broker}]\n{options}"
+        );
+        let (folder, both) = (tempfile::tempdir()?, format!("{stream}{receive}"));
+        std::fs::write(folder.path().join("relay.toml"), if broker == "queue" { &both } else { &stream })?;
+        std::fs::write(folder.path().join("postbox.toml"), &both)?;
+        shell::output(postbox(binary, folder.path(), &["migrate"]))?;
+        Ok(ReceiveWorld {
+            outbox: connect(&outbox_url).await?,
+            consumer,
+            consumer_url,
+            written: 0,
+            binary: binary.into(),
+            folder,
+            target,
+            _kafka: kafka,
+            _publisher: publisher,
+        })
+    }
+
+    pub(crate) fn relay(&self) -> Result<Relay> {
+        self.spawn(&self.binary, &["relay", "--config", "relay.toml"])
+    }
+
+    pub(crate) fn receiver(&self) -> Result<Relay> {
+        self.spawn(&self.binary, &["receive"])
+    }
+
+    /// Starts a program that logs to a file named after its first argument.
+    pub(crate) fn spawn(&self, program: &Path, args: &[&str]) -> Result<Relay> {
+        let mut command = postbox(program, self.folder.path(), args);
+        command.envs(self.target.iter().flat_map(|target| target.environment()));
+        Relay::spawn(command, self.folder.path().join(format!("{}.log", args[0])))
+    }
+
+    /// Writes numbered events of about `size` bytes to the aggregates in turn. `aggregates` must be the same in every call.
+    pub(crate) async fn write(&mut self, count: u64, aggregates: u64, size: usize) -> Result<()> {
+        let sql = format!(
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)
+             SELECT 'order', (n % {aggregates})::text, n / {aggregates} + 1, 'order.changed', to_json(repeat('x', {size} - 2))
+             FROM generate_series({}, {}) n ORDER BY n",
+            self.written,
+            self.written + count - 1
+        );
+        self.written += self.outbox.execute(&sql, &[]).await?;
+        Ok(())
+    }
+}
