@@ -128,3 +128,75 @@ groups:
         annotations:
           summary: "Consumer group {{ $labels.consumergroup }} is stalled on topic {{ $labels.topic }}"
           runbook: docs/guide/runbook.md#stalled-consumer
+
+  # Consumers of `postbox receive`. Their metrics exist only in a process whose configuration has a table [receive.NAME].
+  - name: postbox-consumers
+    rules:
+      - alert: PostboxReceiverNotReady
+        expr: postbox_ready_receivers == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Receiver {{ $labels.instance }} cannot receive messages for consumer {{ $labels.consumer }}; see http://{{ $labels.instance }}/readyz for the cause"
+          runbook: docs/guide/runbook.md#receiver-down-or-not-ready
+
+      # The consumer's other metrics end with its last receiver. This fires until one returns, for at most a day, and so
+      # also for a consumer that you have removed.
+      - alert: PostboxNoReceiver
+        expr: group by (job, consumer) (last_over_time(postbox_ready_receivers[1d])) unless on (job, consumer) postbox_ready_receivers
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "No receiver for consumer {{ $labels.consumer }}: its messages wait in the broker"
+          runbook: docs/guide/runbook.md#receiver-down-or-not-ready
+
+      # Brokers report no ages. If more messages waited five minutes ago than were read since, some are at least that
+      # old. A backlog of up to 100 is ignored, because some brokers only estimate it.
+      - alert: PostboxReceiverBehind
+        expr: |
+          max by (job, consumer) (min_over_time(postbox_consumer_backlog_messages[5m])) > 100
+          > max by (job, consumer) (increase(postbox_consumer_received_events_total[5m]) + increase(postbox_consumer_duplicate_events_total[5m]))
+          unless on (job, consumer) max_over_time(postbox_ready_receivers[1m]) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has {{ $value | humanize }} messages in the broker, and is more than 5 minutes behind"
+          runbook: docs/guide/runbook.md#consumer-lag
+
+      - alert: PostboxConsumerEventsLate
+        expr: |
+          max by (job, consumer) (postbox_consumer_lag_seconds) > 300
+          unless on (job, consumer) postbox_paused_consumers == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has not applied an event that arrived {{ $value | humanizeDuration }} ago"
+          runbook: docs/guide/runbook.md#consumer-lag
+
+      - alert: PostboxConsumerEventDead
+        expr: max by (job, consumer) (postbox_consumer_dead_events) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has dead events; retry or discard them"
+          runbook: docs/guide/runbook.md#dead-events-of-a-consumer
+
+      # Behind a busy, unordered broker, some event is always early for a moment. Only one that stays raises the lag.
+      - alert: PostboxConsumerEventsEarly
+        expr: |
+          max by (job, consumer) (postbox_consumer_early_events) > 0
+          and on (job, consumer) postbox_consumer_lag_seconds > 300
+          unless on (job, consumer) postbox_paused_consumers == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has events that wait for a missing aggregate_seq"
+          runbook: docs/guide/runbook.md#early-events
+
+      # A pause suppresses the alerts for late and early events, so a forgotten pause needs its own.
+      - alert: PostboxConsumerPaused
+        expr: max by (job, consumer) (postbox_paused_consumers) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has been paused for more than an hour"
+          runbook: docs/guide/runbook.md#consumer-lag

@@ -271,3 +271,141 @@ tests:
             exp_annotations:
               summary: Stream main has been paused for more than an hour
               runbook: docs/guide/runbook.md#stream-paused
+
+  - name: a busy consumer fires no alert, although it always has a backlog and early events, and its standby stops
+    interval: 30s
+    input_series:
+      - { series: 'postbox_ready_receivers{job="shop",instance="a",consumer="billing"}', values: "1x60" }
+      - { series: 'postbox_ready_receivers{job="shop",instance="b",consumer="billing"}', values: "1x9 stale" }
+      - { series: 'postbox_consumer_backlog_messages{job="shop",instance="a",consumer="billing"}', values: "20000x60" }
+      - { series: 'postbox_consumer_received_events_total{job="shop",instance="a",consumer="billing"}', values: "0+30000x60" }
+      - { series: 'postbox_consumer_duplicate_events_total{job="shop",instance="a",consumer="billing"}', values: "0x60" }
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="a",consumer="billing"}', values: "2x60" }
+      - { series: 'postbox_consumer_early_events{job="shop",instance="a",consumer="billing"}', values: "40x60" }
+      - { series: 'postbox_consumer_dead_events{job="shop",instance="a",consumer="billing"}', values: "0x60" }
+      - { series: 'postbox_paused_consumers{job="shop",instance="a",consumer="billing"}', values: "0x60" }
+    alert_rule_test:
+      - { eval_time: 25m, alertname: PostboxReceiverNotReady, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxNoReceiver, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxReceiverBehind, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxConsumerEventsLate, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxConsumerEventDead, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxConsumerEventsEarly, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxConsumerPaused, exp_alerts: [] }
+
+  - name: an unready receiver fires only PostboxReceiverNotReady
+    interval: 30s
+    input_series:
+      - { series: 'postbox_ready_receivers{job="shop",instance="a",consumer="billing"}', values: "1x9 0x60" }
+      - { series: 'postbox_consumer_backlog_messages{job="shop",instance="a",consumer="billing"}', values: "5000x70" }
+      - { series: 'postbox_consumer_received_events_total{job="shop",instance="a",consumer="billing"}', values: "0+9000x9 81000x60" }
+      - { series: 'postbox_consumer_duplicate_events_total{job="shop",instance="a",consumer="billing"}', values: "0x70" }
+    alert_rule_test:
+      - { eval_time: 5m30s, alertname: PostboxReceiverNotReady, exp_alerts: [] }
+      - eval_time: 25m
+        alertname: PostboxReceiverNotReady
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop, instance: a, consumer: billing }
+            exp_annotations:
+              summary: Receiver a cannot receive messages for consumer billing; see http://a/readyz for the cause
+              runbook: docs/guide/runbook.md#receiver-down-or-not-ready
+      - { eval_time: 25m, alertname: PostboxNoReceiver, exp_alerts: [] }
+      - { eval_time: 25m, alertname: PostboxReceiverBehind, exp_alerts: [] }
+
+  - name: a consumer without any receiver fires, unless streams feed it
+    interval: 30s
+    input_series:
+      - { series: 'postbox_ready_receivers{job="shop",instance="a",consumer="billing"}', values: "1x9 stale" }
+      - { series: 'postbox_ready_receivers{job="shop",instance="b",consumer="search"}', values: "1x60" }
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="b",consumer="direct"}', values: "0x60" }
+    alert_rule_test:
+      - { eval_time: 6m, alertname: PostboxNoReceiver, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: PostboxNoReceiver
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop, consumer: billing }
+            exp_annotations:
+              summary: "No receiver for consumer billing: its messages wait in the broker"
+              runbook: docs/guide/runbook.md#receiver-down-or-not-ready
+
+  - name: a backlog fires if it takes more than five minutes to read, counting duplicates
+    interval: 30s
+    input_series:
+      - { series: 'postbox_ready_receivers{job="shop",instance="a",consumer="billing"}', values: "1x60" }
+      - { series: 'postbox_consumer_backlog_messages{job="shop",instance="a",consumer="billing"}', values: "50000x60" }
+      - { series: 'postbox_consumer_received_events_total{job="shop",instance="a",consumer="billing"}', values: "0+1000x60" }
+      - { series: 'postbox_consumer_duplicate_events_total{job="shop",instance="a",consumer="billing"}', values: "0x60" }
+      - { series: 'postbox_consumer_backlog_messages{job="shop",instance="a",consumer="rewound"}', values: "50000x60" }
+      - { series: 'postbox_consumer_received_events_total{job="shop",instance="a",consumer="rewound"}', values: "0x60" }
+      - { series: 'postbox_consumer_duplicate_events_total{job="shop",instance="a",consumer="rewound"}', values: "0+10000x60" }
+      - { series: 'postbox_consumer_backlog_messages{job="shop",instance="a",consumer="idle"}', values: "3x60" }
+      - { series: 'postbox_consumer_received_events_total{job="shop",instance="a",consumer="idle"}', values: "7x60" }
+      - { series: 'postbox_consumer_duplicate_events_total{job="shop",instance="a",consumer="idle"}', values: "0x60" }
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PostboxReceiverBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has 50k messages in the broker, and is more than 5 minutes behind
+              runbook: docs/guide/runbook.md#consumer-lag
+
+  - name: a consumer's late and dead events fire once for all receivers
+    interval: 30s
+    input_series:
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="a",consumer="billing"}', values: "0+30x60" }
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="b",consumer="billing"}', values: "0+30x60" }
+      - { series: 'postbox_consumer_early_events{job="shop",instance="a",consumer="billing"}', values: "0x60" }
+      - { series: 'postbox_consumer_dead_events{job="shop",instance="a",consumer="billing"}', values: "0x19 1x40" }
+      - { series: 'postbox_consumer_dead_events{job="shop",instance="b",consumer="billing"}', values: "0x19 1x40" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: PostboxConsumerEventsLate, exp_alerts: [] }
+      - { eval_time: 5m, alertname: PostboxConsumerEventDead, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: PostboxConsumerEventsLate
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has not applied an event that arrived 20m 0s ago
+              runbook: docs/guide/runbook.md#consumer-lag
+      - eval_time: 10m
+        alertname: PostboxConsumerEventDead
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has dead events; retry or discard them
+              runbook: docs/guide/runbook.md#dead-events-of-a-consumer
+      - { eval_time: 20m, alertname: PostboxConsumerEventsEarly, exp_alerts: [] }
+
+  - name: an event that stays early fires
+    interval: 30s
+    input_series:
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="a",consumer="billing"}', values: "0+30x60" }
+      - { series: 'postbox_consumer_early_events{job="shop",instance="a",consumer="billing"}', values: "1x60" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: PostboxConsumerEventsEarly, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: PostboxConsumerEventsEarly
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has events that wait for a missing aggregate_seq
+              runbook: docs/guide/runbook.md#early-events
+
+  - name: a paused consumer fires only PostboxConsumerPaused, after an hour
+    interval: 30s
+    input_series:
+      - { series: 'postbox_paused_consumers{job="shop",instance="a",consumer="billing"}', values: "1x150" }
+      - { series: 'postbox_consumer_lag_seconds{job="shop",instance="a",consumer="billing"}', values: "9000x150" }
+      - { series: 'postbox_consumer_early_events{job="shop",instance="a",consumer="billing"}', values: "1x150" }
+    alert_rule_test:
+      - { eval_time: 50m, alertname: PostboxConsumerPaused, exp_alerts: [] }
+      - { eval_time: 50m, alertname: PostboxConsumerEventsLate, exp_alerts: [] }
+      - { eval_time: 50m, alertname: PostboxConsumerEventsEarly, exp_alerts: [] }
+      - eval_time: 70m
+        alertname: PostboxConsumerPaused
+        exp_alerts:
+          - exp_labels: { severity: warning, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has been paused for more than an hour
+              runbook: docs/guide/runbook.md#consumer-lag
