@@ -149,6 +149,12 @@ fn keys_that_start_over_never_get_old_event_ids() {
 
 #[test]
 fn a_backlog_from_before_a_restart_shares_no_id_with_later_rows() {
+    ids_differ_if_the_rebase_comes_between("b1", "b2 b3");
+    ids_differ_if_the_rebase_comes_between("b1 b2 b3", "b4");
+}
+
+/// The third row of each sequence has the key 3.
+fn ids_differ_if_the_rebase_comes_between(earlier: &str, later: &str) {
     let shop = Shop::new();
     shop.sql(&OUTBOX.replace("uuid PRIMARY KEY DEFAULT gen_random_uuid()", "bigserial PRIMARY KEY"));
     shop.configure("", "");
@@ -158,9 +164,9 @@ fn a_backlog_from_before_a_restart_shares_no_id_with_later_rows() {
     messages(&before, 2);
     before.stop();
     shop.sql(&insert("a3"));
-    shop.sql(&format!("TRUNCATE outbox RESTART IDENTITY; {}", insert("b1")));
+    shop.sql(&format!("TRUNCATE outbox RESTART IDENTITY; {}", insert(earlier)));
     shop.folder.ok(&["rebase", "--yes"]);
-    shop.sql(&insert("b2 b3"));
+    shop.sql(&insert(later));
     let after = shop.folder.leading_relay();
     let id_of = |aggregate: &str| {
         let find = |lines: &[String]| {

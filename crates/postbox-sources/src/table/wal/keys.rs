@@ -2,6 +2,7 @@
 //! the ids of earlier ones, and consumers would drop them.
 
 use super::baseline::Baseline;
+use super::decode::Change;
 use crate::error::refused;
 use crate::sql::{ColumnKind, Connection};
 use crate::table::ids::Ids;
@@ -74,12 +75,16 @@ pub(in crate::table) struct EarlierIds {
     above: i64,
     /// The time of the rebase, in microseconds since the Unix epoch.
     before: i64,
+    /// The lowest key and the oldest transaction among the table's rows from the restarted sequence.
+    first_row: Option<(i64, u32)>,
 }
 
 impl EarlierIds {
-    /// The id to use instead of `id`, if any.
-    pub(super) fn of(&self, outbox: &Mapping, id: Uuid, committed_at: i64) -> Option<Uuid> {
-        let key = (committed_at < self.before).then(|| outbox.ids.integer(id))?.filter(|key| *key > self.above)?;
+    /// The id to use instead of `id`, if any. A key is from the former sequence if the restarted one had not yet reached it.
+    pub(super) fn of(&self, outbox: &Mapping, id: Uuid, change: &Change) -> Option<Uuid> {
+        let precedes = |(_, first): &(i64, u32)| change.xid.is_some_and(|xid| (xid.wrapping_sub(*first) as i32) < 0);
+        let reached = self.first_row.filter(precedes).map_or(self.above, |(lowest, _)| lowest.saturating_sub(1));
+        let key = (change.committed_at < self.before).then(|| outbox.ids.integer(id))?.filter(|key| *key > reached)?;
         Some(Ids::new(&self.namespace, &outbox.description.label()).uuid(&key.to_string()))
     }
 }
@@ -124,8 +129,12 @@ pub(in crate::table) async fn reuse(
     ));
     // The stream may have sent higher keys than it has recorded, so every key of the restarted sequence counts as reused.
     let above = if now.is_drawn { now.highest.unwrap_or(now.start - 1) } else { now.highest.unwrap_or(0).max(passed) };
-    let earlier_ids = EarlierIds { namespace: outbox.namespace.clone(), above, before: connection.now().await? };
-    Ok(Some(Reuse { rows: format!("{is_new} AND {} <= {above}", outbox.id_field().sql), earlier_ids, error, now }))
+    let (key, table) = (&outbox.id_field().sql, &outbox.name);
+    let rows = format!("{is_new} AND {key} <= {above}");
+    let first = format!("SELECT min({key}) OVER (), xmin FROM {table} WHERE {rows} ORDER BY age(xmin) DESC LIMIT 1");
+    let first_row = connection.query(ACTION, first).await?.pop().map(|row| (row.int(0), row.int(1) as u32));
+    let (namespace, before) = (outbox.namespace.clone(), connection.now().await?);
+    Ok(Some(Reuse { rows, earlier_ids: EarlierIds { namespace, above, before, first_row }, error, now }))
 }
 
 /// # Errors

@@ -219,7 +219,8 @@ impl Receiver {
         self.batch_bytes += content.bytes();
         let number = self.position.events;
         let key = Copies { mapping: &self.context.copies, stream: &self.context.config.stream }.key(number);
-        self.batch.push(Change { id: (number, 0), key, committed_at, read_at, content });
+        let xid = self.transaction.as_ref().map(|transaction| transaction.xid);
+        self.batch.push(Change { id: (number, 0), key, committed_at, xid, read_at, content });
     }
 }
 

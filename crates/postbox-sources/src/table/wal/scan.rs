@@ -112,7 +112,7 @@ impl Scan {
             let value = |n| row.optional_string(n).map(stored);
             let values = (0..self.relation.columns.len()).map(value).collect();
             let ((id, key), content) = (identify(), Content::Row { relation: self.relation.clone(), values });
-            Change { id, key, committed_at: self.now, read_at: self.now, content }
+            Change { id, key, committed_at: self.now, xid: None, read_at: self.now, content }
         };
         Ok(rows.iter().map(change).collect())
     }

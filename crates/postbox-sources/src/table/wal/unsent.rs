@@ -42,7 +42,14 @@ pub(in crate::table) async fn in_the_wal(
                 Output::Insert { relation, tuple } if is_unsent => {
                     let Some(relation) = relations.get(&relation).cloned() else { continue };
                     let content = Content::Row { relation, values: pgoutput::values(tuple).ok_or_else(malformed)? };
-                    changes.push(Change { id: (0, 0), key: String::new(), committed_at: 0, read_at: 0, content });
+                    changes.push(Change {
+                        id: (0, 0),
+                        key: String::new(),
+                        committed_at: 0,
+                        xid: None,
+                        read_at: 0,
+                        content,
+                    });
                 }
                 _ => {}
             }

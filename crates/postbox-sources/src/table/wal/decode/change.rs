@@ -14,6 +14,8 @@ pub(in crate::table) struct Change {
     pub(in crate::table) key: String,
     /// In microseconds since the Unix epoch.
     pub(in crate::table) committed_at: i64,
+    /// The transaction's id, if the change comes from the WAL.
+    pub(in crate::table) xid: Option<u32>,
     /// The server's time when the change was read, which decides whether its event is due.
     pub(in crate::table) read_at: i64,
     pub(in crate::table) content: Content,

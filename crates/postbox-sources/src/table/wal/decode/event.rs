@@ -67,8 +67,7 @@ impl<'a> EventBuilder<'a> {
         }
         row.with_parts(&layout.mapping, change.id, Some(change.committed_at), |parts| {
             let mut parts = parts; // a shorter lifetime, so that it can borrow from `routed`
-            let earlier =
-                |ids: &EarlierIds| ids.of(&layout.mapping, Uuid::from_bytes(parts.event_id), change.committed_at);
+            let earlier = |ids: &EarlierIds| ids.of(&layout.mapping, Uuid::from_bytes(parts.event_id), change);
             parts.event_id = self.earlier_ids.and_then(earlier).map_or(parts.event_id, Uuid::into_bytes);
             let (mut problem, mut verbatim) = (parts.unreadable.map(str::to_owned), None);
             match &routed {

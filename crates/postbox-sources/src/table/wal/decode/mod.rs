@@ -175,7 +175,7 @@ impl Decoder {
         for HeldEvent { event, .. } in held.iter_mut().filter(|held| held.event.dead_id().is_none()) {
             let Some(content) = event.unreadable().and(event.payload()).and_then(Content::from_json) else { continue };
             let (key, committed_at) = (event.origin().unwrap_or_default().into(), event.created_at());
-            let change = Change { id: event.held_id(), key, committed_at, read_at: i64::MAX, content };
+            let change = Change { id: event.held_id(), key, committed_at, xid: None, read_at: i64::MAX, content };
             let mut page = self.map(connection, &[change]).await?.page;
             page.set_last_key(event.key());
             *event = page.finish().pop().expect("each change becomes one event");
