@@ -29,6 +29,9 @@ while read -r verb signal; do
   esac
 done
 end KILL $(children)
+# A killed PostgreSQL leaves a System V segment, whose id is in its lock file. The kernel has only 4,096 of them.
+segment=$(awk 'NR == 7 { print $2 }' "$folder/data/postmaster.pid" 2>/dev/null)
+[ -z "$segment" ] || ipcrm -m "$segment" 2>/dev/null
 # Children of a killed server may still write for a moment.
 n=0
 until rm -rf "$folder" 2>/dev/null || [ $n -ge 50 ]; do n=$((n + 1)); sleep 0.1; done

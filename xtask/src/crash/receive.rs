@@ -120,12 +120,15 @@ async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -
         .await
 }
 
+/// Waits for as long as the count grows. After many crashes, a relay sends few events at a time to find their cause.
 async fn wait_for(world: &ReceiveWorld, role: Role, count: i64, pairs: &mut [[Relay; 2]]) -> Result<(i64, String)> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let (mut reached, mut deadline) = (0, Instant::now() + WAIT_TIMEOUT);
     loop {
         let progress = role.progress(world).await?;
         if progress.0 >= count {
             return Ok(progress);
+        } else if progress.0 > reached {
+            (reached, deadline) = (progress.0, Instant::now() + WAIT_TIMEOUT);
         }
         pairs.iter_mut().flatten().try_for_each(Relay::alive)?;
         let logs = || Vec::from_iter(pairs.iter().map(|[process, _]| process.log_tail())).join("\n\n");

@@ -94,6 +94,13 @@ impl Reader {
         (0..3).map(end).sum()
     }
 
+    /// How many different events the topic holds. A relay repeats a batch if its database stalls during the send.
+    pub(crate) fn different_events(&mut self) -> usize {
+        let messages = usize::try_from(self.there()).unwrap();
+        self.until(|reader| reader.seen.len() >= messages);
+        self.distinct.len()
+    }
+
     /// Reads until so many different events have come, and checks that the first arrivals of each key are in order
     /// (payloads are the numbers in commit order). Returns how many came twice.
     pub(crate) fn until_in_order(&mut self, events: usize) -> usize {

@@ -305,7 +305,7 @@ fn case_o6_events_flow_while_four_hundred_topics_are_missing() {
     let named = "SELECT count(*) FROM postbox.held h JOIN postbox.outbox o ON o.id = h.id \
                  WHERE h.state = 'retry' AND h.attempts = 0 AND h.error LIKE '%--topic ' || o.destination || ' %'";
     assert_eq!(execute(&database, named)[0][0].as_deref(), Some("400"), "each error names its topic");
-    assert_eq!(reader.there(), 20_000);
+    assert_eq!(reader.different_events(), 20_000);
     relay.stop();
 }
 
@@ -324,7 +324,7 @@ fn case_o1_a_poisoned_key_waits_alone_among_a_thousand() {
     reader.until_in_order(999 * 22);
     until("the key's events wait", || main_status(&folder)["waiting"] == 22);
     assert_eq!(main_status(&folder)["retry"], 1);
-    assert_eq!(reader.there(), 999 * 22, "none of the key has gone");
+    assert_eq!(reader.different_events(), 999 * 22, "none of the key has gone");
     broker.create_topic(&missing, 3, &[]).unwrap();
     reader.until_in_order(22_000);
     Reader::new(&broker.bootstrap(), &missing).until_in_order(1);

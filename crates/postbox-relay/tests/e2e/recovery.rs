@@ -60,10 +60,14 @@ fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn
             folder.ok(&["publish", "order", &format!("{kind}{n}"), "order.placed", payload]).stdout.trim().to_owned()
         };
         let (dead, retry) = (publish("dead", "\"refuse\""), publish("retry", "\"fail\""));
-        let published = [publish("good", "1"), publish("good", "2")];
         let state = |id: &str| folder.json(&["trace", id, "--json"])[0]["state"].clone();
         until("one event is dead and one is in retry", || state(&dead) == "dead" && state(&retry) == "retry");
+        // A stream whose latest sends have all failed counts as stalled, so the successes come last.
+        let published = [publish("good", "1"), publish("good", "2")];
         until("others are published", || published.iter().all(|id| state(id) == "published"));
+        if *line == "postbox check" {
+            until("the relay reports its success", || folder.json(&["status", "--json"])[0]["stall"].is_null());
+        }
         // At this rate, the second event stays in state `replay` for about 15 minutes.
         folder.ok(&["events", "replay", "--aggregate", &format!("order/good{n}"), "--rate", "0.001/s", "--yes"]);
         if line.contains("OLD") {

@@ -307,7 +307,15 @@ async fn a_broker_may_make_the_topic_when_it_is_named_first() {
     let kafka = Kafka::start_with(&KafkaOptions { extra, ..KafkaOptions::default() }).unwrap();
     let sink = sink(&kafka.bootstrap());
     let batch = [message("made", 0, "k", b"1"), message("made-too", 1, "k", b"1")];
-    assert_eq!(kinds(&within(sink.send(&batch)).await), [None, None]);
+    // A slow broker has no topic yet. Neither of these outcomes uses an attempt.
+    let deadline = Instant::now() + DEADLINE;
+    for message in batch.chunks(1) {
+        while let [Some(kind)] = kinds(&within(sink.send(message)).await)[..] {
+            assert!([SendErrorKind::PlaceUnavailable, SendErrorKind::Behind].contains(&kind), "{kind:?}");
+            assert!(Instant::now() < deadline, "the topic is created");
+            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+        }
+    }
     assert_eq!(read_all(&plaintext(&kafka.bootstrap()), "made", 3).len(), 1);
 
     let diagnose = async |sink: KafkaSink| within(sink.diagnose(&Destinations::new(vec![], false))).await;

@@ -275,7 +275,7 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
 
 /// Each connection would count as a delivery of the good message too.
 #[test]
-fn rabbitmq_is_not_read_again_after_an_unreadable_message() {
+fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
     let (shop, server) = (Shop::direct(Server::Postgres, ""), brokers::rabbitmq::RabbitMq::start().unwrap());
     let runtime = Runtime::new().unwrap();
     let queue = runtime.block_on(server.queue("order", "quorum", Default::default())).unwrap();
