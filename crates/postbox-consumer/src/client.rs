@@ -29,7 +29,7 @@ impl ClientOptions {
     }
 
     pub(crate) fn config(&self, group: &str) -> ClientConfig {
-        let mut config = ClientConfig::new();
+        let mut config = postbox_auth::internal::kafka_client_config();
         config.set("auto.offset.reset", "earliest").set("statistics.interval.ms", "5000").set("client.id", group);
         // With the consumer protocol (KIP-848) the broker assigns partitions, and librdkafka rejects a strategy.
         if self.choice("group.protocol").as_deref() != Some("consumer") {

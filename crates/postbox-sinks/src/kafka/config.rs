@@ -224,7 +224,7 @@ impl KafkaConfig {
                 return Err(KafkaConfig::error(format!("`{name}` is {bytes}; hint: use a value from {min} to {max}")));
             }
         }
-        let mut client = ClientConfig::new();
+        let mut client = postbox_auth::internal::kafka_client_config();
         for (name, value) in &self.options {
             if let Some(reason) = reserved_reason(name) {
                 return Err(KafkaConfig::error(format!("option {name:?} cannot be set: {reason}")));

@@ -25,7 +25,7 @@ fn ca() -> PathBuf {
 
 /// As the administrator, whom ACLs do not bind.
 fn client() -> ClientConfig {
-    let mut client = ClientConfig::new();
+    let mut client = postbox_auth::internal::kafka_client_config();
     client.set("bootstrap.servers", broker().bootstrap()).set("security.protocol", "sasl_ssl");
     client.set("ssl.ca.location", ca().to_string_lossy());
     client.set("sasl.mechanism", "SCRAM-SHA-512").set("sasl.username", "admin").set("sasl.password", "admin-secret");
@@ -148,6 +148,22 @@ async fn case_t1_another_host_name_is_refused() {
     let error = within(sink(&elsewhere, &ca(), "admin", "admin-secret").check()).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
     assert!(error.message.contains("certificate verify failed"), "{error}");
+}
+
+/// librdkafka's threads can outlive `main`. Exit handlers run in reverse order, so this one would follow OpenSSL's.
+#[tokio::test(flavor = "multi_thread")]
+#[allow(unsafe_code)]
+async fn openssl_stays_usable_while_the_process_exits() {
+    unsafe extern "C" {
+        safe fn atexit(handler: extern "C" fn()) -> std::ffi::c_int;
+        fn OPENSSL_init_crypto(options: u64, settings: *const std::ffi::c_void) -> std::ffi::c_int;
+    }
+    extern "C" fn use_openssl() {
+        // SAFETY: null selects the default settings. After OpenSSL's cleanup, the function only returns 0.
+        assert_eq!(unsafe { OPENSSL_init_crypto(0, std::ptr::null()) }, 1, "OpenSSL has freed its state");
+    }
+    assert_eq!(atexit(use_openssl), 0);
+    within(our_sink("admin", "admin-secret").check()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
