@@ -268,7 +268,7 @@ impl Event {
     pub(crate) fn headers_json(&self) -> String {
         #[cfg(feature = "opentelemetry")]
         if !self.headers.contains_key("traceparent")
-            && let Some(trace) = traceparent()
+            && let Some(trace) = crate::trace::current()
         {
             let mut headers = self.headers.clone();
             headers.insert("traceparent".into(), trace);
@@ -384,16 +384,6 @@ pub enum EventError {
         /// The limit.
         chars_max: usize,
     },
-}
-
-/// Returns the W3C Trace Context header of the current `tracing` span, if an OpenTelemetry layer records the span.
-#[cfg(feature = "opentelemetry")]
-fn traceparent() -> Option<String> {
-    use opentelemetry::trace::TraceContextExt;
-    let context = tracing_opentelemetry::OpenTelemetrySpanExt::context(&tracing::Span::current());
-    let span = context.span().span_context().clone();
-    let flags = span.trace_flags().to_u8();
-    span.is_valid().then(|| format!("00-{}-{}-{flags:02x}", span.trace_id(), span.span_id()))
 }
 
 #[cfg(test)]

@@ -46,6 +46,8 @@ mod sea_orm;
 mod sqlx;
 #[cfg(feature = "tokio-postgres")]
 mod tokio_postgres;
+#[cfg(feature = "opentelemetry")]
+mod trace;
 mod transaction;
 #[cfg(feature = "worker")]
 pub mod worker;

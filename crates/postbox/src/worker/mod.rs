@@ -22,6 +22,7 @@ use protocol::{Lease, Outcome};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tracing::Instrument;
 
 /// An idle worker asks again after a time that doubles from the first of these up to its poll interval.
 const IDLE_MIN: Duration = Duration::from_millis(10);
@@ -99,7 +100,7 @@ impl<DB: QueueDatabase> Worker<DB> {
     }
 
     /// Applies events until `stop` resolves, and then lets the running handlers finish. The worker waits out a database
-    /// outage, and logs through `tracing`.
+    /// outage, and logs through `tracing`. With the feature `opentelemetry`, the handler's span continues the event's trace.
     ///
     /// An error or a panic of the handler rolls the transaction back, and uses one of the event's attempts. Return an
     /// error for an event type that you do not know, because `Ok` counts as applied.
@@ -206,7 +207,10 @@ impl<DB: QueueDatabase> Worker<DB> {
         let begun = DB::complete(&self.pool, &self.schema, &lease.id).await;
         let mut tx = begun.map_err(|error| HandlerError::later(CONFLICT_DELAY, error))?;
         for event in &lease.events {
-            let handled = AssertUnwindSafe(handler(&mut tx, event)).catch_unwind().await;
+            let span = tracing::info_span!("apply", event_id = %event.event_id, event_type = %event.event_type);
+            #[cfg(feature = "opentelemetry")]
+            event.headers.get("traceparent").inspect(|parent| crate::trace::set_parent(&span, parent));
+            let handled = AssertUnwindSafe(handler(&mut tx, event)).catch_unwind().instrument(span).await;
             if let Err(error) = handled.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic))) {
                 drop(tx.rollback().await); // a failed rollback ends the connection, which also rolls back
                 return Err(error);

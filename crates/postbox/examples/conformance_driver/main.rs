@@ -1,0 +1,108 @@
+//! This crate's driver for the conformance suite. `clients/conformance/README.md` describes the protocol.
+
+mod server;
+mod steps;
+mod worker;
+
+use opentelemetry::propagation::TextMapPropagator;
+use opentelemetry::trace::TracerProvider;
+use postbox::{DatabaseError, EventError, Outbox, PublishError};
+use serde_json::{Value, json};
+use sqlx::PgPool;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use std::collections::HashMap;
+use std::error::Error;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tracing::Instrument;
+use tracing_opentelemetry::OpenTelemetrySpanExt;
+use tracing_subscriber::layer::SubscriberExt;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+#[derive(Clone)]
+struct Database {
+    pool: PgPool,
+    schema: String,
+    is_pooled: bool,
+}
+
+impl Database {
+    fn outbox(&self) -> Outbox {
+        Outbox::new(&self.schema)
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Failure> {
+    let tracer = opentelemetry_sdk::trace::SdkTracerProvider::builder().build().tracer("driver");
+    let layer = tracing_opentelemetry::layer().with_tracer(tracer);
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer))?;
+    let options: PgConnectOptions = std::env::args().nth(2).ok_or("usage: conformance_driver ADAPTER URL")?.parse()?;
+    let is_pooled = std::env::var("POOLER").is_ok_and(|value| value == "1");
+    let options = if is_pooled { options.statement_cache_capacity(0) } else { options };
+    let schema = std::env::var("SCHEMA").unwrap_or("postbox".into());
+    let database = Database { pool: PgPoolOptions::new().connect_lazy_with(options), schema, is_pooled };
+
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    let (stop, mut terminate) = (watch::Sender::new(()), signal(SignalKind::terminate())?);
+    while let Some(line) = tokio::select! { biased; _ = terminate.recv() => None, line = lines.recv() => line } {
+        let request: Value = serde_json::from_str(&line)?;
+        let result = match text(&request["do"]) {
+            "transaction" => transaction(&database, &request).instrument(span(&request)).await,
+            "serve" => server::start(database.clone(), &request).await,
+            "work" => {
+                tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
+                Ok(Value::Null)
+            }
+            other => Err(format!("unknown request {other}").into()),
+        };
+        let failed = |error: Failure| json!({ "error": kind(&error), "message": error.to_string() });
+        println!("{}", result.map_or_else(failed, |value| json!({ "ok": value })));
+    }
+    stop.send_replace(());
+    stop.closed().await;
+    Ok(())
+}
+
+fn span(request: &Value) -> tracing::Span {
+    let Some(parent) = request["traceparent"].as_str() else { return tracing::Span::none() };
+    let (span, headers) = (tracing::info_span!("request"), HashMap::from([("traceparent".into(), parent.into())]));
+    let context = opentelemetry_sdk::propagation::TraceContextPropagator::new().extract(&headers);
+    span.set_parent(context).expect("the layer is installed");
+    span
+}
+
+async fn transaction(database: &Database, request: &Value) -> Result<Value, Failure> {
+    let (mut tx, mut results) = (database.pool.begin().await?, Vec::new());
+    for step in request["steps"].as_array().into_iter().flatten() {
+        results.push(steps::run(database, &mut tx, step, request["correlation_id"].as_str()).await?);
+    }
+    if request["rollback"] == true {
+        tx.rollback().await?;
+    } else {
+        tx.commit().await?;
+    }
+    Ok(results.into())
+}
+
+fn kind(error: &Failure) -> &'static str {
+    let sqlstate = match error.downcast_ref() {
+        Some(PublishError::Event(EventError::PayloadTooLarge { .. })) => return "payload_too_large",
+        Some(PublishError::Event(_)) => return "invalid_event",
+        Some(error) => error.sqlstate(),
+        None if error.is::<steps::EmptyId>() => return "invalid_id",
+        None => error.downcast_ref().and_then(DatabaseError::sqlstate),
+    };
+    match sqlstate {
+        Some("23505") => "sequence_conflict",
+        Some("PB005") => "invalid_id",
+        Some("3F000" | "42P01" | "42883") => "not_installed",
+        _ => "other",
+    }
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

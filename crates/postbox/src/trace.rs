@@ -1,0 +1,26 @@
+//! Converts between `tracing` spans and the W3C header `traceparent`.
+
+use opentelemetry::trace::TraceContextExt;
+use tracing_opentelemetry::OpenTelemetrySpanExt;
+
+/// The header for the current span, if it is part of a trace.
+pub(crate) fn current() -> Option<String> {
+    let span = tracing::Span::current().context().span().span_context().clone();
+    let flags = span.trace_flags().to_u8();
+    span.is_valid().then(|| format!("00-{}-{}-{flags:02x}", span.trace_id(), span.span_id()))
+}
+
+/// Makes a span that has not been entered a child of the header's span. An invalid header changes nothing.
+#[cfg(feature = "worker")]
+pub(crate) fn set_parent(span: &tracing::Span, traceparent: &str) {
+    use opentelemetry::trace::{SpanContext, SpanId, TraceFlags, TraceId, TraceState};
+    let parse = || {
+        let [_version, trace, span, flags, ..] = Vec::from_iter(traceparent.split('-'))[..] else { return None };
+        let (trace, span) = TraceId::from_hex(trace).ok().zip(SpanId::from_hex(span).ok())?;
+        let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
+        Some(SpanContext::new(trace, span, flags, true, TraceState::default())).filter(SpanContext::is_valid)
+    };
+    if let Some(parent) = parse() {
+        _ = span.set_parent(opentelemetry::Context::new().with_remote_span_context(parent)); // fails without a layer
+    }
+}
