@@ -1,0 +1,80 @@
+"""Runs each test with every adapter and framework that it applies to."""
+
+import json
+
+import pytest
+from harness import CLIENTS, Database, Driver
+
+
+def pytest_addoption(parser):
+    parser.addoption("--library", required=True)
+    parser.addoption("--first", action="store_true", help="only the first adapter and the first framework")
+
+
+def pytest_generate_tests(metafunc):
+    option = metafunc.config.getoption
+    listed = json.loads((CLIENTS / option("library") / "conformance.json").read_text())
+    marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    limit = 1 if option("first") or "messages" in marks else None
+    if marks & set(listed.get("lacks", [])):
+        limit = 0
+    if "framework" in metafunc.fixturenames:
+        adapters = {adapter["name"]: adapter for adapter in listed["adapters"]}
+        pairs = [(found["name"], adapters[found["adapter"]]) for found in listed["frameworks"][:limit]]
+        metafunc.parametrize("framework,adapter", pairs, ids=[f"{name}-{found['name']}" for name, found in pairs])
+    elif "adapter" in metafunc.fixturenames:
+        adapters = [adapter for adapter in listed["adapters"][:limit] if applies(adapter, marks)]
+        metafunc.parametrize("adapter", adapters, ids=[adapter["name"] for adapter in adapters])
+
+
+def applies(adapter, marks):
+    has_worker = adapter.get("worker", adapter["database"] != "sqlite")
+    return ("postgres" not in marks or adapter["database"] == "postgres") and ("worker" not in marks or has_worker)
+
+
+def pytest_collection_modifyitems(items):
+    """Drops the tests that apply to no adapter. Groups the others by adapter, so that they share its driver."""
+    items[:] = [item for item in items if isinstance(item.callspec.params["adapter"], dict)]
+    items.sort(key=lambda item: item.callspec.params["adapter"]["name"])
+
+
+@pytest.fixture(scope="session")
+def shared():
+    """Holds the current adapter's database and driver."""
+    current = {}
+    yield current
+    if current:
+        current["driver"].kill()
+
+
+@pytest.fixture
+def db(request, shared, adapter, tmp_path_factory):
+    """The adapter's database, with no effects and an empty outbox."""
+    if shared.get("adapter") != adapter:
+        if shared:
+            shared["driver"].kill()
+            shared["database"].connection.close()
+        database = Database(adapter["database"], tmp_path_factory.mktemp("database"))
+        driver = Driver(request.config.getoption("library"), adapter["name"], database)
+        shared.update(adapter=adapter, database=database, driver=driver)
+    shared["database"].clear()
+    return shared["database"]
+
+
+@pytest.fixture
+def driver(db, shared):
+    return shared["driver"]
+
+
+@pytest.fixture
+def start(request, adapter, db):
+    """Starts further drivers, which end with the test."""
+    started = []
+
+    def start(database=db, **options):
+        started.append(Driver(request.config.getoption("library"), adapter["name"], database, **options))
+        return started[-1]
+
+    yield start
+    for driver in started:
+        driver.kill()

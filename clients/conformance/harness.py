@@ -1,0 +1,176 @@
+"""Databases, drivers and waits for the tests."""
+
+import base64
+import json
+import os
+import queue
+import sqlite3
+import subprocess
+import threading
+import time
+import uuid
+from pathlib import Path
+from urllib.parse import urlparse
+
+import psycopg
+import pymysql
+
+CLIENTS = Path(__file__).resolve().parent.parent
+DEADLINE_S = 120
+TEXT = "Zoë 日本語 🎉 ' \" \\ $1 ? %s :name"  # with the placeholders of all drivers
+LARGE = 2**63 - 1
+TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
+TRACEPARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"
+ALL_BYTES = bytes(range(256))
+
+
+def b64(data):
+    return base64.b64encode(data).decode()
+
+
+def unique():
+    return "c" + uuid.uuid4().hex[:16]
+
+
+def until(what, holds):
+    deadline = time.monotonic() + DEADLINE_S
+    while not (result := holds()):
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        time.sleep(0.02)
+    return result
+
+
+def event(**fields):
+    return {"aggregate_type": "order", "aggregate_id": "1", "event_type": "raw", **fields}
+
+
+def publish(**fields):
+    return {"do": "publish", "event": event(**fields)}
+
+
+def effect(detail):
+    return {"do": "sql", "sql": f"INSERT INTO effect (event_id, detail) VALUES ('', '{detail}')"}
+
+
+def postbox_command(folder, *arguments):
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("POSTBOX", "DATABASE_URL"))}
+    return {"args": [os.environ["POSTBOX"], *arguments], "cwd": folder, "env": env}
+
+
+def postbox(folder, *arguments):
+    ended = subprocess.run(**postbox_command(folder, *arguments), capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
+
+
+class Database:
+    """A new database with the table `effect`, and postbox's parts under a name that needs quoting."""
+
+    def __init__(self, kind, folder, schema=None):
+        self.kind, self.folder, self.name = kind, folder, unique()
+        self.schema = schema or {"postgres": 'Post"box 1', "mysql": f"{self.name}-Box", "sqlite": "shop"}[kind]
+        key = self.connect()
+        self.sql(f"CREATE TABLE effect (id {key}, event_id text, detail text)")
+        self.configure("")
+        parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[kind]
+        postbox(folder, "migrate", "outbox", "inbox", *parts)
+
+    def connect(self):
+        """Creates the database, and returns its type for an automatic key."""
+        if self.kind == "postgres":
+            with psycopg.connect(os.environ["POSTGRES_URL"] + "/postgres", autocommit=True) as admin:
+                admin.execute(f"CREATE DATABASE {self.name}")
+            self.url = f"{os.environ['POSTGRES_URL']}/{self.name}"
+            self.connection = psycopg.connect(self.url, autocommit=True)
+            return "bigserial PRIMARY KEY"
+        if self.kind == "mysql":
+            server = urlparse(os.environ["MYSQL_URL"])
+            self.url = f"{os.environ['MYSQL_URL']}/{self.name}"
+            self.connection = pymysql.connect(
+                host=server.hostname, port=server.port, user=server.username, autocommit=True
+            )
+            self.sql(f"CREATE DATABASE {self.name} CHARACTER SET utf8mb4")
+            self.connection.select_db(self.name)
+            return "bigint AUTO_INCREMENT PRIMARY KEY"
+        self.url = f"sqlite:{self.folder}/shop.db"
+        self.connection = sqlite3.connect(self.folder / "shop.db", isolation_level=None, timeout=DEADLINE_S)
+        return "integer PRIMARY KEY"
+
+    def configure(self, rest):
+        source = f"[source]\nurl = '{self.url}'\nschema = '{self.schema}'\n"
+        (self.folder / "postbox.toml").write_text(source + rest)
+
+    def sql(self, statement, *values):
+        """`postbox.` stands for the schema, and `%s` for a value."""
+        quoted = self.schema.replace('"', '""')
+        prefix = {"postgres": f'"{quoted}".', "mysql": f"`{self.schema}`.", "sqlite": f"{self.schema}_"}[self.kind]
+        statement = statement.replace("postbox.", prefix)
+        cursor = self.connection.cursor()
+        if values:
+            cursor.execute(statement.replace("%s", "?") if self.kind == "sqlite" else statement, values)
+        else:
+            cursor.execute(statement)
+        return [tuple(row) for row in cursor.fetchall()] if cursor.description else []
+
+    def column(self, statement, *values):
+        return [row[0] for row in self.sql(statement, *values)]
+
+    def effects(self):
+        return self.column("SELECT detail FROM effect ORDER BY id")
+
+    def outbox(self):
+        """The rows in their order. Ids and JSON payloads are text."""
+        cast = "::text" if self.kind == "postgres" else ""
+        names = ["aggregate_type", "aggregate_id", "event_type", "aggregate_seq", "schema_version", "content_type"]
+        names += ["destination", "payload_binary", "available_at"]
+        texts = ["event_id", "payload", "headers"]
+        columns = ", ".join(names + [name + cast for name in texts])
+        rows = self.sql(f"SELECT {columns} FROM postbox.outbox ORDER BY id")
+        rows = [dict(zip(names + texts, row, strict=True)) for row in rows]
+        return [{**row, "headers": json.loads(row["headers"])} for row in rows]
+
+    def clear(self):
+        for table in ["effect", "postbox.outbox"]:
+            self.sql(f"DELETE FROM {table}")
+
+
+class Driver:
+    """A running conformance driver."""
+
+    def __init__(self, library, adapter, database, *, pooler=False, schema=None):
+        url = f"{os.environ['POOLER_URL']}/{database.name}" if pooler else database.url
+        env = {**os.environ, "SCHEMA": schema or database.schema, "POOLER": "1" if pooler else ""}
+        command = [CLIENTS / library / "tasks", "driver", adapter, url]
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env)
+        self.lines = queue.Queue()
+        threading.Thread(target=self.read, daemon=True).start()
+
+    def read(self):
+        for line in self.process.stdout:
+            self.lines.put(line)
+        self.lines.put(None)
+
+    def ask(self, do, **fields):
+        self.process.stdin.write(json.dumps({"do": do, **fields}, ensure_ascii=False).encode() + b"\n")
+        self.process.stdin.flush()
+        line = self.lines.get(timeout=DEADLINE_S)
+        assert line is not None, "the driver has ended"
+        return json.loads(line)
+
+    def ok(self, do, **fields):
+        reply = self.ask(do, **fields)
+        assert "error" not in reply, reply
+        return reply.get("ok")
+
+    def run(self, *steps, **options):
+        return self.ok("transaction", steps=steps, **options)
+
+    def error(self, *steps):
+        return self.ask("transaction", steps=steps).get("error")
+
+    def wait(self):
+        return self.process.wait(DEADLINE_S)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()

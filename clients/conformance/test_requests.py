@@ -1,0 +1,114 @@
+"""The middleware for the Idempotency-Key header."""
+
+import hashlib
+import http.client
+import json
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import psycopg
+import pytest
+from harness import DEADLINE_S, TEXT, Database, b64, unique, until
+
+GATE = "DO 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); END'"
+
+
+@dataclass
+class Response:
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+
+def post(port, key, *, path="/orders", tenant="acme", **fields):
+    headers = {"Content-Type": "application/json", "X-Tenant": tenant} | ({"Idempotency-Key": key} if key else {})
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
+    try:
+        connection.request("POST", path, json.dumps({"note": TEXT, **fields}), headers)
+        response = connection.getresponse()
+        return Response(response.status, response.headers, response.read())
+    finally:
+        connection.close()
+
+
+@pytest.fixture
+def port(driver, framework):
+    return driver.ok("serve", framework=framework, patience_s=DEADLINE_S)
+
+
+def waiting(db):
+    return len(db.sql("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"))
+
+
+def test_a_retry_gets_the_stored_response(db, port):
+    key = unique()
+    first, retry = post(port, key), post(port, key)
+    assert (first.status, retry.status, first.body) == (201, 201, retry.body)
+    names = ["Location", "Idempotency-Replayed", "Content-Type"]
+    assert [first.headers[name] for name in names[:2]] == ["/orders/1", None]
+    assert [retry.headers[name] for name in names] == ["/orders/1", "true", first.headers["Content-Type"]]
+    assert ("session=1" in first.headers["Set-Cookie"], retry.headers["Set-Cookie"]) == (True, None)
+
+    event_id = json.loads(first.body)["event_id"]
+    assert (db.effects(), [row["event_id"] for row in db.outbox()]) == ([TEXT], [event_id])
+    assert db.column("SELECT count(*) FROM postbox.audit WHERE event_ids::text[] = ARRAY[%s]", event_id) == [1]
+    [(request_hash, stored)] = db.sql("SELECT request_hash, response FROM postbox.request WHERE key = %s", key)
+    assert request_hash == b64(hashlib.sha256(b"POST /orders\n" + json.dumps({"note": TEXT}).encode()).digest())
+    assert (stored["status"], stored["body"]) == (201, b64(first.body))
+    assert ["location", "/orders/1"] in stored["headers"]
+
+
+def test_keys_are_required_scoped_and_tied_to_their_request(db, port):
+    key = unique()
+    assert post(port, key).status == 201
+    refused = [post(port, None), post(port, "k" * 1_001), post(port, key, note="other")]
+    refused.append(post(port, key, path="/orders?dry=1"))
+    assert [response.status for response in refused] == [400, 400, 422, 422]
+    assert all(response.headers["Content-Type"].startswith("application/problem+json") for response in refused)
+    assert post(port, key, tenant="other", note="theirs").status == 201
+    assert db.effects() == [TEXT, "theirs"]
+
+
+def test_a_failed_request_leaves_nothing_and_frees_its_key(db, port):
+    key = unique()
+    db.sql("CREATE TABLE IF NOT EXISTS late (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+    assert post(port, key, status=402).status == 402
+    assert post(port, key, fail=True).status == 500
+    failed_commit = post(port, key, sql="INSERT INTO late VALUES (1), (1)")
+    assert (failed_commit.status, failed_commit.headers["Location"]) == (503, None)
+    assert (db.effects(), db.outbox()) == ([], [])
+    assert post(port, key).status == 201
+
+
+def five_at_once(db, port):
+    key = unique()
+    with ThreadPoolExecutor(5) as pool:
+        with psycopg.connect(db.url) as gate:
+            gate.execute("SELECT pg_advisory_xact_lock(1)")
+            responses = pool.map(lambda _: post(port, key, sql=GATE), range(5))
+            until("all five wait", lambda: waiting(db) == 5)
+        responses = list(responses)
+    assert {(response.status, response.body) for response in responses} == {(201, responses[0].body)}
+    assert sum(response.headers["Idempotency-Replayed"] == "true" for response in responses) == 4
+    assert (len(db.effects()), len(db.outbox())) == (1, 1)
+
+
+def test_five_concurrent_requests_have_one_effect(db, port):
+    five_at_once(db, port)
+
+
+def test_they_do_so_at_serializable_through_a_pooler(framework, start, tmp_path):
+    db = Database("postgres", tmp_path)
+    db.sql(f"ALTER DATABASE {db.name} SET default_transaction_isolation = serializable")
+    five_at_once(db, start(db, pooler=True).ok("serve", framework=framework, patience_s=DEADLINE_S))
+
+
+def test_a_retry_waits_only_so_long(db, driver, framework):
+    port, key = driver.ok("serve", framework=framework, patience_s=1), unique()
+    with ThreadPoolExecutor() as pool:
+        with psycopg.connect(db.url) as gate:
+            gate.execute("SELECT pg_advisory_xact_lock(1)")
+            first = pool.submit(post, port, key, sql=GATE)
+            until("the first request waits", lambda: waiting(db) == 1)
+            assert post(port, key, sql=GATE).status == 409
+        assert first.result().status == 201

@@ -1,0 +1,244 @@
+"""Workers on the receive queue, which a real relay fills."""
+
+import json
+import signal
+import subprocess
+import uuid
+
+import pytest
+from harness import ALL_BYTES, LARGE, TEXT, TRACE_ID, TRACEPARENT, Database, b64, postbox, postbox_command, until
+
+pytestmark = pytest.mark.worker
+
+
+class Queue:
+    """The consumer `billing` in a new database. Events reach it from that database's outbox."""
+
+    def __init__(self, kind, folder, start):
+        self.db, self.start, self.relay, self.sent = Database(kind, folder), start, None, 0
+
+    def open(self, attempts_max=2, lease="1h"):
+        retry = f"{{ base = '1ms', pause_max = '10ms', attempts_max = {attempts_max} }}"
+        consumer = f"from = 'queue'\nlease = '{lease}'\nretry = {retry}"
+        self.db.configure(f"[stream.main]\nsink = 'queue'\n[receive.billing]\n{consumer}\n")
+        postbox(self.db.folder, "migrate")
+        self.relay = subprocess.Popen(**postbox_command(self.db.folder, "relay"))
+
+    def send(self, aggregate_id, payload="0", *, headers=None, **columns):
+        row = {"event_id": str(uuid.uuid4()), "aggregate_type": "order", "event_type": "raw", **columns}
+        row |= {"aggregate_id": aggregate_id, "payload": payload, "headers": json.dumps(headers or {})}
+        self.db.sql(
+            f"INSERT INTO postbox.outbox ({', '.join(row)}) VALUES ({', '.join(['%s'] * len(row))})", *row.values()
+        )
+        self.sent += 1
+        return row["event_id"]
+
+    def worker(self, concurrency=1, batch=1, **options):
+        """Starts once the queue holds everything sent so far."""
+        driver = self.start(self.db, **options)
+        received = "SELECT received FROM postbox.queue_receiver"
+        until("the events are received", lambda: self.db.column(received) >= [self.sent])
+        driver.ok("work", consumer="billing", concurrency=concurrency, batch=batch)
+        return driver
+
+    def applied(self, count):
+        """Waits for this many effects of the handler of `raw`."""
+        until(f"{count} events are applied", lambda: len(self.db.effects()) >= count)
+        return [json.loads(detail) for detail in self.db.effects()]
+
+    def left(self):
+        """The events that are not applied, as (aggregate id, state, attempts)."""
+        columns = "aggregate_id, state, attempts"
+        return sorted(self.db.sql(f"SELECT {columns} FROM postbox.queue_event WHERE state <> 'applied'"))
+
+    def gate(self):
+        """Returns a statement that waits until `release` is called."""
+        if self.db.kind == "postgres":
+            self.db.sql("SELECT pg_advisory_lock(1)")
+            return "DO 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); END'"
+        self.db.sql(f"DO get_lock('{self.db.name}', 0)")
+        return f"DO get_lock('{self.db.name}', 600), release_lock('{self.db.name}')"
+
+    def held(self):
+        """Waits until a handler is at the gate, and returns its session."""
+        sessions = {
+            "postgres": "SELECT pid FROM pg_stat_activity WHERE datname = %s AND wait_event = 'advisory'",
+            "mysql": "SELECT id FROM information_schema.processlist WHERE db = %s AND state = 'User lock'",
+        }[self.db.kind]
+        return until("a handler waits", lambda: self.db.column(sessions, self.db.name))[0]
+
+    def release(self):
+        self.db.sql(
+            "SELECT pg_advisory_unlock(1)" if self.db.kind == "postgres" else f"DO release_lock('{self.db.name}')"
+        )
+
+
+@pytest.fixture
+def queue(adapter, tmp_path, start):
+    queue = Queue(adapter["database"], tmp_path, start)
+    yield queue
+    if queue.relay:
+        queue.relay.kill()
+        queue.relay.wait()
+    queue.db.connection.close()
+
+
+def test_handlers_get_every_field_and_continue_the_trace(queue):
+    queue.open()
+    headers = {"note": TEXT, "act": "forward", "traceparent": TRACEPARENT, "correlation_id": "req-7"}
+    payload = f'{{"a":  1.10, "b": {LARGE}}}'
+    first = queue.send(TEXT, payload, headers=headers, aggregate_seq=LARGE)
+    queue.send(TEXT, None, payload_binary=ALL_BYTES, content_type="image/png", headers={"act": "forward"})
+    queue.send(TEXT, None)
+    queue.worker()
+    full, binary, tombstone = queue.applied(3)
+    expected = {
+        "event_id": first,
+        "event_type": "raw",
+        "aggregate_type": "order",
+        "aggregate_id": TEXT,
+        "aggregate_seq": str(LARGE),
+        "schema_version": 1,
+        "content_type": "application/json",
+        "headers": headers,
+        "binary": b64(payload.encode()),
+        "attempts": 0,
+    }
+    assert {name: full[name] for name in expected} == expected
+    assert (binary["binary"], binary["content_type"], tombstone.get("binary")) == (b64(ALL_BYTES), "image/png", None)
+    traced, untraced = [row["headers"] for row in queue.db.outbox() if row["event_type"] == "forwarded"]
+    assert (traced["traceparent"].split("-")[1], traced["correlation_id"]) == (TRACE_ID, "req-7")
+    assert TRACE_ID not in untraced.get("traceparent", "")
+    assert "correlation_id" not in untraced
+
+    typed = json.dumps({"order": "1", "total": LARGE, "note": TEXT, "added_later": True})
+    queue.send("typed", typed, event_type="order.placed", schema_version=2)
+    until("the typed event is applied", lambda: queue.db.effects()[3:] == [f"{LARGE}|{TEXT}"])
+
+
+def test_poison_blocks_only_its_aggregate_and_nothing_is_dropped(queue):
+    queue.open()
+    order = json.dumps({"order": "1", "total": 1, "note": ""})
+    queue.send("failing", headers={"act": "fail"})
+    queue.send("failing")
+    queue.send("later", headers={"act": "later"})
+    queue.send("misfit", order.replace(": 1,", ': "many",'), event_type="order.placed", schema_version=2)
+    queue.send("sql", headers={"sql": "INSERT INTO absent VALUES (1)"})
+    queue.send("unknown type", event_type="unknown")
+    queue.send("unknown version", order, event_type="order.placed", schema_version=3)
+    queue.send("good")
+    worker = queue.worker(batch=10)
+    expected = [("failing", "dead", 2), ("failing", "waiting", 0), ("later", "retry", 0)]
+    expected += [(name, "dead", 2) for name in ["misfit", "sql", "unknown type", "unknown version"]]
+    until("only the good event is applied", lambda: queue.left() == expected)
+    assert [one["aggregate_id"] for one in queue.applied(1)] == ["good"]
+    errors = dict(queue.db.sql("SELECT aggregate_id, error FROM postbox.queue_event WHERE state = 'dead'"))
+    assert "it failed" in errors["failing"]
+    assert "unknown" in errors["unknown type"]
+    assert worker.process.poll() is None
+
+
+def check_order(queue, **options):
+    """Two processes apply 20 events of each of 5 aggregates, which were partly delivered twice."""
+    queue.open(attempts_max=1)
+    for number in range(20):
+        for name in "abcde":
+            last = queue.send(name, str(number))
+    workers = [queue.worker(concurrency=3, batch=batch, **options) for batch in [1, 4]]
+    postbox(queue.db.folder, "events", "replay", "--stream", "main", "--yes", last)
+    until("the replay is dropped", lambda: queue.db.column("SELECT duplicates FROM postbox.queue_receiver") >= [1])
+    until("the queue is empty", lambda: not queue.left())
+    applied = queue.applied(100)
+    for name in "abcde":
+        numbers = [one["binary"] for one in applied if one["aggregate_id"] == name]
+        assert numbers == [b64(str(number).encode()) for number in range(20)]
+    return workers
+
+
+def test_each_event_is_applied_once_and_in_order(queue):
+    if queue.db.kind == "postgres":
+        queue.db.sql(f"ALTER DATABASE {queue.db.name} SET default_transaction_isolation = serializable")
+    check_order(queue)
+
+
+@pytest.mark.postgres
+def test_a_pooler_in_transaction_mode_changes_nothing(queue):
+    worker, _ = check_order(queue, pooler=True)
+    for number in range(10):  # drivers prepare a statement that is repeated
+        event = {"aggregate_type": "order", "aggregate_id": "f", "event_type": "raw", "json": str(number)}
+        worker.run({"do": "publish", "event": event}, {"do": "once", "consumer": "own", "event_id": str(number)})
+    assert len(queue.applied(110)) == 110
+
+
+def test_a_killed_worker_leaves_no_effect(queue):
+    queue.open(attempts_max=100, lease="1s")
+    queue.send("a", "1", headers={"sql": queue.gate()})
+    queue.send("a", "2")
+    worker = queue.worker()
+    queue.held()
+    worker.kill()
+    queue.release()
+    queue.worker()
+    assert [one["binary"] for one in queue.applied(2)] == [b64(b"1"), b64(b"2")]
+
+
+def test_an_event_that_kills_its_worker_becomes_dead(queue):
+    queue.open(attempts_max=1, lease="3s")
+    queue.send("poison", headers={"act": "crash"})
+    worker = queue.worker()
+    until("the worker has crashed", lambda: worker.process.poll() is not None)
+    queue.worker()
+    until("the event is dead", lambda: queue.left() == [("poison", "dead", 1)])
+    assert queue.db.effects() == []
+
+
+def test_a_slow_handler_delays_no_other_and_finishes_before_the_worker_stops(queue):
+    queue.open()
+    queue.send("slow", headers={"sql": queue.gate()})
+    worker = queue.worker(concurrency=2)
+    queue.held()
+    queue.send("quick")
+    queue.applied(1)
+    worker.process.send_signal(signal.SIGTERM)
+    with pytest.raises(subprocess.TimeoutExpired):
+        worker.process.wait(6)  # Prisma ends a transaction after 5 s by default
+    queue.release()
+    assert worker.wait() in (0, 143)  # a JVM reports the signal
+    assert sorted(one["aggregate_id"] for one in queue.applied(2)) == ["quick", "slow"]
+
+
+def test_a_worker_reconnects(queue):
+    queue.open(attempts_max=100, lease="1s")
+    queue.send("a", "1", headers={"sql": queue.gate()})
+    worker = queue.worker(concurrency=2)
+    session = queue.held()
+    queue.relay.terminate()
+    queue.relay.wait()
+    if queue.db.kind == "postgres":
+        others = "datname = current_database() AND pid <> pg_backend_pid()"
+        queue.db.sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
+    else:
+        queue.db.sql(f"KILL {session}")
+    queue.release()
+    queue.open(attempts_max=100, lease="1s")
+    queue.send("a", "2")
+    assert [one["binary"] for one in queue.applied(2)] == [b64(b"1"), b64(b"2")]
+    assert worker.process.poll() is None
+
+
+@pytest.mark.postgres
+def test_conflicts_use_no_attempt(queue):
+    queue.open(attempts_max=1)
+    queue.db.sql("CREATE SEQUENCE calls")
+    conflict = "RAISE serialization_failure; WHEN 2 THEN RAISE deadlock_detected"
+    queue.send("a", headers={"sql": f"DO 'BEGIN CASE nextval(''calls'') WHEN 1 THEN {conflict}; ELSE END CASE; END'"})
+    queue.worker()
+    assert [one["attempts"] for one in queue.applied(1)] == [0]
+    assert queue.db.column("SELECT last_value FROM calls") == [3]
+
+
+def test_a_mistyped_consumer_ends_the_worker(start):
+    worker = start()
+    worker.process.stdin.write(b'{"do": "work", "consumer": "biling", "concurrency": 2, "batch": 1}\n')
+    worker.process.stdin.flush()
+    assert worker.wait() == 1

@@ -1,0 +1,45 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"postbox"
+)
+
+func (s *session[Tx]) worker(consumer string, config *postbox.WorkerConfig) *postbox.Worker[Tx] {
+	worker := s.pb.NewWorker(consumer, config)
+	postbox.Handle(worker, func(ctx context.Context, tx Tx, order orderPlaced, m *postbox.Message) error {
+		return s.exec(ctx, tx, s.insertEffect, m.ID, fmt.Sprintf("%d|%s", order.Total, order.Note))
+	})
+	worker.HandleType("raw", 1, s.handleRaw)
+	return worker
+}
+
+func (s *session[Tx]) handleRaw(ctx context.Context, tx Tx, m *postbox.Message) error {
+	if err := s.exec(ctx, tx, s.insertEffect, m.ID, string(must(json.Marshal(resultOf(m))))); err != nil {
+		return err
+	}
+	if text := m.Headers["sql"]; text != "" {
+		if err := s.exec(ctx, tx, text); err != nil {
+			return fmt.Errorf("the header's statement failed: %w", err)
+		}
+	}
+	switch m.Headers["act"] {
+	case "forward":
+		event := postbox.Event{AggregateType: "raw", AggregateID: "forwarded", Type: "forwarded"}
+		_, err := s.pb.Publish(ctx, tx, event)
+		return err
+	case "fail":
+		return errors.New("it failed")
+	case "later":
+		return postbox.Later(time.Hour, nil)
+	case "crash":
+		os.Exit(137)
+	}
+	return nil
+}

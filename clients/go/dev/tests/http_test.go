@@ -1,0 +1,121 @@
+package tests
+
+import (
+	"context"
+	"crypto/rand"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"postbox"
+)
+
+// shop serves a route that publishes one event and then calls respond.
+type shop struct {
+	http.Handler
+	key     string
+	respond http.HandlerFunc
+	events  func() int
+}
+
+func newShop(t *testing.T) *shop {
+	pool, pb := connect(t, quiet)
+	event := marked()
+	s := &shop{key: rand.Text(), events: func() int { return committed(pool, event) }}
+	s.respond = func(http.ResponseWriter, *http.Request) {}
+	s.Handler = pb.Idempotent("order.place", nil)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		must(pb.Publish(r.Context(), must(pb.RequestTx(r.Context())), event))
+		s.respond(w, r)
+	}))
+	return s
+}
+
+func (s *shop) post(ctx context.Context, target, body string) *httptest.ResponseRecorder {
+	r := httptest.NewRequestWithContext(ctx, "POST", target, strings.NewReader(body))
+	r.Header.Set("Idempotency-Key", s.key)
+	w := httptest.NewRecorder()
+	w.Header().Set("X-Outer", body+target)
+	s.ServeHTTP(w, r)
+	return w
+}
+
+func TestAReplayHasTheHandlersBytes(t *testing.T) {
+	s := newShop(t)
+	s.respond = func(w http.ResponseWriter, r *http.Request) {
+		w.Header()["Link"] = []string{"caf\xe9", "b"}
+		w.WriteHeader(http.StatusEarlyHints)
+		io.Copy(w, r.Body)
+		w.Header().Set("X-Late", "ignored")
+		is(t, http.NewResponseController(w).Flush(), http.ErrNotSupported)
+	}
+	for _, replayed := range []string{"", "true"} {
+		w := s.post(t.Context(), "/", "\xff\x00")
+		equal(t, w.Code, http.StatusOK)
+		equal(t, w.Body.String(), "\xff\x00")
+		equal(t, strings.Join(w.Header()["Link"], " "), "caf\xe9 b")
+		equal(t, w.Header().Get("Idempotency-Replayed")+w.Header().Get("X-Late"), replayed)
+		equal(t, len(w.Header()["X-Outer"]), 1)
+	}
+	equal(t, s.events(), 1)
+}
+
+func TestAPanicRollsBackAndPassesOn(t *testing.T) {
+	s := newShop(t)
+	s.respond = func(http.ResponseWriter, *http.Request) { panic("boom") }
+	func() {
+		defer func() { equal(t, recover(), any("boom")) }()
+		s.post(t.Context(), "/", "")
+	}()
+	s.respond = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) }
+	equal(t, s.post(t.Context(), "/", "").Code, http.StatusNoContent)
+	equal(t, s.post(t.Context(), "/", "").Code, http.StatusNoContent)
+	equal(t, s.events(), 1)
+}
+
+func TestAHandlerThatGivesUpCommitsNothing(t *testing.T) {
+	s := newShop(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	s.respond = func(http.ResponseWriter, *http.Request) { cancel() }
+	equal(t, s.post(ctx, "/", "").Code, http.StatusServiceUnavailable)
+	equal(t, s.events(), 0)
+}
+
+func TestBodiesAreLimited(t *testing.T) {
+	s, full := newShop(t), strings.Repeat("x", 2<<20)
+	equal(t, s.post(t.Context(), "/", full+"x").Code, http.StatusRequestEntityTooLarge)
+	s.respond = func(w http.ResponseWriter, _ *http.Request) {
+		for _, part := range []string{full, "", "xx", "x"} {
+			io.WriteString(w, part)
+		}
+	}
+	equal(t, s.post(t.Context(), "/", full).Code, http.StatusInternalServerError)
+	equal(t, s.events(), 0)
+}
+
+func TestAStrippedPrefixStillCounts(t *testing.T) {
+	s := newShop(t)
+	mux := http.NewServeMux()
+	mux.Handle("/a/", http.StripPrefix("/a", s.Handler))
+	mux.Handle("/b/", http.StripPrefix("/b", s.Handler))
+	s.Handler = mux
+	equal(t, s.post(t.Context(), "/a/orders", "").Code, http.StatusOK)
+	equal(t, s.post(t.Context(), "http://shop.test/a/orders", "").Code, http.StatusOK)
+	equal(t, s.post(t.Context(), "/b/orders", "").Code, http.StatusUnprocessableEntity)
+}
+
+func TestThereIsNoTransactionOutsideTheMiddleware(t *testing.T) {
+	_, pb := connect(t, nil)
+	is(t, errorOf(pb.RequestTx(t.Context())), postbox.ErrNotInTransaction)
+}
+
+func TestDecodeReadsTheHeadersOfNetHTTP(t *testing.T) {
+	header := http.Header{}
+	for name, value := range map[string]string{"event-id": "1", "webhook-id": "1", "correlation_id": "req-7"} {
+		header.Set(name, value)
+	}
+	message := must(postbox.Decode(header, nil, nil))
+	equal(t, message.Headers["correlation_id"], "req-7")
+	equal(t, message.Payload != nil, true)
+}

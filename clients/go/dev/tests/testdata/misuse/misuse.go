@@ -1,0 +1,38 @@
+// The compiler must reject exactly the marked lines.
+package misuse
+
+import (
+	"context"
+	"database/sql"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"postbox"
+	"postbox/postboxpgx"
+	"postbox/postboxsql"
+)
+
+type typed struct{}
+
+func (typed) EventMeta() postbox.Meta { return postbox.Meta{} }
+
+func withPgx(ctx context.Context, pool *pgxpool.Pool, pooled *pgxpool.Conn, conn *pgx.Conn, tx pgx.Tx) {
+	pb := postbox.New(postboxpgx.Driver(pool), nil)
+	pb.Publish(ctx, tx, postbox.EventOf(typed{}))
+	pb.Publish(ctx, pool, postbox.Event{})   // refused
+	pb.Publish(ctx, pooled, postbox.Event{}) // refused
+	pb.Once(ctx, conn, "billing", "1")       // refused
+
+	worker := pb.NewWorker("billing", nil)
+	postbox.Handle(worker, func(context.Context, pgx.Tx, typed, *postbox.Message) error { return nil })
+	postbox.Handle(worker, func(context.Context, *sql.Tx, typed, *postbox.Message) error { return nil }) // refused
+	postbox.Handle(worker, func(context.Context, pgx.Tx, string, *postbox.Message) error { return nil }) // refused
+}
+
+func withSQL(ctx context.Context, db *sql.DB, conn *sql.Conn, tx *sql.Tx) {
+	pb := postbox.New(postboxsql.MySQL(db), nil)
+	pb.Publish(ctx, tx, postbox.Event{})
+	pb.Publish(ctx, db, postbox.Event{})   // refused
+	pb.Publish(ctx, conn, postbox.Event{}) // refused
+}

@@ -1,0 +1,127 @@
+package postbox
+
+import (
+	"errors"
+	"fmt"
+	"reflect"
+	"strings"
+)
+
+// The kinds of [Error]. Test for them with [errors.Is].
+var (
+	// ErrNotInTransaction means that a call got a pool, a connection, or a transaction that has ended.
+	ErrNotInTransaction = errors.New("not in a transaction")
+	// ErrInvalidEvent means that an event or an aggregate breaks one of postbox's rules (PB002 to PB004, PB008).
+	ErrInvalidEvent = errors.New("invalid event")
+	// ErrPayloadTooLarge means that a payload exceeds the limit (PB001). See [Config.PayloadBytesMax].
+	ErrPayloadTooLarge = errors.New("payload too large")
+	// ErrSequenceConflict means that this sequence number or a greater one is already published. Retry the transaction.
+	ErrSequenceConflict = errors.New("sequence conflict")
+	// ErrInvalidID means that the inbox got an empty event id, or a sequence number below 1 (PB005).
+	ErrInvalidID = errors.New("invalid id")
+	// ErrNotInstalled means that a schema, table or function of postbox is missing. Run `postbox migrate`.
+	ErrNotInstalled = errors.New("not installed")
+	// ErrUnknownConsumer means that a worker's consumer is not registered (PB011).
+	ErrUnknownConsumer = errors.New("unknown consumer")
+	// ErrBadMessage means that a message cannot be decoded, or that its payload does not fit a type.
+	ErrBadMessage = errors.New("bad message")
+	// ErrBadSignature means that a webhook's signature is missing, wrong or too old.
+	ErrBadSignature = errors.New("bad signature")
+)
+
+// Error is an error of postbox. Any other error of the database, such as a deadlock, is returned unchanged.
+type Error struct {
+	// Kind is one of this package's Err values.
+	Kind error
+	// SQLState is the database's code, or empty if there is none.
+	SQLState string
+	// Hint says how to fix the problem. It may be empty.
+	Hint string
+	// Err is the cause, such as the driver's error. It may be nil.
+	Err error
+}
+
+// Error returns the kind, the cause and the hint.
+func (e *Error) Error() string {
+	text := fmt.Sprint("postbox: ", e.Kind)
+	if e.Err != nil {
+		text += ": " + e.Err.Error()
+	}
+	if e.Hint != "" {
+		text += "; hint: " + e.Hint
+	}
+	return text
+}
+
+// Is reports whether target is the error's kind.
+func (e *Error) Is(target error) bool { return target == e.Kind }
+
+// Unwrap returns the cause.
+func (e *Error) Unwrap() error { return e.Err }
+
+func newError(kind error, hint, format string, args ...any) error {
+	return &Error{Kind: kind, Hint: hint, Err: fmt.Errorf(format, args...)}
+}
+
+const sequenceHint = "roll back, reload the aggregate and retry"
+
+// explainCode types an error that has one of postbox's own SQLSTATEs.
+func explainCode(err error, state string) error {
+	e := &Error{SQLState: state, Err: err}
+	switch state {
+	case "PB001":
+		e.Kind, e.Hint = ErrPayloadTooLarge, payloadHint
+	case "PB002", "PB003", "PB004", "PB008":
+		e.Kind = ErrInvalidEvent
+	case "PB005":
+		e.Kind = ErrInvalidID
+	case "PB011":
+		e.Kind, e.Hint = ErrUnknownConsumer, "use the name of a table [receive.NAME], and run `postbox migrate`"
+	default:
+		return err
+	}
+	return e
+}
+
+func notInstalled(err error, state, part string) error {
+	command := strings.TrimSuffix("postbox migrate "+part, " outbox")
+	return &Error{Kind: ErrNotInstalled, SQLState: state, Hint: "run `" + command + "`", Err: err}
+}
+
+// serverCode returns the SQLSTATE in err's tree, and MySQL's error number. Both are zero if there is none.
+func serverCode(err error) (state string, number uint64) {
+	if err == nil {
+		return "", 0
+	}
+	value := reflect.Indirect(reflect.ValueOf(err))
+	if !value.IsValid() {
+		return "", 0
+	}
+	// The MySQL driver's error has only fields. Importing it would make every user depend on that driver.
+	if value.Kind() == reflect.Struct && value.Type().Name() == "MySQLError" {
+		code, n := value.FieldByName("SQLState"), value.FieldByName("Number")
+		if code.IsValid() && n.CanUint() {
+			bytes, _ := code.Interface().([5]byte)
+			return string(bytes[:]), n.Uint()
+		}
+	}
+	switch err := err.(type) {
+	case interface{ SQLState() string }:
+		return err.SQLState(), 0
+	case interface{ Unwrap() error }:
+		return serverCode(err.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, cause := range err.Unwrap() {
+			if state, number := serverCode(cause); state != "" {
+				return state, number
+			}
+		}
+	}
+	return "", 0
+}
+
+// isConflict reports whether the database ended the transaction for a serialization failure or a deadlock.
+func isConflict(err error) bool {
+	state, _ := serverCode(err)
+	return state == "40001" || state == "40P01"
+}

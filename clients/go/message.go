@@ -1,0 +1,135 @@
+package postbox
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"reflect"
+	"strings"
+	"sync"
+)
+
+// Message is an event as a consumer receives it.
+type Message struct {
+	// ID is the same in every delivery. Use it as the idempotency key of external calls, which no rollback undoes.
+	ID string
+	// Type says what happened, such as "order.placed". It is empty if the producer did not set it.
+	Type string
+	// AggregateType is the kind of entity that changed, such as "order".
+	AggregateType string
+	// AggregateID is that entity's id. It is empty if the event has none.
+	AggregateID string
+	// AggregateSeq is the event's number within its aggregate, or nil.
+	AggregateSeq *int64
+	// SchemaVersion is the version of the payload's schema.
+	SchemaVersion int32
+	// ContentType is the payload's media type.
+	ContentType string
+	// Headers are the producer's headers, such as traceparent.
+	Headers map[string]string
+	// Payload is nil for a tombstone.
+	Payload []byte
+	// Topic is where the event arrived. Only a [Worker] sets it.
+	Topic string
+	// Attempts counts the earlier attempts that failed. Only a [Worker] sets it.
+	Attempts int
+}
+
+// PayloadOf decodes the message's JSON payload. It returns [ErrBadMessage] if the message has another event type or
+// schema version than E, or if the payload does not fit E.
+//
+// Unlike [json.Unmarshal], it refuses a payload in which a top-level field is missing or null, because the event would
+// be applied with a zero in its place. A field is optional if it can be nil, or has the option omitempty or omitzero.
+// Unknown fields are ignored. A type with its own UnmarshalJSON does its own checks.
+func PayloadOf[E Typed](message *Message) (E, error) {
+	value := blank[E]()
+	if want := routeOf[E](); want != (route{message.Type, message.SchemaVersion}) {
+		const problem = "the event is %q version %d, but %T is %q version %d"
+		return value, newError(ErrBadMessage, "", problem,
+			message.Type, message.SchemaVersion, value, want.eventType, want.version)
+	}
+	if !json.Valid(message.Payload) || isNull(message.Payload) {
+		return value, newError(ErrBadMessage, "", "the payload of %q is missing, null or not JSON", message.Type)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(message.Payload))
+	decoder.UseNumber() // a field of the type any would otherwise round large integers
+	if err := decoder.Decode(&value); err != nil {
+		return value, newError(ErrBadMessage, "", "the payload does not fit %T: %w", value, err)
+	}
+	if name := missingField(requiredFields[E](), message.Payload); name != "" {
+		const hint = "if the field is optional, make it a pointer or tag it with omitempty"
+		return value, newError(ErrBadMessage, hint, "the payload lacks the field %q of %T", name, value)
+	}
+	return value, nil
+}
+
+// route selects a handler.
+type route struct {
+	eventType string
+	version   int32
+}
+
+func routeOf[E Typed]() route {
+	meta := blank[E]().EventMeta()
+	return route{meta.Type, cmp.Or(meta.SchemaVersion, 1)}
+}
+
+// blank returns E's zero value, or a pointer to a zero value if E is a pointer.
+func blank[E any]() (value E) {
+	if typ := reflect.TypeFor[E](); typ.Kind() == reflect.Pointer {
+		return reflect.New(typ.Elem()).Interface().(E)
+	}
+	return value
+}
+
+// requiredByType caches requiredFields.
+var requiredByType sync.Map
+
+// requiredFields returns the fields that E's zero value encodes with a value. That leaves the rules for tags and
+// embedded structs to encoding/json.
+func requiredFields[E any]() []string {
+	typ := reflect.TypeFor[E]()
+	if names, ok := requiredByType.Load(typ); ok {
+		return names.([]string)
+	}
+	value := blank[E]()
+	_, isCustom := any(value).(json.Unmarshaler)
+	_, isCustomPointer := any(&value).(json.Unmarshaler)
+	var names []string
+	if !isCustom && !isCustomPointer {
+		text, _ := json.Marshal(value) // a zero value that cannot be encoded requires nothing
+		names = fieldsWithValues(text)
+	}
+	requiredByType.Store(typ, names)
+	return names
+}
+
+// missingField ignores case, as encoding/json does.
+func missingField(required []string, payload []byte) string {
+	if len(required) == 0 {
+		return ""
+	}
+	present := map[string]bool{}
+	for _, name := range fieldsWithValues(payload) {
+		present[strings.ToLower(name)] = true
+	}
+	for _, name := range required {
+		if !present[strings.ToLower(name)] {
+			return name
+		}
+	}
+	return ""
+}
+
+func fieldsWithValues(object []byte) (names []string) {
+	var fields map[string]json.RawMessage
+	_ = json.Unmarshal(object, &fields) // anything but an object has no fields
+	for name, value := range fields {
+		if !isNull(value) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+func isNull(text []byte) bool { return string(bytes.TrimSpace(text)) == "null" }

@@ -1,0 +1,150 @@
+package postbox
+
+// The statements for MySQL and MariaDB. They have no function that publishes, so this file repeats the statements of
+// the Rust crate. Writers in both languages then take the same locks.
+
+import (
+	"context"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"postbox/internal/adapter"
+)
+
+const (
+	// mysqlCharsMax is the limit of the outbox's text columns.
+	mysqlCharsMax = 1000
+	// mysqlText is a parameter that is read as UTF-8, whatever the connection's character set is.
+	mysqlText = "CONVERT(CAST(? AS BINARY) USING utf8mb4)"
+	// mysqlKey computes outbox_sequence.aggregate_key from the result of sequenceKey.
+	mysqlKey = "unhex(sha2(CAST(? AS BINARY), 256))"
+)
+
+type mysql struct {
+	database string // quoted
+}
+
+func newMySQL(database string) mysql { return mysql{quote("`", database)} }
+
+// withText spells out each $text, which stands for a text parameter.
+func withText(text string) string { return strings.ReplaceAll(text, "$text", mysqlText) }
+
+// call selects the result of one of postbox's functions.
+func (m mysql) call(function string, args ...any) adapter.Statement {
+	return statement("SELECT "+m.database+"."+withText(function), args...)
+}
+
+func sequenceKey(of aggregate) string { return of.typ + "\x00" + of.id }
+
+func (m mysql) publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error {
+	for i := range rows {
+		for _, field := range rows[i].texts() {
+			if chars := utf8.RuneCountInString(field.value); chars > mysqlCharsMax {
+				const problem = "%s has %d characters, over the limit of %d"
+				return newError(ErrInvalidEvent, "shorten it", problem, field.name, chars, mysqlCharsMax)
+			}
+		}
+	}
+	for i := range rows {
+		// The lock comes before the INSERT, so that the aggregate's ids are allocated in commit order.
+		if err := m.lockAggregate(ctx, q, &rows[i]); err != nil {
+			return err
+		}
+		if _, err := q.Exec(ctx, m.insert(&rows[i])); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lockAggregate also records the event's sequence number.
+func (m mysql) lockAggregate(ctx context.Context, q adapter.Querier, row *outboxRow) error {
+	if !row.Ordered && row.AggregateSeq == nil {
+		return nil
+	}
+	key := sequenceKey(aggregate{row.AggregateType, row.AggregateID})
+	_, err := q.Exec(ctx, statement(`
+		INSERT INTO `+m.database+`.outbox_sequence (aggregate_key) VALUES (`+mysqlKey+`)
+		ON DUPLICATE KEY UPDATE drawn = drawn`, key))
+	if err != nil || row.AggregateSeq == nil {
+		return err
+	}
+	seq := *row.AggregateSeq
+	changed, err := q.Exec(ctx, statement(`
+		UPDATE `+m.database+`.outbox_sequence SET published = ?
+		WHERE aggregate_key = `+mysqlKey+` AND (published IS NULL OR published < ?)`, seq, key, seq))
+	if err == nil && changed == 0 {
+		const problem = "%s/%s has had an event with the number %d or a greater one"
+		return newError(ErrSequenceConflict, sequenceHint, problem, row.AggregateType, row.AggregateID, seq)
+	}
+	return err
+}
+
+func (m mysql) insert(row *outboxRow) adapter.Statement {
+	text, binary := row.payloadArgs()
+	micros, isRelative := row.available()
+	start := "TIMESTAMP '1970-01-01 00:00:00.000000'"
+	if isRelative {
+		start = "utc_timestamp(6)"
+	}
+	// newRow has refused a time after the year 9999, which a lax sql_mode would turn into NULL.
+	return statement(`INSERT INTO `+m.database+withText(`.outbox (
+			event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary,
+			content_type, headers, destination, available_at
+		) VALUES (
+			?, $text, $text, ?, $text, ?, $text, CAST(? AS BINARY),
+			$text, $text, $text, `+start+` + INTERVAL CAST(? AS SIGNED) MICROSECOND
+		)`),
+		row.ID, row.AggregateType, row.AggregateID, row.seqArg(), row.Type, int64(row.SchemaVersion), text, binary,
+		row.ContentType, row.headersJSON, row.destinationArg(), micros)
+}
+
+func (m mysql) nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (int64, error) {
+	_, err := q.Exec(ctx, statement(`
+		INSERT INTO `+m.database+`.outbox_sequence (aggregate_key, drawn) VALUES (`+mysqlKey+`, 1)
+		ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1`, sequenceKey(of)))
+	if err != nil {
+		return 0, err
+	}
+	return queryValue[int64](ctx, q, statement(`
+		SELECT drawn FROM `+m.database+`.outbox_sequence
+		WHERE aggregate_key = `+mysqlKey+` FOR UPDATE`, sequenceKey(of)))
+}
+
+func (m mysql) accept(ctx context.Context, q adapter.Querier, consumer, eventID string) (bool, error) {
+	return queryValue[bool](ctx, q, m.call("accept($text, ?)", consumer, eventID))
+}
+
+func (m mysql) acceptInOrder(ctx context.Context, q adapter.Querier, at position, eventID string) (string, error) {
+	const function = "accept_in_order($text, $text, $text, ?, ?)"
+	return queryValue[string](ctx, q, m.call(function, at.consumer, at.typ, at.id, at.seq, eventID))
+}
+
+func (m mysql) acceptNewer(ctx context.Context, q adapter.Querier, at position) (bool, error) {
+	return queryValue[bool](ctx, q, m.call("accept_newer($text, $text, $text, ?)", at.consumer, at.typ, at.id, at.seq))
+}
+
+// take calls a procedure that runs its own transaction.
+func (m mysql) take(ctx context.Context, conn idleConn, consumer string, batch int, each rowFunc) error {
+	return conn.Query(ctx, statement("CALL "+m.database+withText(".take($text, ?)"), consumer, int64(batch)), each)
+}
+
+func (m mysql) complete(lease string) adapter.Statement { return m.call("complete(?)", lease) }
+
+func (m mysql) fail(lease, reason string) adapter.Statement {
+	return m.call("fail(?, $text)", lease, reason)
+}
+
+func (m mysql) postpone(lease string, delay time.Duration, reason string) adapter.Statement {
+	return m.call("defer(?, ? / 1e6, $text)", lease, delay.Microseconds(), reason)
+}
+
+func (mysql) explain(err error, part string) error {
+	switch state, number := serverCode(err); number {
+	case 1049, 1054, 1146, 1305: // no such database, column, table or routine
+		return notInstalled(err, state, part)
+	default:
+		return explainCode(err, state)
+	}
+}

@@ -1,0 +1,81 @@
+// Package postboxpgx connects postbox to pgx v5.
+package postboxpgx
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"postbox"
+	"postbox/internal/adapter"
+)
+
+// Driver returns the driver for [postbox.New]. The client then takes a [pgx.Tx], so passing it a pool or a connection
+// does not compile. Only workers and the request middleware use the pool, which may otherwise be nil.
+func Driver(pool *pgxpool.Pool) postbox.Driver[pgx.Tx] {
+	return driver{pool}
+}
+
+// cleanupTimeout keeps a dead connection from blocking a rollback or a close.
+const cleanupTimeout = 10 * time.Second
+
+type driver struct{ pool *pgxpool.Pool }
+
+func (driver) Database() adapter.Database { return adapter.Postgres }
+
+func (driver) Use(tx pgx.Tx) (adapter.Querier, bool) {
+	if tx == nil {
+		return nil, false
+	}
+	// The server reports its status with every reply, so this also catches a COMMIT that was sent as a statement.
+	if conn := tx.Conn(); conn != nil && conn.PgConn() != nil && conn.PgConn().TxStatus() == 'I' {
+		return nil, false
+	}
+	return querier{tx}, true
+}
+
+func (d driver) Pool() adapter.Pool[pgx.Tx] {
+	if d.pool == nil {
+		return nil
+	}
+	return d
+}
+
+func (d driver) Acquire(ctx context.Context) (adapter.Conn[pgx.Tx], error) {
+	pooled, err := d.pool.Acquire(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return conn{querier{pooled}, pooled}, nil
+}
+
+func (d driver) Listen(ctx context.Context, channel string, notify func(string)) error {
+	pooled, err := d.pool.Acquire(ctx)
+	if err != nil {
+		return err
+	}
+	// The connection has passed the pool's hooks, such as BeforeConnect, but no longer counts towards its size.
+	own := pooled.Hijack()
+	defer cleanUp(ctx, own.Close)
+	if _, err := own.Exec(ctx, "LISTEN "+pgx.Identifier{channel}.Sanitize()); err != nil {
+		return err
+	}
+	for {
+		notification, err := own.WaitForNotification(ctx)
+		if err != nil {
+			return err
+		}
+		if notification != nil { // nil if the application's OnNotification has taken it
+			notify(notification.Payload)
+		}
+	}
+}
+
+// cleanUp runs end even if ctx has ended. pgx closes the connection if that fails.
+func cleanUp(ctx context.Context, end func(context.Context) error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+	defer cancel()
+	_ = end(ctx)
+}

@@ -1,0 +1,133 @@
+package postbox
+
+// PostgreSQL's statements. Every parameter has a cast, so that no driver or protocol mode has to guess its type or an
+// overload. JSON is passed as text, which keeps it byte for byte.
+
+import (
+	"context"
+	"encoding/json"
+	"time"
+
+	"postbox/internal/adapter"
+)
+
+type postgres struct {
+	schema     string // quoted
+	publishOne string
+	publishAll string
+}
+
+func newPostgres(schema string) *postgres {
+	schema = quote(`"`, schema)
+	return &postgres{
+		schema: schema,
+		publishOne: `SELECT ` + schema + `.publish(
+			$1::text, $2::text, $3::text, $4::text::json, $5::bytea, $6::text::jsonb, $7::text::uuid, $8::bigint,
+			$9::integer, $10::text, $11::text,
+			CASE WHEN $13::boolean THEN clock_timestamp() ELSE timestamptz 'epoch' END
+				+ $12::bigint * interval '1 microsecond',
+			$14::boolean)`,
+		// The parameter is a JSON array that holds the arguments of publishOne for each event. PostgreSQL calls a
+		// volatile function in the select list after it has sorted the rows.
+		publishAll: `SELECT ` + schema + `.publish(
+			e->>0, e->>1, e->>2, (e->>3)::json, decode(e->>4, 'base64'), (e->>5)::jsonb, (e->>6)::uuid, (e->>7)::bigint,
+			(e->>8)::integer, e->>9, e->>10,
+			CASE WHEN (e->>12)::boolean THEN clock_timestamp() ELSE timestamptz 'epoch' END
+				+ (e->>11)::bigint * interval '1 microsecond',
+			(e->>13)::boolean)
+			FROM (
+				SELECT value::jsonb AS e, ordinality FROM json_array_elements($1::text::json) WITH ORDINALITY OFFSET 0
+			) AS events
+			ORDER BY ordinality`,
+	}
+}
+
+// call selects the result of one of postbox's functions.
+func (p *postgres) call(function string, args ...any) adapter.Statement {
+	return statement("SELECT "+p.schema+"."+function, args...)
+}
+
+func (p *postgres) publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error {
+	var s adapter.Statement
+	if len(rows) == 1 {
+		s = statement(p.publishOne, publishArgs(&rows[0])...)
+	} else {
+		all := make([][]any, len(rows))
+		for i := range rows {
+			all[i] = publishArgs(&rows[i])
+		}
+		text, _ := json.Marshal(all) // statement arguments cannot fail
+		s = statement(p.publishAll, string(text))
+	}
+	_, err := q.Exec(ctx, s)
+	// The outbox has no unique key that an event can violate, so only the check of aggregate_seq raises this code.
+	if state, _ := serverCode(err); state == "23505" {
+		return &Error{Kind: ErrSequenceConflict, SQLState: state, Hint: sequenceHint, Err: err}
+	}
+	return err
+}
+
+func publishArgs(row *outboxRow) []any {
+	text, binary := row.payloadArgs()
+	micros, isRelative := row.available()
+	return []any{
+		row.AggregateType, row.AggregateID, row.Type, text, binary, row.headersJSON, row.ID, row.seqArg(),
+		int64(row.SchemaVersion), row.ContentType, row.destinationArg(), micros, isRelative, row.Ordered,
+	}
+}
+
+func (p *postgres) nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (int64, error) {
+	return queryValue[int64](ctx, q, p.call("next_seq($1::text, $2::text)", of.typ, of.id))
+}
+
+func (p *postgres) audit(ctx context.Context, q adapter.Querier, entity, id, action string, data []byte) error {
+	var text any
+	if data != nil {
+		text = string(data)
+	}
+	_, err := q.Exec(ctx, p.call("audit($1::text, $2::text, $3::text, $4::text::json)", entity, id, action, text))
+	return err
+}
+
+func (p *postgres) accept(ctx context.Context, q adapter.Querier, consumer, eventID string) (bool, error) {
+	return queryValue[bool](ctx, q, p.call("accept($1::text, $2::text::uuid)", consumer, eventID))
+}
+
+func (p *postgres) acceptInOrder(ctx context.Context, q adapter.Querier, at position, eventID string) (string, error) {
+	const function = "accept_in_order($1::text, $2::text, $3::text, $4::bigint, $5::text::uuid)"
+	return queryValue[string](ctx, q, p.call(function, at.consumer, at.typ, at.id, at.seq, eventID))
+}
+
+func (p *postgres) acceptNewer(ctx context.Context, q adapter.Querier, at position) (bool, error) {
+	const function = "accept_newer($1::text, $2::text, $3::text, $4::bigint)"
+	return queryValue[bool](ctx, q, p.call(function, at.consumer, at.typ, at.id, at.seq))
+}
+
+func (p *postgres) take(ctx context.Context, conn idleConn, consumer string, batch int, each rowFunc) error {
+	return conn.QueryAlone(ctx, statement(`
+		SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
+			content_type, headers::text, payload, topic, attempts, NULL AS received_at
+		FROM `+p.schema+`.take($1::text, $2::integer)`, consumer, int64(batch)), each)
+}
+
+func (p *postgres) complete(lease string) adapter.Statement {
+	return p.call("complete($1::text::uuid)", lease)
+}
+
+func (p *postgres) fail(lease, reason string) adapter.Statement {
+	return p.call("fail($1::text::uuid, $2::text)", lease, reason)
+}
+
+func (p *postgres) postpone(lease string, delay time.Duration, reason string) adapter.Statement {
+	const function = "defer($1::text::uuid, $2::bigint / 1e6::double precision, $3::text)"
+	return p.call(function, lease, delay.Microseconds(), reason)
+}
+
+func (p *postgres) explain(err error, part string) error {
+	switch state, _ := serverCode(err); state {
+	case "3F000", "42P01", "42883": // no such schema, table or function
+		return notInstalled(err, state, part)
+	default:
+		return explainCode(err, state)
+	}
+}

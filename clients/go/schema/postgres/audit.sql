@@ -1,0 +1,142 @@
+-- Dialect: PostgreSQL
+-- Run this script inside a transaction. It neither begins nor commits one.
+DO $postbox$ BEGIN -- saves the settings that this script changes
+PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
+END $postbox$;
+-- postbox, schema "postbox": audit, version 2. One transaction, safe to run again. Run as the role that will own the schema:
+--   psql -v ON_ERROR_STOP=1 -f FILE
+SET LOCAL standard_conforming_strings = on;
+SET LOCAL client_min_messages = warning;
+SET LOCAL lock_timeout = '10s';
+DO $postbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1885498729, hashtext('postbox'));
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postbox') THEN
+  CREATE SCHEMA "postbox";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'postbox' AND tablename = 'migration') THEN
+  CREATE TABLE "postbox".migration (part text, version integer, checksum text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'audit' AND version = 1) THEN
+EXECUTE $step$
+-- The audit trail on PostgreSQL 14 and later: who did what, written in the transaction that did it, and changed by nobody.
+-- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
+
+CREATE TABLE "postbox".audit (
+  id        bigint      GENERATED ALWAYS AS IDENTITY,
+  at        timestamptz NOT NULL DEFAULT now(),
+  txid      xid8        NOT NULL DEFAULT pg_current_xact_id(),
+  entity    text        NOT NULL,
+  entity_id text        NOT NULL,
+  action    text        NOT NULL,
+  data      json,                                -- what the service has to say of it: who asked, what was before
+  db_role   text        NOT NULL DEFAULT session_user,
+  event_ids uuid[],                              -- the events that the transaction published; its first entry alone has them
+  PRIMARY KEY (id, at)
+) PARTITION BY RANGE (at);
+CREATE INDEX audit_entity ON "postbox".audit (entity, entity_id, at);
+
+-- A table for each year, which a DBA detaches, archives and drops when its time is over; and one for what has none.
+CREATE TABLE "postbox".audit_other PARTITION OF "postbox".audit DEFAULT;
+DO $body$ BEGIN
+  FOR year IN date_part('year', now())::integer .. date_part('year', now())::integer + 10 LOOP
+    EXECUTE format('CREATE TABLE %1$s_%2$s PARTITION OF %1$s FOR VALUES FROM (%3$L) TO (%4$L)', $name$"postbox".audit$name$, year,
+      make_timestamptz(year, 1, 1, 0, 0, 0, 'UTC'), make_timestamptz(year + 1, 1, 1, 0, 0, 0, 'UTC'));
+  END LOOP;
+END $body$;
+
+-- At the end of the transaction it is known which events it published, in whatever order it wrote. The outbox may be elsewhere.
+CREATE FUNCTION "postbox".audit_events() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off AS $body$               -- a look at the whole outbox would conflict with others under SERIALIZABLE
+DECLARE
+  ids     uuid[];
+  audited text := 'postbox.audited_' || to_hex(hashtext($name$"postbox"$name$)); -- another schema has a trail of its own
+BEGIN
+  IF NEW.txid <> pg_current_xact_id() OR NEW.txid::text = current_setting(audited, true) THEN
+    RETURN NULL;                                 -- restored from a dump; or not the first entry
+  END IF;
+  PERFORM set_config(audited, NEW.txid::text, true);
+  IF to_regclass($name$"postbox".outbox$name$) IS NOT NULL THEN
+    SELECT array_agg(o.event_id ORDER BY o.id) INTO ids FROM "postbox".outbox o WHERE o.txid = NEW.txid; -- whatever the retention was then
+    IF ids IS NOT NULL THEN
+      UPDATE "postbox".audit a SET event_ids = ids WHERE a.id = NEW.id AND a.at = NEW.at;
+    END IF;
+  END IF;
+  RETURN NULL;
+END $body$;
+CREATE CONSTRAINT TRIGGER audit_events AFTER INSERT ON "postbox".audit DEFERRABLE INITIALLY DEFERRED
+FOR EACH ROW EXECUTE FUNCTION "postbox".audit_events();
+
+-- What has committed stays as it is, also for the owner; whole years go as tables.
+CREATE FUNCTION "postbox".audit_stays() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+  IF TG_OP = 'UPDATE' AND OLD.event_ids IS NULL AND OLD.txid = pg_current_xact_id() THEN
+    OLD.event_ids := NEW.event_ids;              -- and nothing else
+    RETURN OLD;
+  END IF;
+  RAISE EXCEPTION 'the audit trail is only added to: % is refused', TG_OP USING ERRCODE = 'insufficient_privilege',
+    HINT = 'What is older than you must keep it goes by the year: detach its table.';
+END $body$;
+CREATE TRIGGER audit_stays BEFORE UPDATE OR DELETE ON "postbox".audit FOR EACH ROW EXECUTE FUNCTION "postbox".audit_stays();
+DO $body$ DECLARE part text; BEGIN               -- what is asked of a statement is asked of each table for itself
+  FOR part IN SELECT relid::regclass FROM pg_partition_tree($name$"postbox".audit$name$) LOOP
+    EXECUTE format('CREATE TRIGGER audit_stays_whole BEFORE TRUNCATE ON %s FOR EACH STATEMENT EXECUTE FUNCTION %s.audit_stays()', part, $name$"postbox"$name$);
+  END LOOP;
+END $body$;
+
+-- Writes an entry in the caller's transaction.
+CREATE FUNCTION "postbox".audit(entity text, id text, action text, data json DEFAULT NULL) RETURNS void LANGUAGE sql
+BEGIN ATOMIC
+  INSERT INTO "postbox".audit (entity, entity_id, action, data) VALUES (entity, id, action, data);
+END;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum) VALUES ('audit', 1, '69b29f2742cd6942');
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'audit' AND version = 2) THEN
+ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
+EXECUTE $step$
+-- compatible-from: 1
+-- Lets audit() take an id of any type and jsonb data. Reports an id that is too long for the index as PB008.
+
+-- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text, so the
+-- overload with the fewest parameters of this type wins. Every call that fits the version 1 function therefore still
+-- reaches that function, and data without a type stays json, which is stored byte for byte.
+CREATE DOMAIN "postbox".audit_text AS text;
+
+CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action text, data json DEFAULT NULL)
+RETURNS void LANGUAGE sql AS $body$
+  SELECT "postbox".audit(entity::text, id::text, action, data)
+$body$;
+
+CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action "postbox".audit_text, data jsonb)
+RETURNS void LANGUAGE sql AS $body$
+  SELECT "postbox".audit(entity::text, id::text, action::text, data::json)
+$body$;
+
+-- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it.
+-- Catching the error costs a subtransaction, so only longer keys take that path.
+CREATE OR REPLACE FUNCTION "postbox".audit(entity text, id text, action text, data json DEFAULT NULL) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  IF octet_length(entity || id) <= 2600 THEN
+    INSERT INTO "postbox".audit (entity, entity_id, action, data) VALUES (entity, id, action, data);
+    RETURN;
+  END IF;
+  BEGIN
+    INSERT INTO "postbox".audit (entity, entity_id, action, data) VALUES (entity, id, action, data);
+  EXCEPTION WHEN program_limit_exceeded THEN
+    RAISE EXCEPTION 'the entity and its id have % bytes together, over the limit of 2600', octet_length(entity || id)
+      USING ERRCODE = 'PB008', HINT = 'Use a shorter id, such as a hash of this one.';
+  END;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('audit', 2, '97f489143c2ef119', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
+PERFORM set_config(name, saved, true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name,
+  current_setting('postbox.saved_' || name, true) saved WHERE saved <> '';
+END $postbox$;

@@ -1,0 +1,368 @@
+-- Dialect: PostgreSQL
+-- Run this script inside a transaction. It neither begins nor commits one.
+DO $postbox$ BEGIN -- saves the settings that this script changes
+PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
+END $postbox$;
+-- postbox, schema "postbox": inbox, version 2. One transaction, safe to run again. Run as the role that will own the schema:
+--   psql -v ON_ERROR_STOP=1 -f FILE
+SET LOCAL standard_conforming_strings = on;
+SET LOCAL client_min_messages = warning;
+SET LOCAL lock_timeout = '10s';
+DO $postbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1885498729, hashtext('postbox'));
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postbox') THEN
+  CREATE SCHEMA "postbox";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'postbox' AND tablename = 'migration') THEN
+  CREATE TABLE "postbox".migration (part text, version integer, checksum text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 1) THEN
+EXECUTE $step$
+-- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
+-- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.
+-- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
+
+-- For how long an accepted event is known at least: longer than anything may deliver it again, such as the topic's retention
+-- and a consumer group that is set back. Replace this function to change it. Up to 43 days, rows go with their whole bin.
+CREATE FUNCTION "postbox".inbox_retention() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE
+RETURN interval '30 days';
+
+-- Lets go what is older than the retention, in a piece of a bin, both chosen at random, and returns the time. One row in a thousand calls it
+-- (below), so that nobody must think of it: it keeps nobody waiting then. Called `alone`, in a transaction of its own, it empties a bin whose rows
+-- are all old at once, if nobody uses it, which leaves no dead rows.
+CREATE FUNCTION "postbox".inbox_expire(alone boolean DEFAULT true) RETURNS timestamptz LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+  bin   text := $name$"postbox".inbox_$name$ || floor(random() * 8);
+  past  timestamptz := now() - "postbox".inbox_retention();
+  pages bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
+  piece bigint := greatest(floor(random() * (256 + pages)) - 256, 0);
+  page  bigint := piece + floor(random() * least(256, pages - piece));
+  old   boolean;
+  young boolean;
+BEGIN
+  -- Whether there is anything to do a single page tells: mostly there is not.
+  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
+    INTO old USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
+  IF NOT old THEN
+    RETURN now();
+  END IF;
+  young := true;
+  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN -- others may not see the newest row
+    EXECUTE format($look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
+      bin, pages - 1) INTO young USING past;     -- where there is one, it is mostly on the last page
+  END IF;
+  IF young THEN
+    EXECUTE format('DELETE FROM %1$s WHERE ctid = ANY (ARRAY(
+      SELECT ctid FROM %1$s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3 FOR UPDATE SKIP LOCKED))', bin)
+      USING format('(%s,0)', piece)::tid, format('(%s,0)', piece + 256)::tid, past;
+    RETURN now();
+  END IF;
+  BEGIN
+    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE accepted_at >= $1)', bin) INTO young USING past;
+    IF NOT young THEN
+      EXECUTE format('TRUNCATE %s', bin);
+    END IF;
+  EXCEPTION WHEN lock_not_available OR object_in_use THEN
+    NULL;                                        -- another time
+  END;
+  RETURN now();
+END $body$;
+
+-- Events that had their effect. The bin is told by the event's own id, of which the first 48 bits are the time of its birth
+-- (UUID version 7): these three of them change every 6.2 days. So an event has the same bin whenever it is delivered, and
+-- that bin's primary key meets every duplicate: there is no edge between two periods. An ORM may write the same by
+-- INSERT INTO inbox (consumer, event_id) VALUES (..) ON CONFLICT DO NOTHING: where no row was inserted, it is a duplicate.
+CREATE TABLE "postbox".inbox (
+  event_id    uuid        NOT NULL,
+  consumer    text        NOT NULL,
+  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN "postbox".inbox_expire(false) ELSE now() END
+) PARTITION BY LIST ((get_byte(uuid_send(event_id), 2) >> 5));
+DO $body$ BEGIN
+  FOR bin IN 0..7 LOOP
+    EXECUTE format('CREATE TABLE %1$s_%2$s PARTITION OF %1$s (PRIMARY KEY (event_id, consumer)) FOR VALUES IN (%2$s)', $name$"postbox".inbox$name$, bin);
+    EXECUTE format('ALTER TABLE %s_%s REPLICA IDENTITY FULL', $name$"postbox".inbox$name$, bin);
+  END LOOP;
+  ALTER TABLE "postbox".inbox REPLICA IDENTITY FULL; -- a subscriber may have it as one table, which has no key
+END $body$;
+
+-- How far each consumer is with each aggregate, where it asks by number. A row for each aggregate, for good: without it, an old
+-- event could not be told from the next one.
+CREATE TABLE "postbox".inbox_position (
+  consumer       text        NOT NULL,
+  aggregate_type text        NOT NULL,
+  aggregate_id   text        NOT NULL,
+  seq            bigint      NOT NULL,
+  event_id       uuid,                         -- the event that had this number; null: the state was taken as a whole
+  changed_at     timestamptz NOT NULL DEFAULT now(),
+  PRIMARY KEY (consumer, aggregate_type, aggregate_id)
+) WITH (fillfactor = 70);
+
+-- True the first time that this consumer is given the event: have its effect, in this transaction. False: it had its effect, there is
+-- nothing to do. Two deliveries at the same instant: the second waits for the first, and is a duplicate if that commits. Under
+-- REPEATABLE READ and SERIALIZABLE it fails instead with SQLSTATE 40001, as any write would: begin the transaction again.
+CREATE FUNCTION "postbox".accept(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox (event_id, consumer) VALUES (event_id, consumer) ON CONFLICT DO NOTHING;
+  RETURN FOUND;
+END $body$;
+
+-- The same for many events in one statement: those that are new.
+CREATE FUNCTION "postbox".accept_all(consumer text, event_ids uuid[]) RETURNS uuid[] LANGUAGE plpgsql AS $body$
+DECLARE
+  fresh uuid[];
+BEGIN                                          -- in their order: two batches that share events wait for each other in turn
+  INSERT INTO "postbox".inbox (event_id, consumer) SELECT id, accept_all.consumer FROM unnest(event_ids) id ORDER BY id;
+  RETURN event_ids;                            -- so it is nearly always, and takes half as long as what follows
+EXCEPTION WHEN unique_violation THEN
+  WITH accepted AS (
+    INSERT INTO "postbox".inbox AS i (event_id, consumer) SELECT id, accept_all.consumer FROM unnest(event_ids) id ORDER BY id
+    ON CONFLICT DO NOTHING RETURNING i.event_id)
+  SELECT coalesce(array_agg(a.event_id), '{}') INTO fresh FROM accepted a;
+  RETURN fresh;
+END $body$;
+
+-- For effects that add up, and whose order counts. The aggregate's events have the numbers 1, 2, 3, .. (aggregate_seq):
+--   apply      it is the next one: have its effect, in this transaction
+--   duplicate  it had its effect
+--   gap        one before it is missing, and nothing was changed: refuse it and have it delivered again, wait for the missing one, or
+--              fetch the aggregate's state from its owner and say so with accept_newer()
+-- Another event under the number of the last one is no duplicate: it fails with unique_violation.
+CREATE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
+RETURNS text LANGUAGE plpgsql AS $body$
+DECLARE
+  last record;
+BEGIN
+  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
+    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
+      HINT = 'The service that publishes gives each event its aggregate_seq, as from next_seq().';
+  ELSIF seq = 1 THEN
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSE
+    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
+    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
+      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
+  END IF;
+  IF FOUND THEN
+    RETURN 'apply';
+  END IF;
+  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
+    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
+  IF last.seq IS NULL OR last.seq < seq THEN
+    RETURN 'gap';
+  ELSIF last.seq = seq AND last.event_id <> event_id THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
+      HINT = 'The service that publishes counts wrongly: its numbers must come from next_seq(), or from the version of its own row.';
+  END IF;
+  RETURN 'duplicate';
+END $body$;
+
+-- For effects that replace the whole state: true if this version is newer than all that this consumer has applied of the aggregate.
+-- An old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and 58 is next.
+CREATE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
+  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
+  RETURN FOUND;
+END $body$;
+
+-- Events whose effect failed for good: what a consumer gives up, with the reason, instead of losing it or standing still. Each stays until
+-- inbox_retry() has the consumer apply it, or inbox_discard() gives it up.
+CREATE TABLE "postbox".inbox_dead (
+  consumer text        NOT NULL,
+  event_id uuid        NOT NULL,
+  delivery json        NOT NULL,                 -- type, aggregate, headers, where it was; in_order: its consumer asks by number
+  payload  bytea,
+  error    text        NOT NULL,
+  attempts integer     NOT NULL,
+  at       timestamptz NOT NULL DEFAULT now(),
+  again    boolean     NOT NULL DEFAULT false,   -- the consumer is to apply it
+  PRIMARY KEY (consumer, event_id)
+);
+
+CREATE FUNCTION "postbox".inbox_bury(consumer text, event_id uuid, delivery json, payload bytea, error text, attempts integer) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_dead AS d (consumer, event_id, delivery, payload, error, attempts)
+  VALUES (consumer, event_id, delivery, payload, error, attempts)
+  ON CONFLICT ON CONSTRAINT inbox_dead_pkey DO UPDATE SET error = excluded.error, attempts = excluded.attempts, at = now(), again = false;
+END $body$;
+
+-- Has the consumer apply a dead event, or all of them; how many.
+CREATE FUNCTION "postbox".inbox_retry(consumer text, event_id uuid DEFAULT NULL) RETURNS bigint LANGUAGE plpgsql AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  UPDATE "postbox".inbox_dead d SET again = true
+  WHERE d.consumer = inbox_retry.consumer AND (inbox_retry.event_id IS NULL OR d.event_id = inbox_retry.event_id);
+  GET DIAGNOSTICS count = ROW_COUNT;
+  RETURN count;
+END $body$;
+
+-- Gives a dead event up: it counts as applied, also when it is delivered again, and the next number of its aggregate may come. False: there is
+-- none.
+CREATE FUNCTION "postbox".inbox_discard(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
+DECLARE
+  dead record;
+BEGIN
+  DELETE FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.event_id = inbox_discard.event_id
+  RETURNING d.delivery->>'aggregate_type' AS type, d.delivery->>'aggregate_id' AS id,
+    CASE WHEN (d.delivery->>'in_order')::boolean THEN (d.delivery->>'aggregate_seq')::bigint END AS seq INTO dead;
+  IF NOT FOUND THEN
+    RETURN false;
+  ELSIF EXISTS (SELECT FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.delivery->>'aggregate_type' = dead.type
+    AND d.delivery->>'aggregate_id' = dead.id AND (d.delivery->>'aggregate_seq')::bigint < dead.seq AND NOT EXISTS ( -- it may have come again, and was applied
+      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id
+        AND p.seq >= (d.delivery->>'aggregate_seq')::bigint)) THEN
+    RAISE EXCEPTION 'an event before number % of %/% is dead, too', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
+      HINT = 'Retry or discard dead events of an aggregate in the order of their numbers.';
+  END IF;
+  PERFORM "postbox".accept(consumer, event_id);
+  IF dead.seq = 1 THEN
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, dead.type, dead.id, 1, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSIF dead.seq > 1 THEN
+    UPDATE "postbox".inbox_position p SET seq = dead.seq, event_id = inbox_discard.event_id, changed_at = now()
+    WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq = dead.seq - 1;
+    IF NOT FOUND AND NOT EXISTS (
+      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq >= dead.seq) THEN
+      RAISE EXCEPTION 'an event before number % of %/% has not come', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
+        HINT = 'Have it replayed, or say with accept_newer() up to which number the state is known.';
+    END IF;
+  END IF;
+  RETURN true;
+END $body$;
+
+-- For a consumer that is to have its effects again, as an index that is built anew from a replay: forgets what it accepted. For the tables'
+-- owner. How many events.
+CREATE FUNCTION "postbox".inbox_forget(consumer text) RETURNS bigint LANGUAGE plpgsql AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  DELETE FROM "postbox".inbox i WHERE i.consumer = inbox_forget.consumer;
+  GET DIAGNOSTICS count = ROW_COUNT;
+  DELETE FROM "postbox".inbox_position p WHERE p.consumer = inbox_forget.consumer;
+  RETURN count;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum) VALUES ('inbox', 1, '3e16146cddfb7333');
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 2) THEN
+ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
+EXECUTE $step$
+-- compatible-from: 1
+-- Lets consumers use event ids that are not UUIDs, and aggregate ids of any type. Reports an aggregate id that is too long
+-- for the table `inbox_position` as PB008.
+
+-- A UUID, in any notation that PostgreSQL reads, stays as it is. Any other id becomes the version 8 UUID made of the first
+-- 16 bytes of the SHA-256 of its UTF-8 text. Inboxes store the result, so this rule must never change.
+CREATE FUNCTION "postbox".to_event_id(id anycompatible) RETURNS uuid LANGUAGE plpgsql STABLE PARALLEL SAFE AS $body$
+DECLARE
+  id_text text COLLATE "C" := id::text;
+  hash    bytea;
+BEGIN
+  IF coalesce(id_text, '') = '' THEN             -- every later event without an id would count as a duplicate
+    RAISE EXCEPTION 'the event id is empty or NULL' USING ERRCODE = 'PB005', HINT = 'Pass the id that the producer gave the event.';
+  ELSIF id_text ~ '^(([0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}|[{]([0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}[}])$' THEN
+    RETURN id_text::uuid;
+  END IF;
+  hash := substring(sha256(convert_to(id_text, 'UTF8')) FOR 16);
+  RETURN encode(set_byte(set_byte(hash, 6, get_byte(hash, 6) & 15 | 128), 8, get_byte(hash, 8) & 63 | 128), 'hex')::uuid;
+END $body$;
+
+-- This cannot be an overload of accept(). PostgreSQL would then infer text instead of uuid for the parameter in
+-- accept('billing', $1), and drivers that bind a UUID object to it would fail.
+CREATE FUNCTION "postbox".accept_any(consumer text, event_id anycompatible) RETURNS boolean LANGUAGE sql AS $body$
+  SELECT "postbox".accept(consumer, "postbox".to_event_id(event_id))
+$body$;
+
+-- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text. Every
+-- call that fits a version 1 function therefore still reaches that function.
+CREATE DOMAIN "postbox".inbox_text AS text;
+
+CREATE FUNCTION "postbox".accept_in_order(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
+RETURNS text LANGUAGE sql AS $body$
+  SELECT "postbox".accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
+$body$;
+
+CREATE FUNCTION "postbox".accept_newer(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
+RETURNS boolean LANGUAGE sql AS $body$
+  SELECT "postbox".accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
+$body$;
+
+-- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
+-- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
+CREATE FUNCTION "postbox".check_position_key(consumer text, aggregate_type text, aggregate_id text) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, 0)
+  ON CONFLICT DO NOTHING;
+  RAISE EXCEPTION 'roll back the attempt';
+EXCEPTION
+  WHEN raise_exception THEN
+    RETURN;
+  WHEN program_limit_exceeded THEN
+    RAISE EXCEPTION 'the consumer name, aggregate type and aggregate id have % bytes together, over the limit of 2600',
+      octet_length(consumer || aggregate_type || aggregate_id)
+      USING ERRCODE = 'PB008', HINT = 'Use a shorter aggregate id, such as a hash of this one.';
+END $body$;
+-- Existing roles call it through the next two functions, also where default privileges withhold EXECUTE. It runs with the
+-- caller's privileges and changes nothing.
+GRANT EXECUTE ON FUNCTION "postbox".check_position_key(text, text, text) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
+RETURNS text LANGUAGE plpgsql AS $body$
+DECLARE
+  last record;
+BEGIN
+  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
+    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
+      HINT = 'The producer must give each event an aggregate_seq, for example from next_seq().';
+  ELSIF seq = 1 THEN
+    IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
+      PERFORM "postbox".check_position_key(consumer, aggregate_type, aggregate_id);
+    END IF;
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSE
+    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
+    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
+      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
+  END IF;
+  IF FOUND THEN
+    RETURN 'apply';
+  END IF;
+  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
+    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
+  IF last.seq IS NULL OR last.seq < seq THEN
+    RETURN 'gap';
+  ELSIF last.seq = seq AND last.event_id <> event_id THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
+      HINT = 'The producer must take its numbers from next_seq(), or from the version of its own row.';
+  END IF;
+  RETURN 'duplicate';
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean
+LANGUAGE plpgsql AS $body$
+BEGIN
+  IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
+    PERFORM "postbox".check_position_key(consumer, aggregate_type, aggregate_id);
+  END IF;
+  INSERT INTO "postbox".inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
+  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
+  RETURN FOUND;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
+PERFORM set_config(name, saved, true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name,
+  current_setting('postbox.saved_' || name, true) saved WHERE saved <> '';
+END $postbox$;

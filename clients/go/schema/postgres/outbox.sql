@@ -1,0 +1,682 @@
+-- Dialect: PostgreSQL
+-- Run this script inside a transaction. It neither begins nor commits one.
+DO $postbox$ BEGIN -- saves the settings that this script changes
+PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
+END $postbox$;
+-- postbox, schema "postbox": outbox, version 5. One transaction, safe to run again. Run as the role that will own the schema:
+--   psql -v ON_ERROR_STOP=1 -f FILE
+SET LOCAL standard_conforming_strings = on;
+SET LOCAL client_min_messages = warning;
+SET LOCAL lock_timeout = '10s';
+DO $postbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1885498729, hashtext('postbox'));
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postbox') THEN
+  CREATE SCHEMA "postbox";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'postbox' AND tablename = 'migration') THEN
+  CREATE TABLE "postbox".migration (part text, version integer, checksum text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 1) THEN
+EXECUTE $step$
+-- The outbox as an insert-only log on PostgreSQL 14 and later. Writers insert rows and nobody ever updates one; relays
+-- read what became visible between two snapshots, and record how far they got in `cursor`.
+-- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path: bodies are parsed when they are
+-- created, or name the schema. Nothing is ever dropped.
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Defaults of the outbox
+-- ---------------------------------------------------------------------------------------------------------------------
+
+-- For how long a published event stays at least, in seconds. `postbox migrate` replaces this function and bin() with what
+-- the key source.retention says; a relay whose key says more keeps events that long.
+CREATE FUNCTION "postbox".retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE
+RETURN 604800;
+
+-- Which of the six bins a new event goes to: generation * 6 + period % 6. A period is a quarter of the retention: four
+-- are kept, one is written, one is emptied. No event is lost when its length changes, whatever the new one and whoever
+-- writes meanwhile: whether a bin may go is told by the transaction ids in it. It stands here as a number, since each
+-- function called would add a tenth to the planning of an INSERT. The generation is that of the cluster: 0 in the
+-- first.
+CREATE FUNCTION "postbox".bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE
+RETURN (0 * 6 + date_part('epoch', now())::bigint / 151200 % 6)::smallint;
+
+-- The slot of a key, 0 to 255: a shard has the keys with slot % shards = shard. Asked when events are read: as a generated
+-- column it would be a third of what an INSERT costs (14 of 42 us).
+CREATE FUNCTION "postbox".slot(aggregate_type text, aggregate_id text) RETURNS integer LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN (hashtextextended(aggregate_type || '/' || aggregate_id, 0) & 255)::integer;
+
+-- A UUID of version 7 (RFC 9562): 48 bits of milliseconds, the rest random.
+CREATE FUNCTION "postbox".uuid7() RETURNS uuid LANGUAGE sql VOLATILE PARALLEL SAFE
+RETURN encode(set_bit(set_bit(overlay(
+  uuid_send(gen_random_uuid()) PLACING substring(int8send((date_part('epoch', clock_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
+), 52, 1), 53, 1), 'hex')::uuid;
+
+-- The greatest payload that publish() takes, in bytes. Sinks take 1,000,000 unless they are told to take more, envelope and
+-- headers included: 16 KiB are left for these. It is no constraint of the table, since it is the broker's limit, not the log's, and changes
+-- with it: by replacing this function, without a lock.
+CREATE FUNCTION "postbox".payload_max() RETURNS integer LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN 1000000 - 16384;
+
+-- True for an object of strings whose names can be header names anywhere (HTTP tokens) and are none that the relay writes
+-- itself, and whose values hold no line break. publish() asks it. As a constraint it would add 10 to 20 us to each INSERT
+-- of 30; a bad header that came by a plain INSERT parks its event at the relay, with the reason.
+CREATE FUNCTION "postbox".headers_valid(headers jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN CASE
+  WHEN headers = '{}' THEN true
+  WHEN jsonb_typeof(headers) <> 'object' THEN false
+  ELSE NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[-!#$%&''*+.^_`|~0-9A-Za-z]+$")
+    || @.key like_regex "^(event[-_]id|event[-_]type|aggregate[-_]type|content[-_]type|schema[-_]version|aggregate[-_]seq|replay|tombstone|ce[-_](specversion|id|source|type|subject|time|datacontenttype|schemaversion|sequence|replay))$" flag "i"
+    || @.value.type() != "string" || @.value like_regex "[\r\n]")') END;
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- The log
+-- ---------------------------------------------------------------------------------------------------------------------
+
+CREATE TABLE "postbox".outbox (
+  -- The writer's top-level transaction, also under SAVEPOINT. It stands before id, so that it is known before the id is drawn.
+  txid           xid8        NOT NULL DEFAULT pg_current_xact_id(),
+  aggregate_seq  bigint,                                          -- the aggregate's version, where the service has one; before id, so that next_seq() waits first
+  -- CACHE 1: with more, the order of ids is not the order of row locks, and order within a key rests on that.
+  id             bigint      GENERATED ALWAYS AS IDENTITY (CACHE 1),
+  event_id       uuid        NOT NULL DEFAULT "postbox".uuid7(),   -- made by the domain, or here; never by a relay
+  aggregate_type text        NOT NULL,
+  aggregate_id   text        NOT NULL,
+  event_type     text        NOT NULL,
+  schema_version integer     NOT NULL DEFAULT 1,
+  payload        json,          -- json, not jsonb: validated and queryable, yet byte for byte what was written
+  payload_binary bytea,         -- Avro, Protobuf, anything; at most one of the two; both null: a tombstone
+  content_type   text        NOT NULL DEFAULT 'application/json',
+  headers        jsonb       NOT NULL DEFAULT '{}',               -- correlation_id, traceparent, tenant_id, ..
+  destination    text,                                            -- overrides the configured route, unless that maps it
+  available_at   timestamptz,                                     -- not before
+  created_at     timestamptz NOT NULL DEFAULT now(),
+  bin            smallint    NOT NULL DEFAULT "postbox".bin(),
+  PRIMARY KEY (id, bin),        -- pages and replays read by id; some publications want a key
+  CONSTRAINT outbox_names_not_empty CHECK (aggregate_type <> '' AND event_type <> '' AND destination <> ''),
+  CONSTRAINT outbox_one_payload     CHECK (payload IS NULL OR payload_binary IS NULL),
+  CONSTRAINT outbox_headers_object  CHECK (jsonb_typeof(headers) = 'object'),
+  CONSTRAINT outbox_created_at_finite CHECK (isfinite(created_at))            -- 'infinity' cannot be reckoned with
+) PARTITION BY LIST (bin);
+CREATE TABLE "postbox".outbox_0 PARTITION OF "postbox".outbox FOR VALUES IN (0);
+CREATE TABLE "postbox".outbox_1 PARTITION OF "postbox".outbox FOR VALUES IN (1);
+CREATE TABLE "postbox".outbox_2 PARTITION OF "postbox".outbox FOR VALUES IN (2);
+CREATE TABLE "postbox".outbox_3 PARTITION OF "postbox".outbox FOR VALUES IN (3);
+CREATE TABLE "postbox".outbox_4 PARTITION OF "postbox".outbox FOR VALUES IN (4);
+CREATE TABLE "postbox".outbox_5 PARTITION OF "postbox".outbox FOR VALUES IN (5);
+-- What is still held when its bin is emptied: dead events, and those behind them. All streams have passed it, so no cursor
+-- reads here; held rows find their events by id.
+CREATE TABLE "postbox".outbox_kept PARTITION OF "postbox".outbox FOR VALUES IN (-1);
+-- Relays read in UTF-8, and one text that cannot be told in it would fail the whole page that it is in. Other encodings
+-- can hold such (byte 0x81 of WIN1252), so there a write that brings one is refused with SQLSTATE 22P05. In UTF8 nothing
+-- is to be asked, and from SQL_ASCII relays read bytes.
+DO $body$ BEGIN
+  IF current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII') THEN
+    EXECUTE format('ALTER TABLE %s ADD CONSTRAINT outbox_is_utf8 CHECK (octet_length(convert_to(
+      concat(aggregate_type, aggregate_id, event_type, content_type, destination, headers, payload), ''UTF8'')) > 0)', $name$"postbox".outbox$name$);
+  END IF;
+END $body$;
+CREATE INDEX outbox_poll       ON "postbox".outbox (txid, id);
+CREATE INDEX outbox_event_id   ON "postbox".outbox (event_id);                 -- "was event X published, and when?"
+CREATE INDEX outbox_created_at ON "postbox".outbox USING brin (created_at);    -- lists by time
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Progress
+-- ---------------------------------------------------------------------------------------------------------------------
+
+-- Inserted only: it tells where each stream's shard stands (its newest row) and what was passed when (all rows).
+CREATE TABLE "postbox".cursor (
+  seq        bigint      GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  stream     text        NOT NULL,
+  shard      smallint    NOT NULL,
+  epoch      bigint      NOT NULL,             -- -1: the stream began here, and nothing that it sees was sent
+  since      pg_snapshot NOT NULL,             -- all that it sees is passed
+  until      pg_snapshot,                      -- the end of the open window, while one is paged
+  last_id    bigint      NOT NULL DEFAULT 0,   -- passed inside the open window
+  max_id     bigint      NOT NULL DEFAULT 0,   -- greatest id ever passed
+  id_floor   bigint      NOT NULL DEFAULT 0,   -- outbox_id_seq as an EARLIER statement read it (0 unless is_called): each row with txid > xid has id > id_floor
+  xid        xid8        NOT NULL DEFAULT pg_current_xact_id(),   -- of this row's own transaction: greater than the txid of all that it passed
+  events     integer     NOT NULL,             -- passed by this move: published, or put into held
+  relay      text        NOT NULL,
+  system_id  bigint      NOT NULL,             -- of the cluster, 0 where pg_control_system() is refused
+  database   oid         NOT NULL,
+  generation smallint    NOT NULL,
+  sent_at    timestamptz,                      -- by then all that was sent of what is passed had been handed to the sink; null: nothing was
+  at         timestamptz NOT NULL DEFAULT clock_timestamp(),
+  shards     smallint    NOT NULL DEFAULT 1    -- as the stream was divided then
+);
+CREATE INDEX cursor_newest ON "postbox".cursor (stream, shard, seq);
+CREATE INDEX cursor_passed ON "postbox".cursor (stream, shard, xid);           -- trace(): the first row that passed a txid
+
+-- Who owns a stream's shard. Few rows, updated each second or so: small pages, vacuumed at once.
+CREATE TABLE "postbox".lease (
+  stream text        NOT NULL,
+  shard  smallint    NOT NULL,
+  shards smallint    NOT NULL DEFAULT 1 CHECK (shards BETWEEN 1 AND 256),     -- a shard has the keys with slot() % shards = shard
+  owner  text,
+  epoch  bigint      NOT NULL DEFAULT 0,
+  until  timestamptz,
+  lasts  interval,              -- from one renewal on
+  error  text,                  -- what kept its holder from sending, when it looked last
+  closed timestamptz,           -- nobody may take it before: the stream is being divided anew
+  former smallint[]  NOT NULL DEFAULT '{}',     -- into how many shards it was divided before: cursor rows of then tell of older events
+  acts   bigint      NOT NULL DEFAULT 0,        -- the newest act on this stream: its relay reads the held rows anew
+  named  boolean     NOT NULL DEFAULT false,    -- a configuration named the place where its events go: who has none does not print them
+  archives boolean   NOT NULL DEFAULT false,    -- its relay archives what retention removes: who does not removes nothing
+  crashes integer    NOT NULL DEFAULT 0,        -- relays in a row that ended without giving it back
+  hand   text,                  -- after two of them: the event (id/replay) that its holder has alone in hand
+  suspect text,                 -- the one that was so at the last of them
+  alone  integer     NOT NULL DEFAULT 0,        -- at so many of them in a row: at three it is dead
+  PRIMARY KEY (stream, shard)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+
+-- Which relays live, so that each takes its fair share of a stream's shards.
+CREATE TABLE "postbox".relay (
+  stream text        NOT NULL,
+  owner  text        NOT NULL,  -- as in lease
+  until  timestamptz NOT NULL,  -- it lives until then, if nothing else is said
+  PRIMARY KEY (stream, owner)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
+
+-- What operators did with events (`postbox events`), who and why: a row for each piece of a command, done in one transaction.
+CREATE TABLE "postbox".act (
+  id        bigint      GENERATED ALWAYS AS IDENTITY PRIMARY KEY,             -- drawn under the lease rows' lock: in order within a stream
+  request   bigint,                            -- the first act of the same command; null: this one is it
+  stream    text        NOT NULL,
+  verb      text        NOT NULL CHECK (verb IN ('retry', 'discard', 'replay')),
+  selection text        NOT NULL,              -- which events, as it was asked for
+  events    bigint      NOT NULL DEFAULT 0,
+  who       text        NOT NULL,
+  why       text,
+  at        timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Events that a cursor has passed and that were not published then, and those to be sent once more. Its size is that of
+-- the trouble.
+CREATE TABLE "postbox".held (
+  stream           text        NOT NULL,
+  id               bigint      NOT NULL,       -- outbox.id
+  shard            smallint    NOT NULL,
+  key              bigint      NOT NULL,       -- the relay's hash of (aggregate_type, aggregate_id), as two's complement
+  aggregate_type   text        NOT NULL,
+  aggregate_id     text        NOT NULL,
+  event_id         uuid        NOT NULL,
+  event_type       text        NOT NULL,
+  event_created_at timestamptz NOT NULL,
+  state            text        NOT NULL CHECK (state IN ('retry', 'waiting', 'delayed', 'dead', 'replay', 'discarded', 'done')),
+  attempts         integer     NOT NULL DEFAULT 0,                            -- that failed
+  failing          interval    NOT NULL DEFAULT '0',                          -- its pauses between them: no outage is in it
+  due_at           timestamptz,
+  error            text,
+  relay            text,                       -- the last one that changed it
+  sent_at          timestamptz,                -- by then it had been handed to the sink; null: never, or without an answer
+  held_at          timestamptz NOT NULL DEFAULT clock_timestamp(),
+  changed_at       timestamptz NOT NULL DEFAULT clock_timestamp(),            -- for done: published at
+  replay           bigint      NOT NULL DEFAULT 0,                            -- the request that sends it once more; 0: its first delivery; below: tells that it is dead
+  act              bigint      NOT NULL DEFAULT 0,                            -- the last one that changed the row; what a relay says that does not know it is no news
+  PRIMARY KEY (stream, id, replay)
+) WITH (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 1000,
+        autovacuum_analyze_scale_factor = 0.05, autovacuum_analyze_threshold = 1000);
+CREATE INDEX held_due ON "postbox".held (stream, shard, due_at, id) INCLUDE (state) WHERE state IN ('retry', 'delayed', 'replay');
+CREATE INDEX held_key ON "postbox".held (stream, shard, key, id) INCLUDE (state, replay) WHERE state IN ('retry', 'waiting', 'dead');
+CREATE INDEX held_dead ON "postbox".held (stream) WHERE state = 'dead';          -- asked four times a second where a stream halts
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Waking
+-- ---------------------------------------------------------------------------------------------------------------------
+
+-- The wake lease: epoch milliseconds before which nobody needs to notify. Logged: an unlogged one can be unreadable on a standby
+-- that was promoted, and then every INSERT would fail.
+CREATE SEQUENCE "postbox".wake;
+
+-- Notifies the channel named as the schema when the wake lease has passed, at most once in 20 ms over all writers. Runs
+-- as the owner, so that a writer needs no right for it. What could fail the writer's transaction is left out: NOTIFY
+-- bars PREPARE TRANSACTION, so where that is possible at all (max_prepared_transactions) it notifies only with
+-- `postbox.wake = on` (ALTER ROLE .. SET, or ALTER DATABASE .. SET); and a queue half full is no place for hints.
+CREATE FUNCTION "postbox".wake() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+  at_ms bigint := date_part('epoch', clock_timestamp()) * 1000;
+BEGIN
+  -- The view pg_sequences reads it so, too. A SELECT from the sequence would double the trigger's cost (9 us against 4.5).
+  IF at_ms < coalesce(pg_sequence_last_value($name$"postbox".wake$name$::regclass), 0) THEN
+    RETURN NULL;
+  END IF;
+  IF coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')
+    AND pg_notification_queue_usage() < 0.5
+  THEN
+    PERFORM setval($name$"postbox".wake$name$, at_ms + 20), pg_notify(TG_TABLE_SCHEMA, '');
+  END IF;
+  RETURN NULL;
+END $body$;
+CREATE TRIGGER wake AFTER INSERT ON "postbox".outbox FOR EACH STATEMENT EXECUTE FUNCTION "postbox".wake();
+
+-- Who truncates the outbox gives up what is in it. With RESTART IDENTITY its numbers begin anew: neither the cursor nor a held row may
+-- take the next events for those. Retention truncates single bins, for which this does not run.
+CREATE FUNCTION "postbox".forget() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+  drawn bigint := (SELECT CASE WHEN is_called THEN last_value ELSE last_value - 1 END FROM "postbox".outbox_id_seq);
+BEGIN
+  IF TG_RELID <> $name$"postbox".outbox$name$::regclass THEN
+    RETURN NULL;                 -- somebody has a table of his own call it
+  END IF;
+  UPDATE "postbox".lease SET epoch = epoch + 1, owner = NULL, until = NULL;   -- what a relay has read by now it writes no more
+  DELETE FROM "postbox".held;
+  UPDATE "postbox".cursor SET id_floor = least(id_floor, drawn), max_id = least(max_id, drawn) WHERE greatest(id_floor, max_id) > drawn;
+  RETURN NULL;
+END $body$;
+CREATE TRIGGER forget AFTER TRUNCATE ON "postbox".outbox FOR EACH STATEMENT EXECUTE FUNCTION "postbox".forget();
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Writing: the same as an INSERT, with typed errors. SQLSTATEs:
+--   PB001 the payload is larger than payload_max()         PB003 a header has a bad or reserved name or a bad value; or the
+--                                                                content type is bad
+--   PB002 both payload and payload_binary are given        PB004 a name is missing: aggregate type, aggregate id, event type
+--   23505 the aggregate_seq is not above all that the aggregate has had: two writers took the same
+-- ---------------------------------------------------------------------------------------------------------------------
+
+-- The numbers of each aggregate's events. Its row is locked until the transaction ends, so writers of one aggregate take turns, and
+-- its events go out in the order of their numbers.
+CREATE TABLE "postbox".sequence (
+  aggregate_type text   NOT NULL,
+  aggregate_id   text   NOT NULL,
+  drawn          bigint NOT NULL DEFAULT 0,      -- by next_seq()
+  published      bigint NOT NULL DEFAULT 0,      -- with an event
+  PRIMARY KEY (aggregate_type, aggregate_id)
+) WITH (fillfactor = 70);
+
+-- The next number of this aggregate: 1, 2, 3, .. without gaps if each is published, since one of a transaction that does not commit is given
+-- again. A service whose own row has a version, raised in the same transaction, publishes that instead.
+CREATE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (next_seq.aggregate_type, next_seq.aggregate_id, 1)
+  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn
+$body$;
+
+-- publish() asks it for each event with a number. A plain INSERT does not, since a trigger for it would cost every event: there the
+-- relay tells of numbers that come twice.
+CREATE FUNCTION "postbox".use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, published) VALUES (aggregate_type, aggregate_id, aggregate_seq)
+  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET published = excluded.published WHERE s.published < excluded.published;
+  IF NOT FOUND THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has had an event with aggregate_seq %s or a greater one', aggregate_type, aggregate_id, aggregate_seq),
+      HINT = 'Another writer was first: begin the transaction again, and take the number from next_seq() or from the version of your own row, never from max() + 1.';
+  END IF;
+END $body$;
+
+CREATE FUNCTION "postbox".publish(
+  aggregate_type text, aggregate_id text, event_type text, payload json DEFAULT NULL, payload_binary bytea DEFAULT NULL,
+  headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL, schema_version integer DEFAULT 1,
+  content_type text DEFAULT NULL, destination text DEFAULT NULL, available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE plpgsql AS $body$
+DECLARE
+  size integer := coalesce(octet_length(payload::text), octet_length(payload_binary), 0);
+BEGIN
+  IF coalesce(aggregate_type, '') = '' OR aggregate_id IS NULL OR coalesce(event_type, '') = '' OR destination = '' THEN
+    RAISE EXCEPTION 'an event needs an aggregate type, an aggregate id and an event type; a destination is given or left out, not empty' USING ERRCODE = 'PB004';
+  ELSIF payload IS NOT NULL AND payload_binary IS NOT NULL THEN
+    RAISE EXCEPTION 'an event has one payload: give payload or payload_binary, not both' USING ERRCODE = 'PB002';
+  ELSIF size > "postbox".payload_max() THEN
+    RAISE EXCEPTION 'the payload has % bytes, at most % are taken', size, "postbox".payload_max() USING ERRCODE = 'PB001',
+      HINT = 'Keep large content elsewhere and publish a reference to it, or replace the function payload_max() if your broker takes more.';
+  ELSIF NOT "postbox".headers_valid(coalesce(headers, '{}')) OR content_type ~ '[[:cntrl:]]' THEN
+    RAISE EXCEPTION 'headers must be a JSON object of strings, names of ASCII letters, digits and -_. and the like, values without line breaks; so must the content type'
+      USING ERRCODE = 'PB003', HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
+  END IF;
+  IF ordered THEN -- 'post' in ASCII keeps these locks apart from the application's own; before the INSERT draws its id
+    PERFORM pg_advisory_xact_lock(1886352244, hashtext(aggregate_type || '/' || aggregate_id));
+  END IF;
+  IF aggregate_seq IS NOT NULL THEN
+    PERFORM "postbox".use_seq(aggregate_type, aggregate_id, aggregate_seq);
+  END IF;
+  event_id := coalesce(event_id, "postbox".uuid7());
+  INSERT INTO "postbox".outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary,
+    content_type, headers, destination, available_at)
+  VALUES (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, coalesce(schema_version, 1), payload, payload_binary,
+    coalesce(content_type, CASE WHEN payload_binary IS NULL THEN 'application/json' ELSE 'application/octet-stream' END),
+    coalesce(headers, '{}'), destination, available_at);
+  RETURN event_id;
+END $body$;
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Looking: works while no relay runs
+-- ---------------------------------------------------------------------------------------------------------------------
+
+-- What a stream's shard has not passed, looked at as far as 10,000 events of the stream in each part of the log: how many, whether
+-- that is all, and since when the oldest of them could have been sent. The plan is pinned: statistics of an empty outbox mislead.
+CREATE FUNCTION "postbox".pending(since pg_snapshot, until pg_snapshot, last_id bigint, generation integer, shard integer, shards integer,
+  OUT events bigint, OUT all_seen boolean, OUT oldest timestamptz)
+LANGUAGE sql STABLE SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan
+BEGIN ATOMIC
+  WITH young AS (
+    SELECT o.created_at, o.available_at FROM "postbox".outbox o
+    WHERE o.txid >= pg_snapshot_xmax(coalesce(until, since)) AND o.bin >= 6 * generation
+      AND "postbox".slot(o.aggregate_type, o.aggregate_id) % shards = shard
+    ORDER BY o.txid, o.id LIMIT 10000 / shards + 1
+  ), late AS (
+    SELECT r.* FROM pg_snapshot_xip(coalesce(until, since)) x CROSS JOIN LATERAL (
+      SELECT o.created_at, o.available_at FROM "postbox".outbox o
+      WHERE o.txid >= x AND o.txid <= x AND o.bin >= 6 * generation
+        AND "postbox".slot(o.aggregate_type, o.aggregate_id) % shards = shard ORDER BY o.txid, o.id LIMIT 10000 / shards + 1) r
+    LIMIT 10000 / shards + 1
+  ), page AS (
+    SELECT o.* FROM "postbox".outbox o WHERE until IS NOT NULL AND o.id > last_id AND o.bin >= 6 * generation ORDER BY o.id LIMIT 10001
+  ), pending AS (
+    SELECT * FROM young UNION ALL SELECT * FROM late UNION ALL
+    SELECT created_at, available_at FROM page
+    WHERE NOT pg_visible_in_snapshot(txid, since) AND pg_visible_in_snapshot(txid, until)
+      AND "postbox".slot(aggregate_type, aggregate_id) % shards = shard
+  )
+  SELECT count(*), greatest((SELECT count(*) FROM young), (SELECT count(*) FROM late)) <= 10000 / shards AND (SELECT count(*) FROM page) <= 10000,
+    min(greatest(created_at, available_at)) FROM pending;
+END;
+
+-- One row per stream and shard.
+CREATE VIEW "postbox".lag AS
+SELECT l.stream, l.shard,
+  CASE WHEN l.until > clock_timestamp() THEN l.owner END AS owner,
+  greatest(a.oldest_pending, h.oldest_held) AS oldest_unpublished,              -- the dead have their own
+  CASE WHEN p.all_seen THEN p.events ELSE greatest(p.events, (
+    SELECT (o.id - CASE WHEN c.until IS NULL THEN coalesce(c.max_id, 0) ELSE c.last_id END) / l.shards FROM "postbox".outbox o ORDER BY o.id DESC LIMIT 1)) END AS pending,
+  NOT p.all_seen AS pending_is_estimate,
+  h.retry, h.waiting, t.delayed, h.dead, t.replay, h.oldest_held, h.oldest_dead,
+  clock_timestamp() - c.at AS last_settled,
+  clock_timestamp() - b.at AS oldest_bin,       -- since the oldest event that retention has left was passed
+  coalesce(l.error, e.error) AS last_error,     -- of the stream as a whole, or of the event that failed last
+  a.oldest_pending                              -- without what failed and what waits behind it
+FROM "postbox".lease l
+LEFT JOIN LATERAL (SELECT * FROM "postbox".cursor c WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c ON true
+CROSS JOIN LATERAL "postbox".pending(coalesce(c.since, '1:1:'), c.until, coalesce(c.last_id, 0), coalesce(c.generation, 0), l.shard, l.shards) p
+CROSS JOIN LATERAL (
+  SELECT count(*) FILTER (WHERE state = 'retry') AS retry, count(*) FILTER (WHERE state = 'waiting') AS waiting,
+    count(*) FILTER (WHERE state = 'dead') AS dead,
+    clock_timestamp() - min(since) FILTER (WHERE state IN ('retry', 'waiting')) AS oldest_held,
+    clock_timestamp() - min(since) FILTER (WHERE state = 'dead') AS oldest_dead
+  FROM (SELECT *, CASE WHEN replay = 0 THEN event_created_at ELSE held_at END AS since FROM "postbox".held) h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead')) h
+CROSS JOIN LATERAL (                                                             -- a million may wait for their time: the index alone tells
+  SELECT count(*) FILTER (WHERE state = 'delayed') AS delayed, count(*) FILTER (WHERE state = 'replay') AS replay,
+    clock_timestamp() - min(due_at) FILTER (WHERE state = 'delayed' AND due_at < clock_timestamp()) AS oldest_due
+  FROM "postbox".held h WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'delayed', 'replay')) t
+LEFT JOIN LATERAL (                                                              -- not by created_at, which is the writer's own
+  SELECT p.at FROM (SELECT CASE WHEN bin < 6 * c.generation THEN '0'::xid8 ELSE txid END AS txid FROM "postbox".outbox WHERE bin >= 0 ORDER BY id LIMIT 1) o
+  CROSS JOIN LATERAL (SELECT at FROM "postbox".cursor p WHERE p.stream = l.stream AND p.shard = l.shard AND p.generation = c.generation
+    AND p.xid > o.txid AND pg_visible_in_snapshot(o.txid, p.since) ORDER BY p.xid LIMIT 1) p) b ON true
+LEFT JOIN LATERAL (SELECT error FROM "postbox".held h WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead')
+  AND error IS NOT NULL ORDER BY changed_at DESC LIMIT 1) e ON true
+CROSS JOIN LATERAL (SELECT greatest(CASE WHEN p.oldest IS NOT NULL THEN greatest(clock_timestamp() - least(p.oldest, clock_timestamp()), interval '0') END,
+  t.oldest_due) AS oldest_pending) a;
+
+-- What became of an event: one row per stream and one for each time that an operator had it sent once more, one without a
+-- stream while no relay has ever run, none when the log does not have it. It was passed by the first cursor row that sees its
+-- transaction, or that had paged beyond its id; of what is kept for the streams that hold it, only these tell. By sent_at it had been handed to the sink; at published_at its publication
+-- was recorded.
+CREATE FUNCTION "postbox".trace(event_id uuid) RETURNS TABLE (stream text, shard smallint, state text,
+  written_at timestamptz, sent_at timestamptz, published_at timestamptz, relay text, attempts integer, error text, operator text)
+LANGUAGE sql STABLE
+BEGIN ATOMIC
+  SELECT l.stream, l.shard,
+    CASE WHEN h.state = 'done' THEN 'published' WHEN h.state IS NOT NULL THEN h.state
+      WHEN c.epoch < 0 THEN 'skipped' WHEN c.at IS NOT NULL THEN 'published'
+      WHEN (SELECT b.epoch < 0 AND b.generation > o.bin / 6 FROM "postbox".cursor b     -- it began after a rebase
+        WHERE b.stream = l.stream AND b.shard = 0 ORDER BY b.seq LIMIT 1) THEN 'skipped' ELSE 'pending' END,
+    o.created_at,
+    CASE WHEN h.state IS NULL THEN c.sent_at ELSE h.sent_at END,
+    CASE WHEN h.state = 'done' THEN h.changed_at WHEN h.state IS NULL AND c.epoch >= 0 THEN c.at END,
+    CASE WHEN h.state IS NULL THEN c.relay ELSE h.relay END,
+    CASE WHEN h.state = 'done' THEN h.attempts + 1 WHEN h.state IS NOT NULL THEN h.attempts WHEN c.epoch >= 0 THEN 1 ELSE 0 END,
+    CASE WHEN h.state <> 'done' THEN h.error END,
+    a.verb || ' by ' || a.who || coalesce(': ' || a.why, '')          -- the last thing that was done with it by hand
+  FROM "postbox".outbox o
+  LEFT JOIN "postbox".lease l ON "postbox".slot(o.aggregate_type, o.aggregate_id) % l.shards = l.shard
+  LEFT JOIN LATERAL (SELECT 0::bigint AS replay UNION SELECT r.replay FROM "postbox".held r WHERE r.stream = l.stream AND r.id = o.id AND r.replay > 0) again ON true
+  LEFT JOIN "postbox".held h ON h.stream = l.stream AND h.id = o.id AND h.replay = again.replay
+  LEFT JOIN "postbox".act a ON a.id = h.act
+  LEFT JOIN LATERAL (
+    SELECT p.* FROM unnest(l.former || l.shards) n CROSS JOIN LATERAL (
+      SELECT c.at, c.sent_at, c.relay, c.epoch FROM "postbox".cursor c
+      WHERE c.stream = l.stream AND c.shard = "postbox".slot(o.aggregate_type, o.aggregate_id) % n AND c.shards = n
+        AND c.generation = o.bin / 6 AND c.xid > o.txid AND o.bin >= 0
+        AND (pg_visible_in_snapshot(o.txid, c.since) OR pg_visible_in_snapshot(o.txid, c.until) AND o.id <= c.last_id)
+      ORDER BY c.xid LIMIT 1) p
+    ORDER BY p.at LIMIT 1) c ON true
+  WHERE o.event_id = trace.event_id AND (o.bin >= 0 OR h.state IS NOT NULL)
+  ORDER BY o.id, l.stream, again.replay;
+END;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum) VALUES ('outbox', 1, '76a7cb6e21155e77');
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 2) THEN
+ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
+EXECUTE $step$
+-- compatible-from: 1
+-- Rejects outbox rows that no relay would ever read. Relays find rows by txid and bin, so a writer that supplies its
+-- own values, for example by copying an old row, would commit an event that counts as published and is never sent.
+
+-- Runs only for rows that fail the trigger's WHEN condition, so an ordinary INSERT calls no function.
+CREATE FUNCTION "postbox".guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+  -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
+  IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
+    SELECT FROM "postbox".held WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
+  THEN
+    RETURN NULL;
+  END IF;
+  RAISE check_violation USING
+    MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published', NEW.txid, NEW.id, NEW.bin),
+    HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
+      'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
+END $body$;
+
+-- Creates the trigger for the current generation of partitions. postbox rebase and postbox repair call it again.
+-- New writers queue behind a waiting CREATE TRIGGER, so it waits just long enough to make autovacuum give way.
+CREATE FUNCTION "postbox".install_guard() RETURNS void LANGUAGE plpgsql SET lock_timeout = '1500ms' AS $body$
+BEGIN
+  EXECUTE format('CREATE OR REPLACE TRIGGER guard AFTER INSERT ON %1$s.outbox FOR EACH ROW
+    WHEN (NEW.txid IS DISTINCT FROM pg_catalog.pg_current_xact_id() OR NEW.bin < %2$s OR NEW.id < 1) EXECUTE FUNCTION %1$s.guard()',
+    $name$"postbox"$name$, "postbox".bin() / 6 * 6);
+END $body$;
+
+DO $body$ BEGIN
+  FOR attempt IN 1..3 LOOP
+    BEGIN
+      PERFORM "postbox".install_guard();
+      RETURN;
+    EXCEPTION WHEN lock_not_available THEN
+      PERFORM pg_sleep(1);                       -- lets the queued writers through
+    END;
+  END LOOP;
+  PERFORM "postbox".install_guard();
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 2, 'a86700fc7a9d613c', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 3) THEN
+EXECUTE $step$
+-- compatible-from: 1
+-- Lets publish() and next_seq() take an aggregate id of any type, and publish() a jsonb payload. Reports an aggregate id
+-- that is too long for the table `sequence` as PB008. Accepts header values that are not strings.
+
+-- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text, so the
+-- overload with the fewest parameters of this type wins. Every call that fits a version 1 function therefore still
+-- reaches that function, and a payload without a type stays json, which is stored byte for byte.
+CREATE DOMAIN "postbox".outbox_text AS text;
+
+CREATE FUNCTION "postbox".publish(
+  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type text, payload json DEFAULT NULL,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type, payload, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE FUNCTION "postbox".publish(
+  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type "postbox".outbox_text, payload jsonb,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type::text, payload::json, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE FUNCTION "postbox".next_seq(aggregate_type "postbox".outbox_text, aggregate_id anycompatible) RETURNS bigint
+LANGUAGE sql AS $body$
+  SELECT "postbox".next_seq(aggregate_type::text, aggregate_id::text)
+$body$;
+
+-- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
+-- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
+CREATE FUNCTION "postbox".check_sequence_key(aggregate_type text, aggregate_id text) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".sequence (aggregate_type, aggregate_id) VALUES (aggregate_type, aggregate_id) ON CONFLICT DO NOTHING;
+  RAISE EXCEPTION 'roll back the attempt';
+EXCEPTION
+  WHEN raise_exception THEN
+    RETURN;
+  WHEN program_limit_exceeded THEN
+    RAISE EXCEPTION 'the aggregate type and id have % bytes together, over the limit of 2600', octet_length(aggregate_type || aggregate_id)
+      USING ERRCODE = 'PB008', HINT = 'Use a shorter aggregate id, such as a hash of this one.';
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text) RETURNS bigint
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+  seq bigint;
+BEGIN
+  IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
+    PERFORM "postbox".check_sequence_key(aggregate_type, aggregate_id);
+  END IF;
+  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (aggregate_type, aggregate_id, 1)
+  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn INTO seq;
+  RETURN seq;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+  IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
+    PERFORM "postbox".check_sequence_key(aggregate_type, aggregate_id);
+  END IF;
+  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, published) VALUES (aggregate_type, aggregate_id, aggregate_seq)
+  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET published = excluded.published WHERE s.published < excluded.published;
+  IF NOT FOUND THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has had an event with aggregate_seq %s or a greater one', aggregate_type, aggregate_id, aggregate_seq),
+      HINT = 'Another writer committed first. Retry the transaction, and take the number from next_seq() or from the version of your own row, never from max() + 1.';
+  END IF;
+END $body$;
+
+-- As in version 1, but a value need not be a string. The relay sends its JSON text, and omits a null.
+CREATE OR REPLACE FUNCTION "postbox".headers_valid(headers jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE PARALLEL SAFE
+RETURN CASE
+  WHEN headers = '{}' THEN true
+  WHEN jsonb_typeof(headers) <> 'object' THEN false
+  ELSE NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[-!#$%&''*+.^_`|~0-9A-Za-z]+$")
+    || @.key like_regex "^(event[-_]id|event[-_]type|aggregate[-_]type|content[-_]type|schema[-_]version|aggregate[-_]seq|replay|tombstone|ce[-_](specversion|id|source|type|subject|time|datacontenttype|schemaversion|sequence|replay))$" flag "i"
+    || @.value like_regex "[\r\n]")') END;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 3, 'b5e7b489cc01f19a', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 4) THEN
+EXECUTE $step$
+-- compatible-from: 4
+-- Lets operators pause a stream, and keeps the recent failures of each held event. A relay that does not know this
+-- version would ignore a pause, so it must not run on it.
+
+-- A stream is paused if its newest row with one of the two new verbs has the verb 'pause'.
+CREATE FUNCTION "postbox".extend_tables() RETURNS void LANGUAGE plpgsql SET lock_timeout = '1500ms' AS $body$
+BEGIN
+  -- The same order as an admin operation, which would otherwise deadlock with this function.
+  ALTER TABLE "postbox".act DROP CONSTRAINT IF EXISTS act_verb_check,
+    ADD CONSTRAINT act_verb_check CHECK (verb IN ('retry', 'discard', 'replay', 'pause', 'resume'));
+  CREATE INDEX IF NOT EXISTS act_pause ON "postbox".act (stream, id) WHERE verb IN ('pause', 'resume');
+  ALTER TABLE "postbox".held ADD COLUMN IF NOT EXISTS history text;
+  -- The conditions keep delayed, waiting and published rows from calling a function.
+  CREATE OR REPLACE TRIGGER first_failure BEFORE INSERT ON "postbox".held FOR EACH ROW
+    WHEN (NEW.state IN ('retry', 'dead') AND NEW.error IS NOT NULL AND NEW.history IS NULL)
+    EXECUTE FUNCTION "postbox".record_failure();
+  CREATE OR REPLACE TRIGGER next_failure BEFORE UPDATE ON "postbox".held FOR EACH ROW
+    WHEN (NEW.state IN ('retry', 'dead') AND NEW.error IS NOT NULL
+      AND (NEW.state, NEW.attempts, NEW.error) IS DISTINCT FROM (OLD.state, OLD.attempts, OLD.error))
+    EXECUTE FUNCTION "postbox".record_failure();
+END $body$;
+
+-- Appends a line break and a JSON object to the history, and keeps its last 8,000 characters.
+CREATE FUNCTION "postbox".record_failure() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+  NEW.history := right(concat(NEW.history, chr(10), json_build_object(
+    'at', (date_part('epoch', clock_timestamp()) * 1000000)::bigint, 'attempts', NEW.attempts, 'state', NEW.state,
+    'relay', NEW.relay, 'error', left(NEW.error, 300))), 8000);
+  RETURN NEW;
+END $body$;
+
+-- Relays queue behind a waiting ALTER TABLE, so each try waits only briefly. postbox repair calls the function again.
+DO $body$ BEGIN
+  FOR attempt IN 1..3 LOOP
+    BEGIN
+      PERFORM "postbox".extend_tables();
+      RETURN;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      PERFORM pg_sleep(1);
+    END;
+  END LOOP;
+  PERFORM "postbox".extend_tables();
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 4, 'a06efcd3b3fc87e0', 4);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 5) THEN
+EXECUTE $step$
+-- compatible-from: 4
+-- Lets a relay take over from a crashed one before its lease expires. Relays that do not know these columns leave them
+-- alone, and keep their leases for the full time.
+--
+-- server_started: the start time of the server on which the relay holds its advisory lock.
+-- window_until:   the holder of the lease term window_epoch starts no send after this time, unless it renews the lease.
+CREATE FUNCTION "postbox".add_takeover_columns() RETURNS void LANGUAGE plpgsql SET lock_timeout = '1500ms' AS $body$
+BEGIN
+  -- The same order as a heartbeat, which would otherwise deadlock with this function.
+  ALTER TABLE "postbox".relay ADD COLUMN IF NOT EXISTS server_started timestamptz;
+  ALTER TABLE "postbox".lease ADD COLUMN IF NOT EXISTS server_started timestamptz,
+    ADD COLUMN IF NOT EXISTS window_epoch bigint, ADD COLUMN IF NOT EXISTS window_until timestamptz;
+END $body$;
+
+-- Relays queue behind a waiting ALTER TABLE, so each try waits only briefly. postbox repair calls the function again.
+DO $body$ BEGIN
+  FOR attempt IN 1..3 LOOP
+    BEGIN
+      PERFORM "postbox".add_takeover_columns();
+      RETURN;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      PERFORM pg_sleep(1);
+    END;
+  END LOOP;
+  PERFORM "postbox".add_takeover_columns();
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 5, 'f0d8e9648b6b60ee', 4);
+END IF;
+END $postbox$;
+CREATE OR REPLACE FUNCTION "postbox".retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE
+RETURN 604800;
+DO $postbox$ BEGIN
+EXECUTE format($body$CREATE OR REPLACE FUNCTION %s.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE
+RETURN (%s * 6 + date_part('epoch', now())::bigint / 151200 %% 6)::smallint$body$, $name$"postbox"$name$,
+  (SELECT count(*) / 6 - 1 FROM pg_inherits WHERE inhparent = $name$"postbox".outbox$name$::regclass));
+END $postbox$;
+DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
+PERFORM set_config(name, saved, true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name,
+  current_setting('postbox.saved_' || name, true) saved WHERE saved <> '';
+END $postbox$;

@@ -1,0 +1,899 @@
+-- Dialect: PostgreSQL
+-- Run this script inside a transaction. It neither begins nor commits one.
+DO $postbox$ BEGIN -- saves the settings that this script changes
+PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
+END $postbox$;
+-- postbox, schema "postbox": inbox, version 2. One transaction, safe to run again. Run as the role that will own the schema:
+--   psql -v ON_ERROR_STOP=1 -f FILE
+SET LOCAL standard_conforming_strings = on;
+SET LOCAL client_min_messages = warning;
+SET LOCAL lock_timeout = '10s';
+DO $postbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1885498729, hashtext('postbox'));
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postbox') THEN
+  CREATE SCHEMA "postbox";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'postbox' AND tablename = 'migration') THEN
+  CREATE TABLE "postbox".migration (part text, version integer, checksum text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 1) THEN
+EXECUTE $step$
+-- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
+-- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.
+-- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
+
+-- For how long an accepted event is known at least: longer than anything may deliver it again, such as the topic's retention
+-- and a consumer group that is set back. Replace this function to change it. Up to 43 days, rows go with their whole bin.
+CREATE FUNCTION "postbox".inbox_retention() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE
+RETURN interval '30 days';
+
+-- Lets go what is older than the retention, in a piece of a bin, both chosen at random, and returns the time. One row in a thousand calls it
+-- (below), so that nobody must think of it: it keeps nobody waiting then. Called `alone`, in a transaction of its own, it empties a bin whose rows
+-- are all old at once, if nobody uses it, which leaves no dead rows.
+CREATE FUNCTION "postbox".inbox_expire(alone boolean DEFAULT true) RETURNS timestamptz LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+  bin   text := $name$"postbox".inbox_$name$ || floor(random() * 8);
+  past  timestamptz := now() - "postbox".inbox_retention();
+  pages bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
+  piece bigint := greatest(floor(random() * (256 + pages)) - 256, 0);
+  page  bigint := piece + floor(random() * least(256, pages - piece));
+  old   boolean;
+  young boolean;
+BEGIN
+  -- Whether there is anything to do a single page tells: mostly there is not.
+  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
+    INTO old USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
+  IF NOT old THEN
+    RETURN now();
+  END IF;
+  young := true;
+  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN -- others may not see the newest row
+    EXECUTE format($look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
+      bin, pages - 1) INTO young USING past;     -- where there is one, it is mostly on the last page
+  END IF;
+  IF young THEN
+    EXECUTE format('DELETE FROM %1$s WHERE ctid = ANY (ARRAY(
+      SELECT ctid FROM %1$s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3 FOR UPDATE SKIP LOCKED))', bin)
+      USING format('(%s,0)', piece)::tid, format('(%s,0)', piece + 256)::tid, past;
+    RETURN now();
+  END IF;
+  BEGIN
+    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE accepted_at >= $1)', bin) INTO young USING past;
+    IF NOT young THEN
+      EXECUTE format('TRUNCATE %s', bin);
+    END IF;
+  EXCEPTION WHEN lock_not_available OR object_in_use THEN
+    NULL;                                        -- another time
+  END;
+  RETURN now();
+END $body$;
+
+-- Events that had their effect. The bin is told by the event's own id, of which the first 48 bits are the time of its birth
+-- (UUID version 7): these three of them change every 6.2 days. So an event has the same bin whenever it is delivered, and
+-- that bin's primary key meets every duplicate: there is no edge between two periods. An ORM may write the same by
+-- INSERT INTO inbox (consumer, event_id) VALUES (..) ON CONFLICT DO NOTHING: where no row was inserted, it is a duplicate.
+CREATE TABLE "postbox".inbox (
+  event_id    uuid        NOT NULL,
+  consumer    text        NOT NULL,
+  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN "postbox".inbox_expire(false) ELSE now() END
+) PARTITION BY LIST ((get_byte(uuid_send(event_id), 2) >> 5));
+DO $body$ BEGIN
+  FOR bin IN 0..7 LOOP
+    EXECUTE format('CREATE TABLE %1$s_%2$s PARTITION OF %1$s (PRIMARY KEY (event_id, consumer)) FOR VALUES IN (%2$s)', $name$"postbox".inbox$name$, bin);
+    EXECUTE format('ALTER TABLE %s_%s REPLICA IDENTITY FULL', $name$"postbox".inbox$name$, bin);
+  END LOOP;
+  ALTER TABLE "postbox".inbox REPLICA IDENTITY FULL; -- a subscriber may have it as one table, which has no key
+END $body$;
+
+-- How far each consumer is with each aggregate, where it asks by number. A row for each aggregate, for good: without it, an old
+-- event could not be told from the next one.
+CREATE TABLE "postbox".inbox_position (
+  consumer       text        NOT NULL,
+  aggregate_type text        NOT NULL,
+  aggregate_id   text        NOT NULL,
+  seq            bigint      NOT NULL,
+  event_id       uuid,                         -- the event that had this number; null: the state was taken as a whole
+  changed_at     timestamptz NOT NULL DEFAULT now(),
+  PRIMARY KEY (consumer, aggregate_type, aggregate_id)
+) WITH (fillfactor = 70);
+
+-- True the first time that this consumer is given the event: have its effect, in this transaction. False: it had its effect, there is
+-- nothing to do. Two deliveries at the same instant: the second waits for the first, and is a duplicate if that commits. Under
+-- REPEATABLE READ and SERIALIZABLE it fails instead with SQLSTATE 40001, as any write would: begin the transaction again.
+CREATE FUNCTION "postbox".accept(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox (event_id, consumer) VALUES (event_id, consumer) ON CONFLICT DO NOTHING;
+  RETURN FOUND;
+END $body$;
+
+-- The same for many events in one statement: those that are new.
+CREATE FUNCTION "postbox".accept_all(consumer text, event_ids uuid[]) RETURNS uuid[] LANGUAGE plpgsql AS $body$
+DECLARE
+  fresh uuid[];
+BEGIN                                          -- in their order: two batches that share events wait for each other in turn
+  INSERT INTO "postbox".inbox (event_id, consumer) SELECT id, accept_all.consumer FROM unnest(event_ids) id ORDER BY id;
+  RETURN event_ids;                            -- so it is nearly always, and takes half as long as what follows
+EXCEPTION WHEN unique_violation THEN
+  WITH accepted AS (
+    INSERT INTO "postbox".inbox AS i (event_id, consumer) SELECT id, accept_all.consumer FROM unnest(event_ids) id ORDER BY id
+    ON CONFLICT DO NOTHING RETURNING i.event_id)
+  SELECT coalesce(array_agg(a.event_id), '{}') INTO fresh FROM accepted a;
+  RETURN fresh;
+END $body$;
+
+-- For effects that add up, and whose order counts. The aggregate's events have the numbers 1, 2, 3, .. (aggregate_seq):
+--   apply      it is the next one: have its effect, in this transaction
+--   duplicate  it had its effect
+--   gap        one before it is missing, and nothing was changed: refuse it and have it delivered again, wait for the missing one, or
+--              fetch the aggregate's state from its owner and say so with accept_newer()
+-- Another event under the number of the last one is no duplicate: it fails with unique_violation.
+CREATE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
+RETURNS text LANGUAGE plpgsql AS $body$
+DECLARE
+  last record;
+BEGIN
+  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
+    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
+      HINT = 'The service that publishes gives each event its aggregate_seq, as from next_seq().';
+  ELSIF seq = 1 THEN
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSE
+    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
+    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
+      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
+  END IF;
+  IF FOUND THEN
+    RETURN 'apply';
+  END IF;
+  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
+    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
+  IF last.seq IS NULL OR last.seq < seq THEN
+    RETURN 'gap';
+  ELSIF last.seq = seq AND last.event_id <> event_id THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
+      HINT = 'The service that publishes counts wrongly: its numbers must come from next_seq(), or from the version of its own row.';
+  END IF;
+  RETURN 'duplicate';
+END $body$;
+
+-- For effects that replace the whole state: true if this version is newer than all that this consumer has applied of the aggregate.
+-- An old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and 58 is next.
+CREATE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
+  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
+  RETURN FOUND;
+END $body$;
+
+-- Events whose effect failed for good: what a consumer gives up, with the reason, instead of losing it or standing still. Each stays until
+-- inbox_retry() has the consumer apply it, or inbox_discard() gives it up.
+CREATE TABLE "postbox".inbox_dead (
+  consumer text        NOT NULL,
+  event_id uuid        NOT NULL,
+  delivery json        NOT NULL,                 -- type, aggregate, headers, where it was; in_order: its consumer asks by number
+  payload  bytea,
+  error    text        NOT NULL,
+  attempts integer     NOT NULL,
+  at       timestamptz NOT NULL DEFAULT now(),
+  again    boolean     NOT NULL DEFAULT false,   -- the consumer is to apply it
+  PRIMARY KEY (consumer, event_id)
+);
+
+CREATE FUNCTION "postbox".inbox_bury(consumer text, event_id uuid, delivery json, payload bytea, error text, attempts integer) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_dead AS d (consumer, event_id, delivery, payload, error, attempts)
+  VALUES (consumer, event_id, delivery, payload, error, attempts)
+  ON CONFLICT ON CONSTRAINT inbox_dead_pkey DO UPDATE SET error = excluded.error, attempts = excluded.attempts, at = now(), again = false;
+END $body$;
+
+-- Has the consumer apply a dead event, or all of them; how many.
+CREATE FUNCTION "postbox".inbox_retry(consumer text, event_id uuid DEFAULT NULL) RETURNS bigint LANGUAGE plpgsql AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  UPDATE "postbox".inbox_dead d SET again = true
+  WHERE d.consumer = inbox_retry.consumer AND (inbox_retry.event_id IS NULL OR d.event_id = inbox_retry.event_id);
+  GET DIAGNOSTICS count = ROW_COUNT;
+  RETURN count;
+END $body$;
+
+-- Gives a dead event up: it counts as applied, also when it is delivered again, and the next number of its aggregate may come. False: there is
+-- none.
+CREATE FUNCTION "postbox".inbox_discard(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
+DECLARE
+  dead record;
+BEGIN
+  DELETE FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.event_id = inbox_discard.event_id
+  RETURNING d.delivery->>'aggregate_type' AS type, d.delivery->>'aggregate_id' AS id,
+    CASE WHEN (d.delivery->>'in_order')::boolean THEN (d.delivery->>'aggregate_seq')::bigint END AS seq INTO dead;
+  IF NOT FOUND THEN
+    RETURN false;
+  ELSIF EXISTS (SELECT FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.delivery->>'aggregate_type' = dead.type
+    AND d.delivery->>'aggregate_id' = dead.id AND (d.delivery->>'aggregate_seq')::bigint < dead.seq AND NOT EXISTS ( -- it may have come again, and was applied
+      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id
+        AND p.seq >= (d.delivery->>'aggregate_seq')::bigint)) THEN
+    RAISE EXCEPTION 'an event before number % of %/% is dead, too', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
+      HINT = 'Retry or discard dead events of an aggregate in the order of their numbers.';
+  END IF;
+  PERFORM "postbox".accept(consumer, event_id);
+  IF dead.seq = 1 THEN
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, dead.type, dead.id, 1, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSIF dead.seq > 1 THEN
+    UPDATE "postbox".inbox_position p SET seq = dead.seq, event_id = inbox_discard.event_id, changed_at = now()
+    WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq = dead.seq - 1;
+    IF NOT FOUND AND NOT EXISTS (
+      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq >= dead.seq) THEN
+      RAISE EXCEPTION 'an event before number % of %/% has not come', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
+        HINT = 'Have it replayed, or say with accept_newer() up to which number the state is known.';
+    END IF;
+  END IF;
+  RETURN true;
+END $body$;
+
+-- For a consumer that is to have its effects again, as an index that is built anew from a replay: forgets what it accepted. For the tables'
+-- owner. How many events.
+CREATE FUNCTION "postbox".inbox_forget(consumer text) RETURNS bigint LANGUAGE plpgsql AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  DELETE FROM "postbox".inbox i WHERE i.consumer = inbox_forget.consumer;
+  GET DIAGNOSTICS count = ROW_COUNT;
+  DELETE FROM "postbox".inbox_position p WHERE p.consumer = inbox_forget.consumer;
+  RETURN count;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum) VALUES ('inbox', 1, '3e16146cddfb7333');
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 2) THEN
+ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
+EXECUTE $step$
+-- compatible-from: 1
+-- Lets consumers use event ids that are not UUIDs, and aggregate ids of any type. Reports an aggregate id that is too long
+-- for the table `inbox_position` as PB008.
+
+-- A UUID, in any notation that PostgreSQL reads, stays as it is. Any other id becomes the version 8 UUID made of the first
+-- 16 bytes of the SHA-256 of its UTF-8 text. Inboxes store the result, so this rule must never change.
+CREATE FUNCTION "postbox".to_event_id(id anycompatible) RETURNS uuid LANGUAGE plpgsql STABLE PARALLEL SAFE AS $body$
+DECLARE
+  id_text text COLLATE "C" := id::text;
+  hash    bytea;
+BEGIN
+  IF coalesce(id_text, '') = '' THEN             -- every later event without an id would count as a duplicate
+    RAISE EXCEPTION 'the event id is empty or NULL' USING ERRCODE = 'PB005', HINT = 'Pass the id that the producer gave the event.';
+  ELSIF id_text ~ '^(([0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}|[{]([0-9a-fA-F]{4}-?){7}[0-9a-fA-F]{4}[}])$' THEN
+    RETURN id_text::uuid;
+  END IF;
+  hash := substring(sha256(convert_to(id_text, 'UTF8')) FOR 16);
+  RETURN encode(set_byte(set_byte(hash, 6, get_byte(hash, 6) & 15 | 128), 8, get_byte(hash, 8) & 63 | 128), 'hex')::uuid;
+END $body$;
+
+-- This cannot be an overload of accept(). PostgreSQL would then infer text instead of uuid for the parameter in
+-- accept('billing', $1), and drivers that bind a UUID object to it would fail.
+CREATE FUNCTION "postbox".accept_any(consumer text, event_id anycompatible) RETURNS boolean LANGUAGE sql AS $body$
+  SELECT "postbox".accept(consumer, "postbox".to_event_id(event_id))
+$body$;
+
+-- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text. Every
+-- call that fits a version 1 function therefore still reaches that function.
+CREATE DOMAIN "postbox".inbox_text AS text;
+
+CREATE FUNCTION "postbox".accept_in_order(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
+RETURNS text LANGUAGE sql AS $body$
+  SELECT "postbox".accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
+$body$;
+
+CREATE FUNCTION "postbox".accept_newer(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
+RETURNS boolean LANGUAGE sql AS $body$
+  SELECT "postbox".accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
+$body$;
+
+-- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
+-- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
+CREATE FUNCTION "postbox".check_position_key(consumer text, aggregate_type text, aggregate_id text) RETURNS void LANGUAGE plpgsql AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, 0)
+  ON CONFLICT DO NOTHING;
+  RAISE EXCEPTION 'roll back the attempt';
+EXCEPTION
+  WHEN raise_exception THEN
+    RETURN;
+  WHEN program_limit_exceeded THEN
+    RAISE EXCEPTION 'the consumer name, aggregate type and aggregate id have % bytes together, over the limit of 2600',
+      octet_length(consumer || aggregate_type || aggregate_id)
+      USING ERRCODE = 'PB008', HINT = 'Use a shorter aggregate id, such as a hash of this one.';
+END $body$;
+-- Existing roles call it through the next two functions, also where default privileges withhold EXECUTE. It runs with the
+-- caller's privileges and changes nothing.
+GRANT EXECUTE ON FUNCTION "postbox".check_position_key(text, text, text) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
+RETURNS text LANGUAGE plpgsql AS $body$
+DECLARE
+  last record;
+BEGIN
+  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
+    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
+      HINT = 'The producer must give each event an aggregate_seq, for example from next_seq().';
+  ELSIF seq = 1 THEN
+    IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
+      PERFORM "postbox".check_position_key(consumer, aggregate_type, aggregate_id);
+    END IF;
+    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
+    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
+  ELSE
+    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
+    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
+      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
+  END IF;
+  IF FOUND THEN
+    RETURN 'apply';
+  END IF;
+  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
+    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
+  IF last.seq IS NULL OR last.seq < seq THEN
+    RETURN 'gap';
+  ELSIF last.seq = seq AND last.event_id <> event_id THEN
+    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
+      HINT = 'The producer must take its numbers from next_seq(), or from the version of its own row.';
+  END IF;
+  RETURN 'duplicate';
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean
+LANGUAGE plpgsql AS $body$
+BEGIN
+  IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
+    PERFORM "postbox".check_position_key(consumer, aggregate_type, aggregate_id);
+  END IF;
+  INSERT INTO "postbox".inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
+  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
+  RETURN FOUND;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
+END IF;
+END $postbox$;
+-- postbox, schema "postbox": queue, version 1. One transaction, safe to run again. Run as the role that will own the schema:
+--   psql -v ON_ERROR_STOP=1 -f FILE
+SET LOCAL standard_conforming_strings = on;
+SET LOCAL client_min_messages = warning;
+SET LOCAL lock_timeout = '10s';
+DO $postbox$ BEGIN
+PERFORM pg_advisory_xact_lock(1885498729, hashtext('postbox'));
+IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'postbox') THEN
+  CREATE SCHEMA "postbox";
+END IF;
+IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'postbox' AND tablename = 'migration') THEN
+  CREATE TABLE "postbox".migration (part text, version integer, checksum text NOT NULL,
+    applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 1) THEN
+EXECUTE $step$
+-- The receive queue on PostgreSQL 14 and later. It needs the inbox. "postbox" stands for the quoted name of the schema.
+--
+--   receiver:  queue_enqueue(..)                          in a transaction of its own
+--   worker:    take(consumer, max)                        in a transaction of its own; returns events and their lease
+--              BEGIN; complete(lease); handler; COMMIT    at any isolation level
+--              fail(lease, error) or defer(lease, ..)     after a rollback
+--
+-- The handler's transaction writes only its lease. The next take(), by any worker, does the bookkeeping.
+--
+-- These tables swing between empty and huge, so the functions fix their plans instead of trusting statistics. Plain index scans
+-- also mark dead entries for later scans to skip, and keep a SERIALIZABLE handler from locking a whole table.
+
+-- Each consumer's policy. The receiver stores it from its configuration.
+CREATE TABLE "postbox".queue_consumer (
+  consumer       text COLLATE "C" PRIMARY KEY,
+  attempts_max   integer NOT NULL CHECK (attempts_max >= 1),
+  backoff_ms     bigint  NOT NULL CHECK (backoff_ms >= 0),
+  backoff_max_ms bigint  NOT NULL CHECK (backoff_max_ms >= 0),
+  lease_ms       bigint  NOT NULL CHECK (lease_ms >= 1),          -- the time between take() and complete()
+  dead_blocks    boolean NOT NULL,
+  is_paused      boolean NOT NULL DEFAULT false
+);
+
+-- The active receiver and its counters. Whatever adds events to a lane locks this row first, so ids are in commit order.
+CREATE TABLE "postbox".queue_receiver (
+  consumer   text COLLATE "C" PRIMARY KEY,
+  last_id    bigint NOT NULL DEFAULT 0,
+  received   bigint NOT NULL DEFAULT 0,
+  duplicates bigint NOT NULL DEFAULT 0,
+  owner      text,
+  term       text,                                                -- random, because a counter could repeat after a failover
+  expires_us bigint NOT NULL DEFAULT 0,                           -- microseconds since 1970
+  topics     text,                                                -- a JSON array of the topics that have been read before
+  backlog    bigint,                                              -- the messages that wait in the broker
+  error      text
+) WITH (fillfactor = 20);
+
+-- The events that are not applied yet. A lane is a hash of the aggregate.
+--   In their lane:  new; suspect (was in a failed transaction, and runs alone); dead (blocks the lane)
+--   Outside it:     skipped (dead, but does not block); early (waits for a lower aggregate_seq); discarded; reread
+CREATE TABLE "postbox".queue (
+  id             bigint      NOT NULL,
+  received_at    timestamptz NOT NULL DEFAULT now(),
+  lane           uuid        NOT NULL,
+  event_id       uuid        NOT NULL,
+  attempts       integer     NOT NULL DEFAULT 0,                  -- failures while running alone
+  schema_version integer     NOT NULL,
+  aggregate_seq  bigint,
+  retry_at       timestamptz,
+  is_raw         boolean     NOT NULL,                            -- an undecodable message, which a retry decodes again
+  consumer       text COLLATE "C" NOT NULL,
+  state          text COLLATE "C" NOT NULL,
+  topic          text        NOT NULL,
+  event_type     text        NOT NULL,
+  aggregate_type text        NOT NULL,
+  aggregate_id   text        NOT NULL,
+  content_type   text        NOT NULL,
+  headers        json        NOT NULL,
+  error          text,
+  payload        bytea,
+  PRIMARY KEY (consumer, lane, id)
+) WITH (autovacuum_vacuum_scale_factor = 0.02);
+CREATE INDEX queue_early ON "postbox".queue (consumer, lane, aggregate_seq, id) WHERE state = 'early';
+CREATE INDEX queue_set_aside ON "postbox".queue (consumer, state, received_at) WHERE state IN ('discarded', 'reread');
+
+-- One row for each lane that has events. Only short transactions lock it, in the order of the lanes, and never a handler's.
+CREATE TABLE "postbox".queue_lane (
+  head     bigint NOT NULL,                                       -- no event in the lane has a lower id
+  due_at   timestamptz DEFAULT now(),                             -- null while leased, infinity while blocked
+  lane     uuid   NOT NULL,
+  consumer text COLLATE "C" NOT NULL,
+  PRIMARY KEY (consumer, lane)
+) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
+CREATE INDEX queue_lane_due ON "postbox".queue_lane (consumer, due_at) WHERE due_at IS NOT NULL;
+
+-- One row for each batch in progress: the events firsts[i] to lasts[i] of lanes[i].
+CREATE TABLE "postbox".queue_lease (
+  id         uuid        NOT NULL,                                -- random, because a sequence could repeat after a failover
+  consumer   text COLLATE "C" NOT NULL,
+  lanes      uuid[]      NOT NULL,
+  firsts     bigint[]    NOT NULL,
+  lasts      bigint[]    NOT NULL,
+  taken_by   xid8        NOT NULL DEFAULT pg_current_xact_id(),
+  expires_at timestamptz NOT NULL,                                -- has no effect while a handler holds the row's lock
+  is_overdue boolean     NOT NULL DEFAULT false,
+  state      text        NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'done', 'failed', 'deferred')),
+  ended_at   timestamptz,
+  retry_at   timestamptz,
+  error      text
+) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
+ALTER TABLE "postbox".queue_lease REPLICA IDENTITY FULL;
+-- Partial, so that complete() never inserts into the index that it reads. SERIALIZABLE handlers would otherwise abort each other.
+CREATE UNIQUE INDEX queue_lease_open ON "postbox".queue_lease (id) WHERE state = 'open';
+CREATE INDEX queue_lease_consumer ON "postbox".queue_lease (consumer) WITH (deduplicate_items = off);
+
+-- For consumers that require aggregate_seq order: the last number that has entered each lane.
+CREATE TABLE "postbox".queue_position (
+  consumer text COLLATE "C" NOT NULL,
+  lane     uuid   NOT NULL,
+  seq      bigint NOT NULL,
+  PRIMARY KEY (consumer, lane)
+) WITH (fillfactor = 70);
+
+-- When each batch of the last day was applied, for `postbox trace`.
+CREATE TABLE "postbox".queue_applied (
+  consumer   text COLLATE "C" NOT NULL,
+  applied_at timestamptz NOT NULL,
+  lease      uuid        NOT NULL,
+  event_ids  uuid[]      NOT NULL,
+  PRIMARY KEY (consumer, applied_at, lease)
+);
+
+-- The log of retries, discards and pauses.
+CREATE TABLE "postbox".queue_operation (
+  id        bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  at        timestamptz NOT NULL DEFAULT now(),
+  verb      text   NOT NULL,
+  consumer  text   NOT NULL,
+  selection text   NOT NULL,
+  events    bigint NOT NULL,
+  who       text   NOT NULL,
+  why       text
+);
+
+-- The queue as operators see it. `state` is pending, waiting, retry, dead, early, discarded or applied.
+CREATE VIEW "postbox".queue_event AS
+SELECT e.consumer, e.lane, e.id, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
+  e.content_type, e.headers, e.payload, e.topic, e.received_at, e.attempts, e.retry_at, e.error, done.ended_at AS applied_at,
+  CASE
+    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
+    WHEN e.state IN ('early', 'discarded') THEN e.state
+    WHEN e.state = 'reread' THEN 'pending'
+    WHEN done.lane IS NOT NULL THEN 'applied'
+    WHEN e.retry_at IS NOT NULL THEN 'retry'
+    WHEN l.due_at > clock_timestamp() THEN 'waiting'
+    ELSE 'pending'
+  END AS state
+FROM "postbox".queue e
+LEFT JOIN "postbox".queue_lane l ON l.consumer = e.consumer AND l.lane = e.lane
+LEFT JOIN (
+  SELECT s.consumer, s.ended_at, run.lane, run.first, run.last
+  FROM "postbox".queue_lease s, unnest(s.lanes, s.firsts, s.lasts) run (lane, first, last)
+  WHERE s.state = 'done'
+) done ON done.consumer = e.consumer AND done.lane = e.lane AND e.id BETWEEN done.first AND done.last;
+
+-- Points each lane to its first remaining event, or removes it. The lock waits for a receiver that is adding to the lane, and the
+-- next statement has a new snapshot that shows those events. That needs READ COMMITTED.
+CREATE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[]) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  this  uuid;
+  start bigint;
+  first record;
+BEGIN
+  FOREACH this IN ARRAY lanes LOOP
+    SELECT l.head INTO start FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = this FOR UPDATE;
+    SELECT e.id, e.state, e.retry_at INTO first FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
+    ORDER BY e.id LIMIT 1;
+    IF FOUND THEN
+      UPDATE "postbox".queue_lane l
+      SET head = first.id, due_at = CASE WHEN first.state = 'dead' THEN 'infinity' ELSE greatest(first.retry_at, now()) END
+      WHERE l.consumer = consumer AND l.lane = this;
+    ELSE
+      DELETE FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = this;
+    END IF;
+  END LOOP;
+END $body$;
+
+-- Moves an event from outside its lane to the lane's end. The caller has locked the receiver's row.
+CREATE FUNCTION "postbox".queue_append(consumer text, lane uuid, id bigint) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  new_id bigint;
+BEGIN
+  UPDATE "postbox".queue_receiver r SET last_id = r.last_id + 1 WHERE r.consumer = consumer RETURNING r.last_id INTO STRICT new_id;
+  UPDATE "postbox".queue e SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head) VALUES (consumer, lane, new_id)
+  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
+END $body$;
+
+-- Moves a lane's early events into it, for as long as their numbers are consecutive, and returns how many. Up to the number `through`,
+-- gaps are given up. The caller has locked the receiver's row, and reserves the ids after `last_id`.
+CREATE FUNCTION "postbox".queue_promote(consumer text, lane uuid, through bigint, last_id bigint) RETURNS integer LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  seq   bigint := coalesce((SELECT p.seq FROM "postbox".queue_position p WHERE p.consumer = consumer AND p.lane = lane), 0);
+  moved integer := 0;
+  early record;
+BEGIN
+  FOR early IN
+    SELECT e.id, e.aggregate_seq FROM "postbox".queue e WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'early'
+    ORDER BY e.aggregate_seq, e.id
+  LOOP
+    EXIT WHEN early.aggregate_seq > through AND early.aggregate_seq - 1 > seq;
+    IF early.aggregate_seq <= seq THEN
+      UPDATE "postbox".queue e SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
+      WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
+      CONTINUE;
+    END IF;
+    seq := early.aggregate_seq;
+    moved := moved + 1;
+    UPDATE "postbox".queue e SET id = last_id + moved, state = CASE
+      WHEN e.error IS NULL THEN 'new'
+      WHEN (SELECT c.dead_blocks FROM "postbox".queue_consumer c WHERE c.consumer = consumer) THEN 'dead'
+      ELSE 'skipped' END
+    WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
+  END LOOP;
+  IF moved > 0 THEN
+    INSERT INTO "postbox".queue_position (consumer, lane, seq) VALUES (consumer, lane, seq)
+    ON CONFLICT ON CONSTRAINT queue_position_pkey DO UPDATE SET seq = excluded.seq;
+    INSERT INTO "postbox".queue_lane AS l (consumer, lane, head) VALUES (consumer, lane, last_id + 1)
+    ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
+  END IF;
+  RETURN moved;
+END $body$;
+
+-- Adds the events that the inbox does not know, in array order, and returns their number. The ids must be distinct, and `messages`
+-- also counts the repeats that the caller has removed. Returns NULL if `term` is set and another receiver has taken over.
+CREATE FUNCTION "postbox".queue_enqueue(consumer text, term text, messages integer, event_ids uuid[], lanes uuid[], states text[],
+  errors text[], topics text[], event_types text[], aggregate_types text[], aggregate_ids text[], aggregate_seqs bigint[],
+  schema_versions integer[], content_types text[], headers json[], payloads bytea[]) RETURNS integer LANGUAGE plpgsql
+SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  last_id bigint;
+  fresh   uuid[];
+  this    uuid;
+BEGIN
+  IF current_setting('synchronous_commit') = 'off' THEN           -- the broker forgets these messages after the commit
+    PERFORM set_config('synchronous_commit', 'on', true);
+  END IF;
+  SELECT r.last_id INTO last_id FROM "postbox".queue_receiver r WHERE r.consumer = consumer AND (term IS NULL OR r.term = term) FOR UPDATE;
+  IF NOT FOUND THEN
+    RETURN NULL;
+  END IF;
+  fresh := "postbox".accept_all(consumer, event_ids);
+  WITH stored AS (
+    INSERT INTO "postbox".queue AS e (consumer, id, event_id, lane, state, is_raw, error, topic, event_type, aggregate_type,
+      aggregate_id, aggregate_seq, schema_version, content_type, headers, payload)
+    SELECT consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw', m.error, m.topic,
+      m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq, m.schema_version, m.content_type, m.header, m.payload
+    FROM (
+      SELECT generate_series(1, cardinality(event_ids)) AS n, unnest(event_ids) AS event_id, unnest(lanes) AS lane,
+        unnest(states) AS state, unnest(errors) AS error, unnest(topics) AS topic, unnest(event_types) AS event_type,
+        unnest(aggregate_types) AS aggregate_type, unnest(aggregate_ids) AS aggregate_id, unnest(aggregate_seqs) AS aggregate_seq,
+        unnest(schema_versions) AS schema_version, unnest(content_types) AS content_type, unnest(headers) AS header,
+        unnest(payloads) AS payload
+    ) m
+    WHERE m.state <> 'ignored' AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
+    RETURNING e.lane, e.id, e.state)
+  -- The lanes are locked last, because workers skip or wait for them until the commit.
+  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
+  SELECT consumer, s.lane, min(s.id) FROM stored s WHERE s.state IN ('new', 'dead') GROUP BY s.lane ORDER BY s.lane
+  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
+  last_id := last_id + cardinality(event_ids);
+  IF 'early' = ANY (states) THEN
+    FOR this IN SELECT DISTINCT m.lane FROM unnest(lanes, states) m (lane, state) WHERE m.state = 'early' ORDER BY 1 LOOP
+      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
+    END LOOP;
+  END IF;
+  UPDATE "postbox".queue_receiver r
+  SET last_id = last_id, received = r.received + cardinality(fresh), duplicates = r.duplicates + messages - cardinality(fresh)
+  WHERE r.consumer = consumer;
+  PERFORM pg_notify('postbox_queue', consumer) WHERE cardinality(fresh) > 0;
+  RETURN cardinality(fresh);
+END $body$;
+
+-- Records the outcome of the leases that have ended, and releases their lanes. It needs READ COMMITTED.
+CREATE FUNCTION "postbox".queue_settle(consumer text) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  lease   record;
+  run     integer;
+  applied uuid[];
+  lanes   uuid[] := '{}';
+BEGIN
+  FOR lease IN
+    SELECT s.ctid, s.* FROM "postbox".queue_lease s
+    WHERE s.consumer = consumer AND (s.state <> 'open' OR s.expires_at <= now()) FOR UPDATE SKIP LOCKED
+  LOOP
+    -- A slow handler may have rolled back just now. It gets a moment to call fail() or defer().
+    IF lease.state = 'open' AND NOT lease.is_overdue THEN
+      UPDATE "postbox".queue_lease s SET is_overdue = true, expires_at = clock_timestamp() + least(c.lease_ms, 1000) * interval '1 ms'
+      FROM "postbox".queue_consumer c WHERE s.ctid = lease.ctid AND c.consumer = consumer;
+      CONTINUE;
+    END IF;
+    applied := '{}';
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      IF lease.state = 'done' THEN
+        WITH gone AS (
+          DELETE FROM "postbox".queue e
+          WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+            AND e.state IN ('new', 'suspect')
+          RETURNING e.event_id)
+        SELECT applied || array_agg(g.event_id) INTO applied FROM gone g;
+      ELSIF lease.state = 'deferred' THEN
+        UPDATE "postbox".queue e SET retry_at = lease.retry_at, error = coalesce(lease.error, 'the handler deferred the event')
+        WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
+      ELSIF cardinality(lease.lanes) > 1 OR lease.firsts[run] < lease.lasts[run] THEN -- the culprit is unknown: no attempt is used
+        UPDATE "postbox".queue e SET state = 'suspect'
+        WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+          AND e.state = 'new';
+      ELSE
+        UPDATE "postbox".queue e SET
+          attempts = e.attempts + 1,
+          error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
+          retry_at = now() + least(c.backoff_ms * 2 ^ least(e.attempts, 40), c.backoff_max_ms) * interval '1 ms',
+          state = CASE WHEN e.attempts + 1 < c.attempts_max THEN 'suspect' WHEN c.dead_blocks THEN 'dead' ELSE 'skipped' END
+        FROM "postbox".queue_consumer c
+        WHERE c.consumer = consumer AND e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
+      END IF;
+    END LOOP;
+    IF lease.state = 'done' THEN
+      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids) VALUES (consumer, lease.ended_at, lease.id, applied);
+    END IF;
+    DELETE FROM "postbox".queue_lease s WHERE s.ctid = lease.ctid;
+    lanes := lanes || lease.lanes;
+  END LOOP;
+  IF cardinality(lanes) > 1 THEN
+    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
+  END IF;
+  IF cardinality(lanes) > 0 THEN
+    PERFORM "postbox".queue_advance(consumer, lanes);
+  END IF;
+END $body$;
+
+-- Deletes some old times of application, and some discarded events that are older than the inbox's retention.
+CREATE FUNCTION "postbox".queue_expire(consumer text) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $body$
+#variable_conflict use_variable
+BEGIN
+  DELETE FROM "postbox".queue_applied WHERE ctid = ANY (ARRAY(
+    SELECT a.ctid FROM "postbox".queue_applied a WHERE a.consumer = consumer AND a.applied_at < now() - interval '1 day'
+    LIMIT 1000 FOR UPDATE SKIP LOCKED));
+  DELETE FROM "postbox".queue WHERE ctid = ANY (ARRAY(
+    SELECT e.ctid FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.state = 'discarded' AND e.received_at < now() - "postbox".inbox_retention()
+    LIMIT 1000 FOR UPDATE SKIP LOCKED));
+END $body$;
+
+-- Leases up to `max` events, from the lanes that have been due for longest. Apply them in the order returned, in one transaction.
+CREATE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
+RETURNS TABLE (lease uuid, event_id uuid, event_type text, aggregate_type text, aggregate_id text, aggregate_seq bigint,
+  schema_version integer, content_type text, headers json, payload bytea, topic text, attempts integer, received_at timestamptz)
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy  record;
+  due     refcursor;
+  this    record;
+  event   record;
+  room    integer := max;
+  bytes   bigint := 0;
+  runs    integer := 0;
+  lanes   uuid[];
+  firsts  bigint[];
+  lasts   bigint[];
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own' USING ERRCODE = 'PB010',
+      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
+  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max USING ERRCODE = 'PB012';
+  END IF;
+  SELECT c.lease_ms, c.is_paused INTO policy FROM "postbox".queue_consumer c WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer) USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+  -- The handler's commit flushes this one too. If a server crash loses this transaction, the next take() repeats its work.
+  PERFORM set_config('synchronous_commit', 'off', true);
+  PERFORM "postbox".queue_settle(consumer);
+  IF random() < 0.01 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+  IF policy.is_paused THEN
+    RETURN;
+  END IF;
+
+  OPEN due FOR                                                    -- a FOR loop would read ahead, and lock lanes that it does not need
+    SELECT l.lane, l.head FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.due_at <= now()
+    ORDER BY l.due_at FOR NO KEY UPDATE SKIP LOCKED;
+  WHILE room > 0 LOOP
+    FETCH due INTO this;
+    EXIT WHEN NOT FOUND;
+    FOR event IN
+      SELECT e.* FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id LIMIT room
+    LOOP
+      EXIT WHEN event.state = 'dead';
+      bytes := bytes + coalesce(octet_length(event.payload), 0);
+      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
+        room := 0;
+        EXIT;
+      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
+        runs := runs + 1;
+        lanes[runs] := this.lane;
+        firsts[runs] := event.id;
+        lease := coalesce(lease, gen_random_uuid());
+      END IF;
+      lasts[runs] := event.id;
+      event_id := event.event_id;
+      event_type := event.event_type;
+      aggregate_type := event.aggregate_type;
+      aggregate_id := event.aggregate_id;
+      aggregate_seq := event.aggregate_seq;
+      schema_version := event.schema_version;
+      content_type := event.content_type;
+      headers := event.headers;
+      payload := event.payload;
+      topic := event.topic;
+      attempts := event.attempts;
+      received_at := event.received_at;
+      RETURN NEXT;
+      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+      EXIT WHEN room = 0;
+    END LOOP;
+    IF this.lane = lanes[runs] THEN
+      UPDATE "postbox".queue_lane l SET due_at = NULL WHERE l.consumer = consumer AND l.lane = this.lane;
+    ELSIF room > 0 THEN                                           -- its first event arrived dead
+      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
+    END IF;
+  END LOOP;
+  CLOSE due;
+  IF runs > 0 THEN
+    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
+    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
+  END IF;
+END $body$;
+
+-- Call this first in the handler's transaction. The lease's events count as applied if that transaction commits, and its row lock
+-- keeps the lease for as long as the handler runs. It raises an error if the lease has ended, so that the effect cannot commit.
+CREATE FUNCTION "postbox".complete(lease uuid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $body$
+DECLARE
+  taker xid8;
+BEGIN
+  UPDATE "postbox".queue_lease s SET state = 'done', ended_at = clock_timestamp() WHERE s.id = lease AND s.state = 'open'
+  RETURNING s.taken_by INTO taker;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease USING ERRCODE = 'PB009',
+      HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
+  ELSIF taker = pg_current_xact_id() THEN
+    RAISE EXCEPTION 'take() is not committed yet' USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
+  END IF;
+END $body$;
+
+-- Call this after the rollback. False: the lease had already ended, perhaps because a commit that seemed to fail succeeded.
+CREATE FUNCTION "postbox".fail(lease uuid, error text) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off AS $body$
+BEGIN
+  UPDATE "postbox".queue_lease s SET state = 'failed', error = left(coalesce(fail.error, 'the handler failed'), 4000)
+  WHERE s.id = lease AND s.state = 'open';
+  RETURN FOUND;
+END $body$;
+
+-- Like fail(), but uses no attempt. The events are due again after `seconds`.
+CREATE FUNCTION "postbox".defer(lease uuid, seconds double precision, reason text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql
+SET enable_seqscan = off AS $body$
+BEGIN
+  IF (seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds USING ERRCODE = 'PB012';
+  END IF;
+  UPDATE "postbox".queue_lease s SET state = 'deferred', retry_at = clock_timestamp() + seconds * interval '1 s', error = left(reason, 4000)
+  WHERE s.id = lease AND s.state = 'open';
+  RETURN FOUND;
+END $body$;
+
+-- Retries or discards one event, and returns the number of events that changed. An event in a leased lane stays as it is. A retry
+-- of an early event gives up the numbers before it. It needs READ COMMITTED, and calls in the order of the lanes.
+CREATE FUNCTION "postbox".queue_resolve(consumer text, lane uuid, id bigint, verb text) RETURNS integer LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
+#variable_conflict use_variable
+DECLARE
+  last_id   bigint;
+  is_leased boolean;
+  event     record;
+  changed   integer := 1;
+BEGIN
+  SELECT r.last_id INTO STRICT last_id FROM "postbox".queue_receiver r WHERE r.consumer = consumer FOR UPDATE;
+  SELECT l.due_at IS NULL INTO is_leased FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = lane FOR UPDATE;
+  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') AS is_in_lane INTO event FROM "postbox".queue e
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+  IF NOT FOUND OR event.is_in_lane AND is_leased THEN
+    RETURN 0;
+  ELSIF verb = 'discard' THEN
+    UPDATE "postbox".queue e SET state = 'discarded' WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+  ELSIF event.is_in_lane OR event.is_raw THEN
+    UPDATE "postbox".queue e SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, attempts = 0, retry_at = NULL
+    WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+  ELSIF event.state = 'early' THEN
+    changed := "postbox".queue_promote(consumer, lane, event.aggregate_seq, last_id);
+    UPDATE "postbox".queue_receiver r SET last_id = last_id + changed WHERE r.consumer = consumer;
+  ELSE
+    PERFORM "postbox".queue_append(consumer, lane, id);
+  END IF;
+  IF event.is_in_lane THEN
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+  END IF;
+  PERFORM pg_notify('postbox_queue', consumer);
+  RETURN changed;
+END $body$;
+$step$;
+INSERT INTO "postbox".migration (part, version, checksum) VALUES ('queue', 1, '4f9c845c37ffb4fc');
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
+PERFORM set_config(name, saved, true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name,
+  current_setting('postbox.saved_' || name, true) saved WHERE saved <> '';
+END $postbox$;

@@ -1,0 +1,22 @@
+package conformance;
+
+import java.sql.SQLException;
+import java.time.Duration;
+import postbox.Event;
+
+/** One way to use the library. */
+interface Adapter {
+    Object transaction(Body body) throws Exception;
+
+    /** Publishes on a {@code pool} or a {@code connection}, outside a transaction. */
+    void publishOutside(String with, Event event) throws SQLException;
+
+    void work(String consumer, int concurrency, int batch) throws SQLException;
+
+    /** Returns the server's port. */
+    int serve(Duration patience) throws Exception;
+
+    interface Body {
+        Object run(Session session) throws Exception;
+    }
+}

@@ -1,0 +1,154 @@
+package conformance;
+
+import jakarta.servlet.ServletException;
+import jakarta.servlet.http.HttpServlet;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.time.Duration;
+import java.util.List;
+import java.util.UUID;
+import javax.sql.DataSource;
+import org.springframework.boot.web.embedded.tomcat.TomcatServletWebServerFactory;
+import org.springframework.boot.web.server.WebServer;
+import postbox.Event;
+import postbox.Handlers;
+import postbox.IdempotencyFilter;
+import postbox.InOrder;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.PostboxTester;
+import postbox.Transactions;
+import postbox.Worker;
+
+/** Plain JDBC and a plain servlet. Spring's factory only starts Tomcat. */
+record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implements Adapter {
+    @Override
+    public Object transaction(Body body) throws Exception {
+        return Transactions.of(pool).run(tx -> body.run(new JdbcSession(postbox, tx)));
+    }
+
+    @Override
+    public void publishOutside(String with, Event event) throws SQLException {
+        try (Connection connection = pool.getConnection()) {
+            postbox.publish(connection, event);
+        }
+    }
+
+    @Override
+    public void work(String consumer, int concurrency, int batch) throws SQLException {
+        Worker worker = postbox.worker(pool, consumer, handlers(postbox))
+            .concurrency(concurrency).batch(batch).listen(!isPooler).start();
+        Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
+        worker.ended().exceptionally(Driver::die);
+    }
+
+    @Override
+    public int serve(Duration patience) {
+        var factory = new TomcatServletWebServerFactory(0);
+        factory.setAddress(InetAddress.getLoopbackAddress());
+        WebServer server = factory.getWebServer(context -> {
+            context.addServlet("orders", new Orders(postbox)).addMapping("/orders");
+            context.addFilter("once", Shop.filter(postbox, Transactions.of(pool), patience))
+                .addMappingForUrlPatterns(null, true, "/orders");
+        });
+        server.start();
+        return server.getPort();
+    }
+
+    private static Handlers handlers(Postbox postbox) {
+        return Handlers.create()
+            .on(OrderPlaced.class, (tx, order, meta) -> Shop.handleTyped(new JdbcSession(postbox, tx), order, meta))
+            .on("raw", 1, (tx, message) -> Shop.handleRaw(new JdbcSession(postbox, tx), message));
+    }
+
+    @SuppressWarnings("serial")
+    private static final class Orders extends HttpServlet {
+        private final Postbox postbox;
+
+        Orders(Postbox postbox) {
+            this.postbox = postbox;
+        }
+
+        @Override
+        protected void doPost(HttpServletRequest request, HttpServletResponse response)
+                throws IOException, ServletException {
+            try {
+                Session session = new JdbcSession(postbox, IdempotencyFilter.transaction(request));
+                Object body = Shop.place(session, Wire.JSON.readTree(request.getInputStream()), response);
+                response.setContentType("application/json;charset=UTF-8");
+                response.getWriter().write(Wire.JSON.writeValueAsString(body));
+                response.flushBuffer();
+            } catch (SQLException error) {
+                throw new ServletException(error);
+            }
+        }
+    }
+
+    private record JdbcSession(Postbox postbox, Connection tx) implements Session {
+        @Override
+        public void sql(String sql) throws SQLException {
+            try (Statement statement = tx.createStatement()) {
+                statement.execute(sql);
+            }
+        }
+
+        @Override
+        public void insertEffect(String eventId, String detail) throws SQLException {
+            try (var insert = tx.prepareStatement("INSERT INTO effect (event_id, detail) VALUES (?, ?)")) {
+                insert.setString(1, eventId);
+                insert.setString(2, detail);
+                insert.executeUpdate();
+            }
+        }
+
+        @Override
+        public UUID publish(Object event) throws SQLException {
+            return postbox.publish(tx, event);
+        }
+
+        @Override
+        public List<UUID> publishAll(List<?> events) throws SQLException {
+            return postbox.publishAll(tx, events);
+        }
+
+        @Override
+        public long nextSeq(String type, String id) throws SQLException {
+            return postbox.nextSeq(tx, type, id);
+        }
+
+        @Override
+        public boolean once(String consumer, String eventId) throws SQLException {
+            return postbox.once(tx, consumer, eventId);
+        }
+
+        @Override
+        public InOrder inOrder(String consumer, String type, String id, long seq, String eventId) throws SQLException {
+            return postbox.acceptInOrder(tx, consumer, type, id, seq, eventId);
+        }
+
+        @Override
+        public boolean newer(String consumer, String type, String id, long seq) throws SQLException {
+            return postbox.acceptNewer(tx, consumer, type, id, seq);
+        }
+
+        @Override
+        public void audit(String entity, String id, String action, Object data) throws SQLException {
+            postbox.audit(tx, entity, id, action, data);
+        }
+
+        @Override
+        public List<Message> published() throws SQLException {
+            return new PostboxTester(postbox).published(tx);
+        }
+
+        @Override
+        public void handle(Object event) throws Exception {
+            new PostboxTester(postbox).handle(tx, handlers(postbox), event);
+        }
+    }
+}

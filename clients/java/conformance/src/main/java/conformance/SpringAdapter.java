@@ -1,0 +1,242 @@
+package conformance;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import jakarta.servlet.http.HttpServletResponse;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import javax.sql.DataSource;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.autoconfigure.http.HttpMessageConvertersAutoConfiguration;
+import org.springframework.boot.autoconfigure.jdbc.DataSourceTransactionManagerAutoConfiguration;
+import org.springframework.boot.autoconfigure.orm.jpa.HibernateJpaAutoConfiguration;
+import org.springframework.boot.autoconfigure.transaction.TransactionAutoConfiguration;
+import org.springframework.boot.autoconfigure.transaction.TransactionManagerCustomizationAutoConfiguration;
+import org.springframework.boot.autoconfigure.web.servlet.DispatcherServletAutoConfiguration;
+import org.springframework.boot.autoconfigure.web.servlet.ServletWebServerFactoryAutoConfiguration;
+import org.springframework.boot.autoconfigure.web.servlet.WebMvcAutoConfiguration;
+import org.springframework.boot.availability.AvailabilityChangeEvent;
+import org.springframework.boot.availability.LivenessState;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.event.EventListener;
+import org.springframework.core.env.Environment;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.transaction.annotation.Propagation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RestController;
+import postbox.Event;
+import postbox.IdempotencyFilter;
+import postbox.InOrder;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.Transactions;
+import postbox.spring.PostboxAutoConfiguration;
+import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxTemplate;
+import postbox.spring.PostboxTestTemplate;
+
+/**
+ * The starter. Its settings are fixed when an application starts, so the worker and each server are applications of
+ * their own. They list their auto-configurations, to start quickly.
+ */
+final class SpringAdapter implements Adapter {
+    private final DataSource pool;
+    private final Class<?> persistence;
+    private final Map<String, Object> settings = new HashMap<>();
+    private SpringSession session;
+
+    SpringAdapter(DataSource pool, boolean usesJpa, String schema, boolean isPooler) {
+        this.pool = pool;
+        persistence = usesJpa ? Jpa.class : Jdbc.class;
+        settings.putAll(Map.of("postbox.schema", schema, "postbox.worker.listen", !isPooler, "consumer", "billing"));
+        settings.putAll(Map.of("postbox.worker.enabled", false, "spring.main.banner-mode", "off"));
+    }
+
+    @Override
+    public Object transaction(Body body) throws Exception {
+        return session().transaction(body);
+    }
+
+    @Override
+    public void publishOutside(String with, Event event) {
+        if (with.equals("pool")) {
+            session().publish(event);
+        } else {
+            session().publishOnBoundConnection(event);
+        }
+    }
+
+    @Override
+    public void work(String consumer, int concurrency, int batch) {
+        // The suite's slow handler must outlast the default timeout.
+        Map<String, Object> own = Map.of("consumer", consumer, "postbox.worker.enabled", true,
+            "postbox.worker.concurrency", concurrency, "postbox.worker.batch", batch);
+        start(application().properties(own).properties("spring.transaction.default-timeout=5s"));
+    }
+
+    @Override
+    public int serve(Duration patience) {
+        var server = application().sources(Orders.class).web(WebApplicationType.SERVLET)
+            .properties("server.address=127.0.0.1", "server.port=0", "patience=" + patience)
+            .run();
+        return server.getEnvironment().getRequiredProperty("local.server.port", Integer.class);
+    }
+
+    private SpringSession session() {
+        if (session == null) {
+            start(application());
+        }
+        return session;
+    }
+
+    private void start(SpringApplicationBuilder application) {
+        session = application.run().getBean(SpringSession.class);
+    }
+
+    private SpringApplicationBuilder application() {
+        return new SpringApplicationBuilder(persistence, SpringSession.class)
+            .web(WebApplicationType.NONE)
+            .properties(settings)
+            .initializers(context -> context.getBeanFactory().registerSingleton("dataSource", pool));
+    }
+
+    @ImportAutoConfiguration({
+        DataSourceTransactionManagerAutoConfiguration.class, TransactionAutoConfiguration.class,
+        TransactionManagerCustomizationAutoConfiguration.class, PostboxAutoConfiguration.class})
+    static class Jdbc {}
+
+    @AutoConfigurationPackage
+    @ImportAutoConfiguration({
+        HibernateJpaAutoConfiguration.class, TransactionAutoConfiguration.class,
+        TransactionManagerCustomizationAutoConfiguration.class, PostboxAutoConfiguration.class})
+    static class Jpa {}
+
+    @RestController
+    @ImportAutoConfiguration({
+        ServletWebServerFactoryAutoConfiguration.class, DispatcherServletAutoConfiguration.class,
+        WebMvcAutoConfiguration.class, HttpMessageConvertersAutoConfiguration.class})
+    static class Orders {
+        private final Session session;
+
+        Orders(SpringSession session) {
+            this.session = session;
+        }
+
+        @Bean
+        static FilterRegistrationBean<IdempotencyFilter> once(
+                Postbox postbox, Transactions transactions, Environment environment) {
+            Duration patience = Duration.parse(environment.getRequiredProperty("patience"));
+            return new FilterRegistrationBean<>(Shop.filter(postbox, transactions, patience));
+        }
+
+        @PostMapping("/orders")
+        Map<String, String> place(@RequestBody JsonNode request, HttpServletResponse response) throws SQLException {
+            return Shop.place(session, request, response);
+        }
+    }
+
+    static class SpringSession implements Session {
+        private final PostboxTemplate postbox;
+        private final PostboxTestTemplate tester;
+        private final JdbcTemplate jdbc;
+
+        SpringSession(PostboxTemplate postbox, PostboxTestTemplate tester, DataSource pool) {
+            this.postbox = postbox;
+            this.tester = tester;
+            jdbc = new JdbcTemplate(pool);
+        }
+
+        @Transactional(rollbackFor = Exception.class)
+        public Object transaction(Body body) throws Exception {
+            return body.run(this);
+        }
+
+        /** This propagation binds a connection to the thread, without a transaction. */
+        @Transactional(propagation = Propagation.SUPPORTS)
+        public void publishOnBoundConnection(Event event) {
+            sql("SELECT 1");
+            publish(event);
+        }
+
+        @PostboxHandler(consumer = "${consumer}")
+        public void onTyped(OrderPlaced order, Message message) throws SQLException {
+            Shop.handleTyped(this, order, message);
+        }
+
+        @PostboxHandler(consumer = "${consumer}", type = "raw")
+        public void onRaw(Message message) throws SQLException {
+            Shop.handleRaw(this, message);
+        }
+
+        @EventListener
+        public void onLiveness(AvailabilityChangeEvent<LivenessState> event) {
+            if (event.getSource() instanceof Throwable error) {
+                Driver.die(error);
+            }
+        }
+
+        @Override
+        public void sql(String sql) {
+            jdbc.execute(sql);
+        }
+
+        @Override
+        public void insertEffect(String eventId, String detail) {
+            jdbc.update("INSERT INTO effect (event_id, detail) VALUES (?, ?)", eventId, detail);
+        }
+
+        @Override
+        public UUID publish(Object event) {
+            return postbox.publish(event);
+        }
+
+        @Override
+        public List<UUID> publishAll(List<?> events) {
+            return postbox.publishAll(events);
+        }
+
+        @Override
+        public long nextSeq(String type, String id) {
+            return postbox.nextSeq(type, id);
+        }
+
+        @Override
+        public boolean once(String consumer, String eventId) {
+            return postbox.once(consumer, eventId);
+        }
+
+        @Override
+        public InOrder inOrder(String consumer, String type, String id, long seq, String eventId) {
+            return postbox.acceptInOrder(consumer, type, id, seq, eventId);
+        }
+
+        @Override
+        public boolean newer(String consumer, String type, String id, long seq) {
+            return postbox.acceptNewer(consumer, type, id, seq);
+        }
+
+        @Override
+        public void audit(String entity, String id, String action, Object data) {
+            postbox.audit(entity, id, action, data);
+        }
+
+        @Override
+        public List<Message> published() {
+            return tester.published();
+        }
+
+        @Override
+        public void handle(Object event) throws Exception {
+            tester.handle("billing", event);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+package library;
+
+import static library.TestDatabase.JDBC;
+import static library.TestDatabase.POOL;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+
+import com.zaxxer.hikari.HikariDataSource;
+import conformance.Databases;
+import java.io.File;
+import java.net.URL;
+import java.net.URLClassLoader;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import postbox.AggregateId;
+import postbox.BadMessageException;
+import postbox.Event;
+import postbox.EventType;
+import postbox.Handlers;
+import postbox.InvalidEventException;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.PostboxTester;
+import postbox.Transactions;
+import postbox.Worker;
+
+/** What is specific to Java, Jackson and JDBC. */
+class JdbcTest {
+    @EventType(name = "order.paid", aggregate = "order")
+    record OrderPaid(@AggregateId long id, long total, Instant at) {}
+
+    private final Postbox postbox = Postbox.create();
+    private final String consumer = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+        TestDatabase.register(consumer);
+    }
+
+    @Test
+    void aRecordWithATimeSurvivesTheRoundTrip() throws SQLException {
+        OrderPaid paid = new OrderPaid(1, 2, Instant.parse("2030-01-02T03:04:05Z"));
+        Message read = Transactions.of(POOL).run(tx -> {
+            postbox.publish(tx, Event.of(paid).withAvailableAt(paid.at()));
+            return new PostboxTester(postbox).published(tx).get(0);
+        });
+        assertThat(read.json(OrderPaid.class)).isEqualTo(paid);
+        assertThat(column("SELECT payload ->> 'at' FROM postbox.outbox WHERE available_at = '2030-01-02T03:04:05Z'"))
+            .containsExactly("2030-01-02T03:04:05Z");
+    }
+
+    @Test
+    void anEventThatIsPublishedTwiceGetsTwoIds() throws SQLException {
+        Event event = Event.of("order", "1", "order.viewed");
+        List<UUID> ids = Transactions.of(POOL).run(tx -> postbox.publishAll(tx, List.of(event, event)));
+        assertThat(ids).doesNotHaveDuplicates().allMatch(id -> id.version() == 7);
+    }
+
+    @Test
+    void valuesThatWouldChangeAreRefused() {
+        Event event = Event.of("order", "1", "order.viewed");
+        for (Event bad : List.of(
+                event.withJson(Double.NaN), event.withJson(new float[] {Float.POSITIVE_INFINITY}),
+                event.withJson("\ud800"), Event.of("order", "\udc00", "order.viewed"), event.withJsonText("{} {}"))) {
+            assertThatThrownBy(() -> Transactions.of(POOL).run(tx -> postbox.publish(tx, bad)))
+                .isInstanceOf(InvalidEventException.class);
+        }
+    }
+
+    @Test
+    void aPayloadThatDoesNotFitFailsWithoutBeingQuoted() {
+        for (String payload : List.of(
+                "{\"id\": 1}", "{\"id\": 1, \"total\": 1.5}", "{\"id\": 1, \"total\": \"secret\"}", "null", "secret")) {
+            Map<String, String> headers = Map.of("event_id", "1", "event_type", "order.paid");
+            Message message = postbox.decode(headers, payload.getBytes(StandardCharsets.UTF_8), "1");
+            assertThatThrownBy(() -> message.json(OrderPaid.class), payload)
+                .isInstanceOf(BadMessageException.class).hasNoCause().hasMessageNotContaining("secret");
+        }
+    }
+
+    @Test
+    void aHandlerCannotEndItsTransaction() throws SQLException {
+        Handlers handlers = Handlers.create().fallback((tx, message) -> {
+            execute(tx, "INSERT INTO invoices VALUES (1, 1)");
+            switch (message.eventType()) {
+                case "commit" -> tx.commit();
+                case "autocommit" -> tx.setAutoCommit(true);
+                case "swallow" -> catchThrowable(() -> execute(tx, "SELECT 1 / 0"));
+                case "rollback" -> {
+                    execute(tx, "ROLLBACK");
+                    execute(tx, "INSERT INTO invoices VALUES (2, 2)");
+                }
+                default -> throw new StackOverflowError();
+            }
+        });
+        List.of("commit", "autocommit", "swallow", "rollback", "overflow")
+            .forEach(type -> TestDatabase.enqueue(consumer, type, "{}"));
+        Worker worker = postbox.worker(POOL, consumer, handlers).start();
+        try (worker) {
+            TestDatabase.awaitDead(consumer, 5);
+        }
+        assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+    }
+
+    @Test
+    void aWorkerListensWithOneConnectionThatHasNoAutocommit() throws SQLException {
+        Handlers handlers = Handlers.create()
+            .fallback((tx, message) -> execute(tx, "INSERT INTO invoices VALUES (1, 1)"));
+        try (HikariDataSource pool = Databases.pool(TestDatabase.URL, false)) {
+            pool.setMaximumPoolSize(1);
+            pool.setAutoCommit(false);
+            Worker worker = postbox.worker(pool, consumer, handlers).pollInterval(Duration.ofHours(1)).start();
+            try (worker) {
+                TestDatabase.enqueue(consumer, "any", "{}");
+                TestDatabase.eventually(() -> assertThat(column("SELECT order_id FROM invoices")).hasSize(1));
+            }
+        }
+    }
+
+    @Test
+    void aWorkerEndsWhenItsConsumerIsRemoved() throws SQLException {
+        try (Worker worker = postbox.worker(POOL, consumer, Handlers.create()).concurrency(2).start()) {
+            JDBC.sql("DELETE FROM postbox.queue_consumer WHERE consumer = ?").param(consumer).update();
+            assertThat(worker.ended()).failsWithin(Duration.ofMinutes(2)).withThrowableThat()
+                .withMessageContaining("there is no consumer");
+        }
+    }
+
+    @Test
+    void publishingNeedsNoOptionalDependency() throws Exception {
+        List<URL> jars = new ArrayList<>();
+        for (String entry : System.getProperty("java.class.path").split(File.pathSeparator)) {
+            if (Path.of(entry).getFileName().toString().startsWith("jackson-")) {
+                jars.add(Path.of(entry).toUri().toURL());
+            }
+        }
+        jars.add(Postbox.class.getProtectionDomain().getCodeSource().getLocation());
+        try (var bare = new URLClassLoader(jars.toArray(URL[]::new), ClassLoader.getPlatformClassLoader())) {
+            Class<?> api = bare.loadClass(Postbox.class.getName());
+            Object event = bare.loadClass(Event.class.getName())
+                .getMethod("of", String.class, String.class, String.class).invoke(null, "order", "1", "bare");
+            Object instance = api.getMethod("create").invoke(null);
+            Transactions.of(POOL).run(tx ->
+                api.getMethod("publish", Connection.class, Object.class).invoke(instance, tx, event));
+        }
+        assertThat(column("SELECT event_type FROM postbox.outbox")).containsExactly("bare");
+    }
+
+    private static void execute(Connection tx, String sql) throws SQLException {
+        try (Statement statement = tx.createStatement()) {
+            statement.execute(sql);
+        }
+    }
+}

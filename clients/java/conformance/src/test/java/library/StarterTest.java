@@ -1,0 +1,204 @@
+package library;
+
+import static library.TestDatabase.JDBC;
+import static library.TestDatabase.POOL;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import com.zaxxer.hikari.HikariDataSource;
+import conformance.Databases;
+import java.io.IOException;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.availability.ApplicationAvailabilityAutoConfiguration;
+import org.springframework.boot.autoconfigure.jdbc.DataSourceTransactionManagerAutoConfiguration;
+import org.springframework.boot.autoconfigure.orm.jpa.HibernateJpaAutoConfiguration;
+import org.springframework.boot.autoconfigure.transaction.TransactionAutoConfiguration;
+import org.springframework.boot.availability.ApplicationAvailability;
+import org.springframework.boot.availability.LivenessState;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.dao.DataIntegrityViolationException;
+import org.springframework.jdbc.core.simple.JdbcClient;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.scheduling.annotation.Async;
+import org.springframework.transaction.IllegalTransactionStateException;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.UnexpectedRollbackException;
+import org.springframework.transaction.annotation.Propagation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
+import postbox.Event;
+import postbox.InvalidEventException;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.spring.PostboxAutoConfiguration;
+import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxTemplate;
+
+/** The ways in which Spring's transactions could lose or repeat an event. */
+class StarterTest {
+    private static final Event EVENT = Event.of("order", "1", "order.placed");
+
+    private final String consumer = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+    }
+
+    @ParameterizedTest
+    @ValueSource(classes = {DataSourceTransactionManagerAutoConfiguration.class, HibernateJpaAutoConfiguration.class})
+    void onlyAnOpenTransactionCanPublish(Class<?> manager) {
+        application(manager).run(context -> {
+            PostboxTemplate postbox = context.getBean(PostboxTemplate.class);
+            TransactionTemplate transaction = context.getBean(TransactionTemplate.class);
+            var separate = new TransactionTemplate(context.getBean(PlatformTransactionManager.class));
+            separate.setPropagationBehavior(Propagation.REQUIRES_NEW.value());
+            AtomicBoolean isCompleted = new AtomicBoolean();
+
+            transaction.executeWithoutResult(status -> TransactionSynchronizationManager.registerSynchronization(
+                new TransactionSynchronization() {
+                    @Override
+                    public void beforeCommit(boolean isReadOnly) {
+                        postbox.publish(Event.of("order", "1", "before"));
+                    }
+
+                    @Override
+                    public void afterCommit() {
+                        assertRefused(postbox);
+                        separate.executeWithoutResult(own -> postbox.publish(Event.of("order", "1", "separate")));
+                    }
+
+                    @Override
+                    public void afterCompletion(int outcome) {
+                        assertRefused(postbox);
+                        isCompleted.set(true); // Spring only logs a failed assertion here
+                    }
+                }));
+            assertThat(isCompleted).isTrue();
+            transaction.executeWithoutResult(status -> CompletableFuture.runAsync(() -> assertRefused(postbox)).join());
+
+            assertThatThrownBy(() -> transaction.executeWithoutResult(status -> {
+                postbox.publish(EVENT);
+                assertThatThrownBy(() -> postbox.publish(EVENT.withDestination("")))
+                    .isInstanceOf(DataIntegrityViolationException.class)
+                    .hasCauseInstanceOf(InvalidEventException.class);
+            })).isInstanceOf(UnexpectedRollbackException.class);
+        });
+        assertThat(column("SELECT event_type FROM postbox.outbox ORDER BY id")).containsExactly("before", "separate");
+    }
+
+    @Test
+    void aTransactionOfAnotherDatabaseIsRefused() {
+        try (HikariDataSource own = Databases.pool(TestDatabase.URL, false)) {
+            own.setAutoCommit(false); // so that the connection looks like a transaction
+            PostboxTemplate postbox = new PostboxTemplate(Postbox.create(), new JdbcTransactionManager(own));
+            new TransactionTemplate(new JdbcTransactionManager(POOL)).executeWithoutResult(status -> {
+                JdbcClient.create(own).sql("SELECT 1").query().singleValue();
+                assertRefused(postbox);
+            });
+        }
+    }
+
+    @Test
+    void aCheckedExceptionRollsBackAndAFatalErrorBreaksLiveness() {
+        TestDatabase.register(consumer);
+        TestDatabase.enqueue(consumer, "any", "{}");
+        application(Failing.class).run(context -> {
+            assertThat(TestDatabase.awaitDead(consumer, 1)).containsExactly("java.io.IOException: checked");
+            assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+
+            JDBC.sql("DELETE FROM postbox.queue_consumer WHERE consumer = ?").param(consumer).update();
+            ApplicationAvailability availability = context.getBean(ApplicationAvailability.class);
+            TestDatabase.eventually(() ->
+                assertThat(availability.getState(LivenessState.class)).isEqualTo(LivenessState.BROKEN));
+        });
+    }
+
+    @Test
+    void anUnknownConsumerFailsTheStartUnlessWorkersAreOff() {
+        application(Failing.class).run(context ->
+            assertThat(context).getFailure().rootCause().hasMessageContaining("there is no consumer"));
+        application(Failing.class).withPropertyValues("postbox.worker.enabled=false", "postbox=unrelated")
+            .run(context -> assertThat(context).hasNotFailed());
+    }
+
+    @ParameterizedTest
+    @ValueSource(classes = {Asynchronous.class, Deferred.class, Separate.class, Repeated.class, Untyped.class})
+    void anUnsafeHandlerFailsTheStart(Class<?> handler) {
+        application(handler).run(context -> assertThat(context).getFailure().hasMessageStartingWith("invalid handler"));
+    }
+
+    private static void assertRefused(PostboxTemplate postbox) {
+        assertThatThrownBy(() -> postbox.publish(EVENT)).isInstanceOf(IllegalTransactionStateException.class);
+    }
+
+    /** The argument is either the transaction manager's auto-configuration or a bean with handlers. */
+    private ApplicationContextRunner application(Class<?> extra) {
+        boolean isHandler = extra.getEnclosingClass() == StarterTest.class;
+        List<Class<?>> beans = isHandler ? List.of(NoEntities.class, extra) : List.of(NoEntities.class);
+        return new ApplicationContextRunner()
+            .withInitializer(context -> context.getBeanFactory().registerSingleton("dataSource", POOL))
+            .withPropertyValues("consumer=" + consumer)
+            .withUserConfiguration(beans.toArray(Class<?>[]::new))
+            .withConfiguration(AutoConfigurations.of(
+                isHandler ? DataSourceTransactionManagerAutoConfiguration.class : extra,
+                TransactionAutoConfiguration.class, ApplicationAvailabilityAutoConfiguration.class,
+                PostboxAutoConfiguration.class));
+    }
+
+    @AutoConfigurationPackage
+    static class NoEntities {}
+
+    static class Failing {
+        @Transactional // by itself, this would commit after a checked exception
+        @PostboxHandler(consumer = "${consumer}", fallback = true)
+        public void handle(Message message) throws IOException {
+            JDBC.sql("INSERT INTO invoices VALUES (1, 1)").update();
+            throw new IOException("checked");
+        }
+    }
+
+    static class Asynchronous {
+        @Async
+        @PostboxHandler(consumer = "any", fallback = true)
+        public void handle(Message message) {}
+    }
+
+    static class Deferred {
+        @PostboxHandler(consumer = "any", fallback = true)
+        public CompletableFuture<Void> handle(Message message) {
+            return new CompletableFuture<>();
+        }
+    }
+
+    @Transactional(propagation = Propagation.REQUIRES_NEW)
+    static class Separate {
+        @PostboxHandler(consumer = "any", fallback = true)
+        public void handle(Message message) {}
+    }
+
+    static class Repeated {
+        @PostboxHandler(consumer = "any", type = "order.placed")
+        public void first(Message message) {}
+
+        @PostboxHandler(consumer = "any", type = "order.placed")
+        public void second(Message message) {}
+    }
+
+    static class Untyped {
+        @PostboxHandler(consumer = "any")
+        public void handle(Message message) {}
+    }
+}

@@ -1,0 +1,171 @@
+package manual;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.Base64;
+import java.util.List;
+import java.util.UUID;
+import javax.crypto.Mac;
+import javax.crypto.spec.SecretKeySpec;
+import library.TestDatabase;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.boot.test.web.server.LocalServerPort;
+import org.springframework.jdbc.core.simple.JdbcClient;
+import org.springframework.test.annotation.DirtiesContext;
+import org.springframework.test.context.DynamicPropertyRegistry;
+import org.springframework.test.context.DynamicPropertySource;
+import org.springframework.transaction.annotation.Transactional;
+import postbox.Correlation;
+import postbox.Event;
+import postbox.Message;
+import postbox.spring.PostboxTemplate;
+import postbox.spring.PostboxTestTemplate;
+
+/** Runs the page's Spring examples in a whole application with JPA. */
+@SpringBootTest(
+    webEnvironment = SpringBootTest.WebEnvironment.RANDOM_PORT,
+    properties = {"server.address=127.0.0.1", "spring.main.banner-mode=off"})
+@DirtiesContext
+class SpringTest {
+    private static final HttpClient HTTP = HttpClient.newHttpClient();
+
+    @LocalServerPort int port;
+    @Autowired Shop shop;
+    @Autowired Invoices invoices;
+    @Autowired JdbcClient jdbc;
+    @Autowired PostboxTemplate postbox;
+    @Autowired PostboxTestTemplate tester;
+
+    @DynamicPropertySource
+    static void database(DynamicPropertyRegistry settings) {
+        TestDatabase.register("billing");
+        settings.add("spring.datasource.url", TestDatabase.POOL::getJdbcUrl);
+        settings.add("spring.datasource.username", TestDatabase.POOL::getUsername);
+        settings.add("spring.datasource.password", TestDatabase.POOL::getPassword);
+    }
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+    }
+
+    @Test
+    @Transactional
+    void anOrderIsPublishedAndBilled() throws Exception {
+        shop.place(42, 10);
+        assertThat(tester.published().get(0).json(OrderPlaced.class)).isEqualTo(new OrderPlaced(42, 10));
+
+        tester.handle("billing", new OrderPlaced(42, 10));
+        assertThat(invoices.existsById(42L)).isTrue();
+    }
+
+    @Test
+    @Transactional
+    void eventsHaveOptions() {
+        postbox.publish(Event.of(new OrderPlaced(42, 10))
+            .withHeader("tenant_id", "acme")
+            .withAggregateSeq(postbox.nextSeq("order", "42")));
+
+        postbox.publishAll(List.of(
+            Event.of("order", "42", "order.reminded").withJsonText("{\"by\": \"mail\"}").withDelay(Duration.ofDays(1)),
+            Event.of("order", "42", "order.deleted")));
+
+        Correlation.call("req-7f3a", () -> postbox.publish(new OrderPlaced(43, 10)));
+
+        List<Message> published = tester.published();
+        assertThat(published).hasSize(4);
+        assertThat(published.get(3).headers()).containsEntry("correlation_id", "req-7f3a");
+    }
+
+    @Test
+    @Transactional
+    void jpaWritesBeforeTheEvent() {
+        invoices.save(new Invoice(1, 1));
+        postbox.publish(new OrderPlaced(1, 1));
+        assertThat(jdbc.sql("SELECT count(*) FROM invoices").query(Long.class).single()).isOne();
+    }
+
+    @Test
+    void aRepositoryJoinsTheWorkersTransaction() {
+        TestDatabase.enqueue("billing", "order.placed", "{\"id\": 1, \"total\": 10}");
+        TestDatabase.enqueue("billing", "order.placed", "{\"id\": 2, \"total\": -1}");
+        TestDatabase.enqueue("billing", "order.viewed", "{}");
+        TestDatabase.enqueue("billing", "order.placed", "{\"id\": 3, \"total\": 10}");
+        TestDatabase.enqueue("billing", "order.deleted", "{}");
+        // JPA writes this invoice at the commit, whose failure must undo the completion too.
+        TestDatabase.enqueue("billing", "order.placed", "{\"id\": 13, \"total\": 10}");
+        String left = "SELECT state FROM postbox.queue_event WHERE consumer = 'billing' AND state <> 'applied'";
+        TestDatabase.eventually(() -> {
+            assertThat(column("SELECT order_id FROM invoices")).containsExactly("3");
+            assertThat(column(left)).containsExactlyInAnyOrder("retry", "dead");
+        });
+    }
+
+    @Test
+    void aWebhookIsAppliedOnce() throws Exception {
+        String body = "{\"id\": 7, \"total\": 10}";
+        String now = Long.toString(Instant.now().getEpochSecond());
+        Mac mac = Mac.getInstance("HmacSHA256");
+        mac.init(new SecretKeySpec(Shop.WEBHOOK_KEY, "HmacSHA256"));
+        byte[] signature = mac.doFinal(("evt_1." + now + "." + body).getBytes(UTF_8));
+        String[] headers = {
+            "Content-Type", "application/json", "event-type", "order.placed", "webhook-id", "evt_1",
+            "webhook-timestamp", now, "webhook-signature", "v1," + Base64.getEncoder().encodeToString(signature),
+        };
+        assertThat(post("/hooks/postbox", body + " ", headers).statusCode()).isEqualTo(401);
+        assertThat(post("/hooks/postbox", body, headers).statusCode()).isEqualTo(200);
+        assertThat(column("DELETE FROM invoices RETURNING order_id")).containsExactly("7");
+        assertThat(post("/hooks/postbox", body, headers).statusCode()).isEqualTo(200);
+        assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+    }
+
+    @Test
+    void aFormIsReadAndHashed() throws Exception {
+        String key = UUID.randomUUID().toString();
+        assertThat(form("/orders?id=5", "total=10", key).body()).isEqualTo("5");
+        assertThat(form("/orders?id=5", "total=10", key).body()).isEqualTo("5");
+        assertThat(form("/orders?id=5", "total=11", key).statusCode()).isEqualTo(422);
+        assertThat(column("SELECT payload ->> 'total' FROM postbox.outbox")).containsExactly("10");
+    }
+
+    @Test
+    void aRedirectWaitsForTheCommit() throws Exception {
+        String key = UUID.randomUUID().toString();
+        for (int attempt = 0; attempt < 2; attempt++) {
+            assertThat(form("/orders/redirect", "id=1", key).headers().firstValue("Location")).contains("/thanks");
+        }
+        assertThat(form("/orders/redirect", "id=13", key + "2").statusCode()).isEqualTo(503);
+        assertThat(column("SELECT order_id FROM invoices")).containsExactly("1");
+    }
+
+    @Test
+    void aResponseThatCannotBeStoredRollsBack() throws Exception {
+        String key = UUID.randomUUID().toString();
+        assertThat(form("/orders/error", "", key).statusCode()).isEqualTo(403);
+        assertThat(form("/orders/later", "", key).statusCode()).isEqualTo(500);
+        assertThat(form("/orders/large", "", key).statusCode()).isEqualTo(500);
+        assertThat(form("/orders", "x".repeat((2 << 20) + 1), key).statusCode()).isEqualTo(413);
+        assertThat(column("SELECT id FROM postbox.outbox")).isEmpty();
+    }
+
+    private HttpResponse<String> form(String path, String body, String key) throws Exception {
+        return post(path, body, "Content-Type", "application/x-www-form-urlencoded", "Idempotency-Key", key);
+    }
+
+    private HttpResponse<String> post(String path, String body, String... headers) throws Exception {
+        HttpRequest request = HttpRequest.newBuilder(URI.create("http://127.0.0.1:" + port + path))
+            .headers(headers).POST(HttpRequest.BodyPublishers.ofString(body)).build();
+        return HTTP.send(request, HttpResponse.BodyHandlers.ofString());
+    }
+}

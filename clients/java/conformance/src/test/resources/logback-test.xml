@@ -1,0 +1,4 @@
+<configuration>
+  <!-- The tests provoke failures, whose logs would hide the results. -->
+  <root level="OFF"/>
+</configuration>

@@ -1,0 +1,110 @@
+package postbox.spring;
+
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
+import org.springframework.aop.scope.ScopedProxyUtils;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.core.MethodIntrospector;
+import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.annotation.AnnotationUtils;
+import org.springframework.core.env.Environment;
+import org.springframework.scheduling.annotation.Async;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.util.Assert;
+import org.springframework.util.ReflectionUtils;
+import postbox.Handlers;
+import postbox.Message;
+
+/** Finds and checks the {@link PostboxHandler} methods of all beans when the application starts. */
+final class HandlerMethods implements SmartInitializingSingleton {
+    /** With any other propagation, the handler's writes would commit apart from the record of the event. */
+    private static final List<Integer> PROPAGATIONS_JOINING = List.of(
+        TransactionDefinition.PROPAGATION_REQUIRED, TransactionDefinition.PROPAGATION_SUPPORTS,
+        TransactionDefinition.PROPAGATION_MANDATORY, TransactionDefinition.PROPAGATION_NESTED);
+
+    private final ConfigurableListableBeanFactory beans;
+    private final Environment environment;
+    private final Map<String, Handlers> byConsumer = new TreeMap<>();
+
+    HandlerMethods(ConfigurableListableBeanFactory beans, Environment environment) {
+        this.beans = beans;
+        this.environment = environment;
+    }
+
+    Map<String, Handlers> byConsumer() {
+        return byConsumer;
+    }
+
+    @Override
+    public void afterSingletonsInstantiated() {
+        for (String name : beans.getBeanNamesForType(Object.class)) {
+            if (ScopedProxyUtils.isScopedTarget(name)) {
+                continue; // its proxy is a bean too
+            }
+            Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
+            if (type != null && AnnotationUtils.isCandidateClass(type, PostboxHandler.class)) {
+                MethodIntrospector.MetadataLookup<PostboxHandler> lookup =
+                    method -> AnnotatedElementUtils.findMergedAnnotation(method, PostboxHandler.class);
+                MethodIntrospector.selectMethods(type, lookup).forEach((method, declared) -> {
+                    try {
+                        register(beans.getBean(name), method, declared);
+                    } catch (IllegalArgumentException error) {
+                        throw new IllegalStateException("invalid handler " + method + ": " + error.getMessage(), error);
+                    }
+                });
+            }
+        }
+    }
+
+    private void register(Object bean, Method method, PostboxHandler declared) {
+        checkJoinsTransaction(AopProxyUtils.ultimateTargetClass(bean), method);
+        Method target = AopUtils.selectInvocableMethod(method, bean.getClass());
+        ReflectionUtils.makeAccessible(target);
+        String consumer = environment.resolveRequiredPlaceholders(declared.consumer());
+        Handlers handlers = byConsumer.getOrDefault(consumer, Handlers.create());
+        List<Class<?>> parameters = List.of(method.getParameterTypes());
+
+        if (declared.fallback() || !declared.type().isEmpty()) {
+            Assert.isTrue(parameters.equals(List.of(Message.class)), "it must take only a Message");
+            Assert.isTrue(!declared.fallback() || declared.type().isEmpty(), "a fallback cannot have a type");
+            handlers = declared.fallback()
+                ? handlers.fallback((tx, message) -> invoke(target, bean, message))
+                : handlers.on(declared.type(), declared.version(), (tx, message) -> invoke(target, bean, message));
+        } else {
+            Assert.isTrue(declared.version() == 1, "the record's @EventType sets the version");
+            if (parameters.size() == 2 && parameters.get(1) == Message.class) {
+                handlers = handlers.on(parameters.get(0), (tx, event, message) -> invoke(target, bean, event, message));
+            } else {
+                Assert.isTrue(parameters.size() == 1, "it must take an @EventType record, and optionally a Message");
+                handlers = handlers.on(parameters.get(0), (tx, event, message) -> invoke(target, bean, event));
+            }
+        }
+        byConsumer.put(consumer, handlers);
+    }
+
+    private static void checkJoinsTransaction(Class<?> type, Method method) {
+        boolean isAsync = AnnotatedElementUtils.hasAnnotation(method, Async.class)
+            || AnnotatedElementUtils.hasAnnotation(type, Async.class);
+        Assert.isTrue(method.getReturnType() == void.class && !isAsync,
+            "it must return void and not be @Async, because the event counts as applied when it returns");
+        var own = new AnnotationTransactionAttributeSource(false).getTransactionAttribute(method, type);
+        Assert.isTrue(own == null || PROPAGATIONS_JOINING.contains(own.getPropagationBehavior()),
+            "its @Transactional does not join the worker's transaction; hint: remove the propagation");
+    }
+
+    private static void invoke(Method method, Object bean, Object... arguments) throws Exception {
+        try {
+            method.invoke(bean, arguments);
+        } catch (InvocationTargetException error) {
+            ReflectionUtils.rethrowException(error.getCause());
+        }
+    }
+}

@@ -1,0 +1,65 @@
+package postbox.spring;
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.core.env.Environment;
+import org.springframework.transaction.PlatformTransactionManager;
+import postbox.Postbox;
+import postbox.Transactions;
+
+/**
+ * Provides the beans {@link Postbox}, {@link PostboxTemplate}, {@link PostboxTestTemplate} and {@link Transactions},
+ * and runs the {@link PostboxHandler} methods. All of them use the transaction manager of the primary template.
+ */
+@AutoConfiguration
+public final class PostboxAutoConfiguration {
+    PostboxAutoConfiguration() {}
+
+    /** Binds single properties, because binding the prefix would fail on an environment variable named POSTBOX. */
+    @Bean
+    @ConditionalOnMissingBean
+    Postbox postboxCore(Environment environment, ObjectProvider<ObjectMapper> mappers) {
+        Binder settings = Binder.get(environment);
+        Postbox postbox = Postbox.create();
+        postbox = settings.bind("postbox.schema", String.class).map(postbox::withSchema).orElse(postbox);
+        postbox = settings.bind("postbox.payload-bytes-max", Integer.class)
+            .map(postbox::withPayloadBytesMax).orElse(postbox);
+        ObjectMapper mapper = mappers.getIfUnique();
+        return mapper == null ? postbox : postbox.withObjectMapper(mapper);
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    PostboxTemplate postboxTemplate(Postbox postbox, PlatformTransactionManager manager) {
+        return new PostboxTemplate(postbox, manager);
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    Transactions postboxTransactions(PostboxTemplate template) {
+        return template.transactions;
+    }
+
+    @Bean
+    PostboxTestTemplate postboxTestTemplate(PostboxTemplate template, HandlerMethods methods) {
+        return new PostboxTestTemplate(template, methods);
+    }
+
+    @Bean
+    HandlerMethods postboxHandlerMethods(ConfigurableListableBeanFactory beans, Environment environment) {
+        return new HandlerMethods(beans, environment);
+    }
+
+    @Bean
+    @ConditionalOnProperty(name = "postbox.worker.enabled", matchIfMissing = true)
+    Workers postboxWorkers(PostboxTemplate template, HandlerMethods methods, ApplicationContext context) {
+        return new Workers(template.postbox, template.transactions, methods, context);
+    }
+}

@@ -1,0 +1,40 @@
+package postbox.spring;
+
+import java.lang.annotation.Documented;
+import java.lang.annotation.ElementType;
+import java.lang.annotation.Retention;
+import java.lang.annotation.RetentionPolicy;
+import java.lang.annotation.Target;
+
+/**
+ * Marks a bean's method as the handler of one event type and schema version. The starter runs a worker per consumer.
+ *
+ * <pre>
+ * &#64;PostboxHandler(consumer = "billing")
+ * public void bill(OrderPlaced order) {
+ *     invoices.save(new Invoice(order.id(), order.total()));
+ * }
+ * </pre>
+ *
+ * <p>The method returns {@code void}. It takes a {@link postbox.EventType} record, and optionally a
+ * {@link postbox.Message} after it. With {@link #type} or {@link #fallback}, it takes only a {@code Message}.
+ *
+ * <p>The method runs in a Spring transaction that also records the event as applied. Any exception, checked or not,
+ * rolls back and uses an attempt, unless it is a {@link postbox.RetryLaterException}.
+ */
+@Documented
+@Retention(RetentionPolicy.RUNTIME)
+@Target(ElementType.METHOD)
+public @interface PostboxHandler {
+    /** The name in the table {@code [receive.NAME]}. It may contain property placeholders. */
+    String consumer();
+
+    /** The event type of a handler that takes any payload. */
+    String type() default "";
+
+    /** The schema version that goes with {@link #type}. */
+    int version() default 1;
+
+    /** Whether the method takes all events that have no other handler. If it returns, the event counts as applied. */
+    boolean fallback() default false;
+}

@@ -1,0 +1,32 @@
+package postbox.spring;
+
+import java.util.List;
+import postbox.Handlers;
+import postbox.Message;
+import postbox.PostboxTester;
+
+/** The methods of {@link PostboxTester}, for {@code @Transactional} tests. The starter provides it as a bean. */
+public final class PostboxTestTemplate {
+    private final PostboxTemplate template;
+    private final PostboxTester tester;
+    private final HandlerMethods methods;
+
+    PostboxTestTemplate(PostboxTemplate template, HandlerMethods methods) {
+        this.template = template;
+        this.methods = methods;
+        tester = new PostboxTester(template.postbox);
+    }
+
+    /** Returns the events that the current transaction has published. See {@link PostboxTester#published}. */
+    public List<Message> published() {
+        return template.call(tester::published);
+    }
+
+    /** Runs the consumer's {@link PostboxHandler} in the current transaction. See {@link PostboxTester#handle}. */
+    public void handle(String consumer, Object event) throws Exception {
+        template.transactions.join(tx -> {
+            tester.handle(tx, methods.byConsumer().getOrDefault(consumer, Handlers.create()), event);
+            return null;
+        });
+    }
+}

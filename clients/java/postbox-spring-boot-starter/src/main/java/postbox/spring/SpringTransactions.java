@@ -1,0 +1,96 @@
+package postbox.spring;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import javax.sql.DataSource;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.transaction.IllegalTransactionStateException;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.TransactionStatus;
+import org.springframework.transaction.support.AbstractPlatformTransactionManager;
+import org.springframework.transaction.support.DefaultTransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
+import postbox.Transactions;
+
+/** Begins and joins the transactions of a JDBC or JPA transaction manager, on that manager's own data source. */
+record SpringTransactions(AbstractPlatformTransactionManager manager, DataSource dataSource, int timeoutSeconds)
+        implements Transactions {
+    /** Spring has no value for "no timeout" that overrides a default. Drivers count milliseconds in an int. */
+    private static final Duration TIMEOUT_MAX = Duration.ofDays(24);
+    private static final TransactionDefinition MANDATORY =
+        new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_MANDATORY);
+    private static final boolean HAS_JPA = ClassUtils.isPresent(
+        "org.springframework.orm.jpa.JpaTransactionManager", SpringTransactions.class.getClassLoader());
+
+    static SpringTransactions of(PlatformTransactionManager manager) {
+        DataSource dataSource = null;
+        if (manager instanceof DataSourceTransactionManager jdbc) {
+            dataSource = jdbc.getDataSource();
+        } else if (HAS_JPA && manager instanceof JpaTransactionManager jpa) {
+            dataSource = jpa.getDataSource();
+        }
+        if (dataSource == null) {
+            throw new IllegalArgumentException(
+                "postbox needs a JDBC or JPA transaction manager with a DataSource, not " + manager.getClass());
+        }
+        var known = (AbstractPlatformTransactionManager) manager;
+        return new SpringTransactions(known, dataSource, TransactionDefinition.TIMEOUT_DEFAULT);
+    }
+
+    /** Returns a copy to which {@code spring.transaction.default-timeout} does not apply. */
+    SpringTransactions withoutTimeout() {
+        boolean hasTimeout = manager.getDefaultTimeout() != TransactionDefinition.TIMEOUT_DEFAULT;
+        return hasTimeout ? new SpringTransactions(manager, dataSource, (int) TIMEOUT_MAX.toSeconds()) : this;
+    }
+
+    @Override
+    public <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E {
+        var definition = new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+        definition.setTimeout(timeoutSeconds);
+        return finish(manager.getTransaction(definition), work);
+    }
+
+    /** Runs the work in the current transaction. An exception marks that transaction as rollback-only. */
+    <T, E extends Exception> T join(Work<T, E> work) throws SQLException, E {
+        if (!TransactionSynchronizationManager.isActualTransactionActive() || CommitMarker.hasEnded()) {
+            throw new IllegalTransactionStateException(
+                "postbox needs an open transaction; hint: call it from a @Transactional method, before the commit");
+        }
+        TransactionStatus status = manager.getTransaction(MANDATORY);
+        return finish(status, tx -> {
+            // JPA defers its writes. An aggregate's events keep their order only if its row is locked first.
+            status.flush();
+            return work.run(tx);
+        });
+    }
+
+    private <T, E extends Exception> T finish(TransactionStatus status, Work<T, E> work) throws SQLException, E {
+        T result;
+        try {
+            // Otherwise DataSourceUtils would open a second connection, which nobody commits.
+            if (!TransactionSynchronizationManager.hasResource(dataSource)) {
+                throw new IllegalTransactionStateException("the transaction manager does not share its connection");
+            }
+            Connection tx = DataSourceUtils.getConnection(dataSource);
+            try {
+                result = work.run(tx);
+            } finally {
+                DataSourceUtils.releaseConnection(tx, dataSource);
+            }
+        } catch (Throwable error) {
+            try {
+                manager.rollback(status);
+            } catch (RuntimeException broken) {
+                error.addSuppressed(broken);
+            }
+            throw error;
+        }
+        manager.commit(status);
+        return result;
+    }
+}

@@ -1,0 +1,170 @@
+package postbox;
+
+import jakarta.servlet.ServletOutputStream;
+import jakarta.servlet.WriteListener;
+import jakarta.servlet.http.HttpServletResponse;
+import jakarta.servlet.http.HttpServletResponseWrapper;
+import java.io.ByteArrayOutputStream;
+import java.io.IOException;
+import java.io.OutputStreamWriter;
+import java.io.PrintWriter;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.TreeMap;
+
+/** Holds back everything that would send a response, until {@link #send}. The container keeps the headers. */
+final class BufferedResponse extends HttpServletResponseWrapper {
+    private final ByteArrayOutputStream bytes = new ByteArrayOutputStream();
+    /** The headers of earlier filters, such as those for CORS. They set them again for each retry. */
+    private final Map<String, List<String>> earlier;
+    private PrintWriter writer;
+    /** After {@code sendError} or {@code sendRedirect}, further output is ignored. */
+    private boolean isFinished;
+    private boolean isError;
+    private String errorMessage;
+
+    BufferedResponse(HttpServletResponse response) {
+        super(response);
+        earlier = headers();
+    }
+
+    /** Returns the headers that the servlet has set, with names in lower case. */
+    Map<String, List<String>> ownHeaders() {
+        Map<String, List<String>> own = headers();
+        earlier.forEach(own::remove);
+        own.remove("content-length");
+        return own;
+    }
+
+    byte[] body() {
+        if (writer != null) {
+            writer.flush();
+        }
+        return isFinished ? new byte[0] : bytes.toByteArray();
+    }
+
+    void send() throws IOException {
+        if (isError) {
+            super.sendError(getStatus(), errorMessage);
+            return;
+        }
+        byte[] body = body();
+        super.setContentLength(body.length);
+        super.getOutputStream().write(body);
+    }
+
+    private Map<String, List<String>> headers() {
+        Map<String, List<String>> headers = new TreeMap<>();
+        getHeaderNames().forEach(name -> headers.put(name.toLowerCase(Locale.ROOT), List.copyOf(getHeaders(name))));
+        // Tomcat does not list this header.
+        if (getContentType() != null) {
+            headers.put("content-type", List.of(getContentType()));
+        }
+        return headers;
+    }
+
+    @Override
+    public ServletOutputStream getOutputStream() {
+        return new ServletOutputStream() {
+            @Override
+            public void write(int value) {
+                bytes.write(value);
+            }
+
+            @Override
+            public void write(byte[] values, int offset, int length) {
+                bytes.write(values, offset, length);
+            }
+
+            @Override
+            public boolean isReady() {
+                return true;
+            }
+
+            @Override
+            public void setWriteListener(WriteListener listener) {
+                throw BufferedRequest.notAsynchronous();
+            }
+        };
+    }
+
+    @Override
+    public PrintWriter getWriter() throws IOException {
+        if (writer == null) {
+            setCharacterEncoding(getCharacterEncoding()); // as the container does, so that the content type names it
+            writer = new PrintWriter(new OutputStreamWriter(bytes, getCharacterEncoding()));
+        }
+        return writer;
+    }
+
+    @Override
+    public void flushBuffer() {}
+
+    @Override
+    public boolean isCommitted() {
+        return isFinished;
+    }
+
+    @Override
+    public void resetBuffer() {
+        if (writer != null) {
+            writer.flush();
+        }
+        bytes.reset();
+    }
+
+    @Override
+    public void reset() {
+        super.reset();
+        earlier.forEach((name, values) -> {
+            setHeader(name, values.get(0));
+            values.stream().skip(1).forEach(value -> addHeader(name, value));
+        });
+        bytes.reset();
+        writer = null;
+        isFinished = false;
+        isError = false;
+    }
+
+    @Override
+    public void setStatus(int status) {
+        if (!isFinished) {
+            super.setStatus(status);
+        }
+    }
+
+    @Override
+    public void sendError(int status) {
+        sendError(status, null);
+    }
+
+    @Override
+    public void sendError(int status, String message) {
+        super.setStatus(status);
+        isFinished = true;
+        isError = status >= SC_BAD_REQUEST;
+        errorMessage = message;
+    }
+
+    @Override
+    public void sendRedirect(String location) {
+        sendRedirect(location, SC_FOUND, true);
+    }
+
+    // The next three methods override those of Servlet 6.1, which would send the response at once.
+
+    public void sendRedirect(String location, int status) {
+        sendRedirect(location, status, true);
+    }
+
+    public void sendRedirect(String location, boolean clearBuffer) {
+        sendRedirect(location, SC_FOUND, clearBuffer);
+    }
+
+    public void sendRedirect(String location, int status, boolean clearBuffer) {
+        setStatus(status);
+        setHeader("Location", location);
+        isFinished = isFinished || clearBuffer;
+    }
+}

@@ -1,0 +1,15 @@
+package postbox;
+
+import java.sql.Connection;
+
+/** Applies one typed event. See {@link Handlers}. */
+@FunctionalInterface
+public interface Handler<T> {
+    /**
+     * Applies the event. The writes on {@code tx} commit together with the record that the event is applied, so do not
+     * commit or roll back. An exception rolls back and uses an attempt, unless it is a {@link RetryLaterException}.
+     *
+     * @param message the event's id, headers and other metadata
+     */
+    void handle(Connection tx, T event, Message message) throws Exception;
+}

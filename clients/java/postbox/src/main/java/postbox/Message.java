@@ -1,0 +1,111 @@
+package postbox;
+
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.util.Map;
+import java.util.Optional;
+import java.util.OptionalLong;
+
+/** An event as it was received by a {@link Worker}, decoded by {@link Postbox#decode}, or read by a test. */
+public final class Message {
+    private final Metadata metadata;
+    private final Map<String, String> headers;
+    private final byte[] payload;
+    private final int attempts;
+    private final Json json;
+
+    Message(Metadata metadata, Map<String, String> headers, byte[] payload, int attempts, Json json) {
+        this.metadata = metadata;
+        this.headers = Map.copyOf(headers);
+        this.payload = payload;
+        this.attempts = attempts;
+        this.json = json;
+    }
+
+    /** Reads a row with the columns of the SQL function {@code take}. */
+    static Message read(ResultSet row, Json json) throws SQLException {
+        var metadata = new Metadata(row.getString("event_id"), row.getString("event_type"),
+            row.getString("aggregate_type"), row.getString("aggregate_id"), Sql.nullableLong(row, "aggregate_seq"),
+            row.getInt("schema_version"), row.getString("content_type"));
+        Map<String, String> headers = Json.headers(row.getString("headers"));
+        return new Message(metadata, headers, row.getBytes("payload"), row.getInt("attempts"), json);
+    }
+
+    /** Returns the event id. Use it as the idempotency key of external calls, which a rollback does not undo. */
+    public String eventId() {
+        return metadata.eventId();
+    }
+
+    /** Returns the event type, such as {@code order.placed}. It is empty if the producer set none. */
+    public String eventType() {
+        return metadata.eventType();
+    }
+
+    /** Returns the aggregate type, such as {@code order}. It is empty if the producer set none. */
+    public String aggregateType() {
+        return metadata.aggregateType();
+    }
+
+    /** Returns the aggregate id. It is empty if the message has none. */
+    public String aggregateId() {
+        return metadata.aggregateId();
+    }
+
+    /** Returns the event's number within its aggregate, if the producer set one. */
+    public OptionalLong aggregateSeq() {
+        return metadata.aggregateSeq() == null ? OptionalLong.empty() : OptionalLong.of(metadata.aggregateSeq());
+    }
+
+    /** Returns the version of the payload's schema. */
+    public int schemaVersion() {
+        return metadata.schemaVersion();
+    }
+
+    /** Returns the payload's media type. */
+    public String contentType() {
+        return metadata.contentType();
+    }
+
+    /** Returns the headers that have not become one of the other properties. The map is unmodifiable. */
+    public Map<String, String> headers() {
+        return headers;
+    }
+
+    /** Returns a copy of the payload's bytes, or nothing for a tombstone. */
+    public Optional<byte[]> payload() {
+        return Optional.ofNullable(payload).map(byte[]::clone);
+    }
+
+    /** Returns the number of earlier attempts that failed. It is 0 outside a worker. */
+    public int attempts() {
+        return attempts;
+    }
+
+    /**
+     * Reads the JSON payload.
+     *
+     * @throws BadMessageException if the payload is absent or does not fit the class, or if the class is an
+     *     {@link EventType} with another name or version than this event's
+     */
+    public <T> T json(Class<T> type) {
+        EventType wanted = type.getAnnotation(EventType.class);
+        if (wanted != null && !(wanted.name().equals(eventType()) && wanted.version() == schemaVersion())) {
+            throw new BadMessageException(
+                "the event is " + eventType() + " version " + schemaVersion() + ", not " + type.getName(), null);
+        }
+        if (payload == null) {
+            throw new BadMessageException("the event has no payload for " + type.getName(), null);
+        }
+        return json.read(payload, type);
+    }
+
+    /** Omits the payload and the headers, which may contain secrets. */
+    @Override
+    public String toString() {
+        return "Message[" + eventId() + " " + aggregateType() + "/" + aggregateId() + " " + eventType() + "]";
+    }
+
+    record Metadata(
+        String eventId, String eventType, String aggregateType, String aggregateId, Long aggregateSeq,
+        int schemaVersion, String contentType) {}
+}

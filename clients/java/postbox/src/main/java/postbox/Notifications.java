@@ -1,0 +1,61 @@
+package postbox;
+
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.function.BooleanSupplier;
+import org.postgresql.PGConnection;
+import org.postgresql.PGNotification;
+
+/** Waits for PostgreSQL's notification of new events. The JVM loads this class only if pgJDBC is present. */
+final class Notifications implements AutoCloseable {
+    /** The driver's wait cannot be interrupted, so a stop is noticed after at most this time. */
+    private static final long SLICE_MILLIS = 50;
+
+    private final Connection connection;
+
+    Notifications(Connection connection) throws SQLException {
+        this.connection = connection;
+        execute("LISTEN postbox_queue");
+    }
+
+    static boolean isSupported(Connection connection) throws SQLException {
+        return connection.isWrapperFor(PGConnection.class);
+    }
+
+    /** Returns whether the consumer has new events. */
+    boolean await(String consumer, Duration timeout, BooleanSupplier isStopping) throws SQLException {
+        PGConnection postgres = connection.unwrap(PGConnection.class);
+        long deadline = System.nanoTime() + timeout.toNanos();
+        long left = timeout.toMillis();
+        while (left > 0 && !isStopping.getAsBoolean()) {
+            PGNotification[] received = postgres.getNotifications((int) Math.min(left, SLICE_MILLIS));
+            for (int index = 0; received != null && index < received.length; index++) {
+                if (consumer.equals(received[index].getParameter())) {
+                    return true;
+                }
+            }
+            left = (deadline - System.nanoTime()) / 1_000_000;
+        }
+        return false;
+    }
+
+    /** Leaves the connection clean for the pool. A failure must not discard the lease that the caller may hold. */
+    @Override
+    public void close() {
+        try {
+            execute("UNLISTEN postbox_queue");
+            connection.unwrap(PGConnection.class).getNotifications();
+        } catch (SQLException error) {
+            Worker.LOG.log(Level.DEBUG, "cannot stop listening", error);
+        }
+    }
+
+    private void execute(String sql) throws SQLException {
+        Sql.execute(connection, sql);
+        if (!connection.getAutoCommit()) {
+            connection.commit();
+        }
+    }
+}

@@ -1,0 +1,48 @@
+package postbox;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.List;
+import java.util.Objects;
+
+/** Helps to test code that publishes or handles events, without a relay, a broker or a queue. */
+public final class PostboxTester {
+    private final Postbox postbox;
+
+    /** Uses the schema and the JSON mapper of this instance. */
+    public PostboxTester(Postbox postbox) {
+        this.postbox = Objects.requireNonNull(postbox);
+    }
+
+    /**
+     * Returns the events that this transaction has published so far, in order. It needs PostgreSQL, and the privilege
+     * {@code SELECT} on the outbox.
+     */
+    public List<Message> published(Connection tx) throws SQLException {
+        String sql = """
+            SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
+              headers, coalesce(convert_to(payload::text, 'UTF8'), payload_binary) AS payload, 0 AS attempts
+            FROM %s WHERE txid = pg_current_xact_id() ORDER BY id""";
+        return postbox.callPostgres(tx, "outbox",
+            dialect -> Sql.query(tx, sql.formatted(dialect.name("outbox")), row -> Message.read(row, postbox.json)));
+    }
+
+    /**
+     * Runs the event's handler in this transaction. The event is converted to JSON and back, as in a real delivery.
+     *
+     * @param event an {@link EventType} record or an {@link Event}
+     * @throws IllegalStateException if the event has no handler
+     * @throws Exception whatever the handler throws
+     */
+    public void handle(Connection tx, Handlers handlers, Object event) throws Exception {
+        if (tx.getAutoCommit()) {
+            throw new NotInTransactionException();
+        }
+        OutboxRow row = OutboxRow.of(Event.of(event), postbox.json);
+        Event.Fields fields = row.event();
+        var metadata = new Message.Metadata(row.id().toString(), fields.eventType, fields.aggregateType,
+            fields.aggregateId, fields.aggregateSeq, fields.schemaVersion, row.contentType());
+        Message message = new Message(metadata, row.headers(), row.payload(), 0, postbox.json);
+        handlers.dispatch(GuardedConnection.of(tx), message);
+    }
+}

@@ -1,0 +1,30 @@
+package postbox;
+
+import java.time.Duration;
+import java.util.Objects;
+
+/**
+ * Thrown by a handler to get its event again later, without using an attempt. Throw it for an outage of something that
+ * the handler calls. In a batch, it delays all of the batch's events.
+ */
+public final class RetryLaterException extends RuntimeException {
+    private static final long serialVersionUID = 1L;
+
+    private final Duration delay;
+
+    /** Asks for the event after {@code delay}, or at most 30 days. Operators see the reason. */
+    public RetryLaterException(Duration delay, String reason) {
+        this(delay, reason, null);
+    }
+
+    /** Like {@link #RetryLaterException(Duration, String)}, with a cause that may be null. */
+    public RetryLaterException(Duration delay, String reason, Throwable cause) {
+        super(reason, cause);
+        this.delay = Objects.requireNonNull(delay);
+    }
+
+    /** Returns the requested delay. */
+    public Duration delay() {
+        return delay;
+    }
+}

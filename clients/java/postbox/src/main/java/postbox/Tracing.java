@@ -1,0 +1,46 @@
+package postbox;
+
+import io.opentelemetry.api.trace.propagation.W3CTraceContextPropagator;
+import io.opentelemetry.context.Context;
+import io.opentelemetry.context.propagation.TextMapGetter;
+import java.util.Map;
+
+/** Carries the W3C trace context in an event's headers, if the application has OpenTelemetry. */
+final class Tracing {
+    private Tracing() {}
+
+    /** An event with its own {@code traceparent} must not get the {@code tracestate} of another trace. */
+    static void inject(Map<String, String> headers) {
+        if (OptionalClasses.OPENTELEMETRY && !headers.containsKey("traceparent")) {
+            OpenTelemetry.inject(headers);
+        }
+    }
+
+    /** Makes the event's trace the current one, and returns the action that ends this. */
+    static Runnable enter(Map<String, String> headers) {
+        return OptionalClasses.OPENTELEMETRY ? OpenTelemetry.enter(headers) : () -> {};
+    }
+
+    /** A class of its own, so that the JVM loads it only if OpenTelemetry is present. */
+    private static final class OpenTelemetry implements TextMapGetter<Map<String, String>> {
+        static void inject(Map<String, String> headers) {
+            W3CTraceContextPropagator.getInstance().inject(Context.current(), headers, Map::putIfAbsent);
+        }
+
+        static Runnable enter(Map<String, String> headers) {
+            Context context =
+                W3CTraceContextPropagator.getInstance().extract(Context.current(), headers, new OpenTelemetry());
+            return context.makeCurrent()::close;
+        }
+
+        @Override
+        public Iterable<String> keys(Map<String, String> headers) {
+            return headers.keySet();
+        }
+
+        @Override
+        public String get(Map<String, String> headers, String name) {
+            return headers.get(name);
+        }
+    }
+}

@@ -1,0 +1,16 @@
+import os
+
+import psycopg
+
+import postbox.psycopg
+from events import OrderPlaced
+
+worker = postbox.Worker(postbox.psycopg.database(os.environ["DATABASE_URL"]), "billing")
+
+
+@worker.on(OrderPlaced)
+def bill(tx: psycopg.Connection, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
+    tx.execute("INSERT INTO invoices (order_id, total) VALUES (%s, %s)", [order.id, order.total])
+
+
+worker.run(signals=True)

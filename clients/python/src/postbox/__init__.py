@@ -1,0 +1,59 @@
+"""Publishes and applies postbox's events in your own database transactions.
+
+The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect workers to a driver. `asgi` and `django`
+have the middleware for idempotent requests, and `testing` has the test helpers.
+"""
+
+from postbox._context import correlate, correlation_id
+from postbox._database import AsyncDatabase, Database
+from postbox._errors import (
+    BadMessage,
+    BadSignature,
+    InvalidEvent,
+    InvalidId,
+    NotInstalled,
+    NotInTransaction,
+    PayloadTooLarge,
+    PostboxError,
+    SequenceConflict,
+    TryLater,
+)
+from postbox._event import Event, ReceivedEvent, TypedEvent
+from postbox._inbox import AsyncInbox, Inbox
+from postbox._message import decode
+from postbox._outbox import AsyncOutbox, Outbox
+from postbox._schema import schema_sql
+from postbox._signature import verify
+from postbox._transaction import AsyncTransaction, Transaction
+from postbox._worker import AsyncWorker, Worker
+
+__all__ = [
+    "AsyncDatabase",
+    "AsyncInbox",
+    "AsyncOutbox",
+    "AsyncTransaction",
+    "AsyncWorker",
+    "BadMessage",
+    "BadSignature",
+    "Database",
+    "Event",
+    "Inbox",
+    "InvalidEvent",
+    "InvalidId",
+    "NotInTransaction",
+    "NotInstalled",
+    "Outbox",
+    "PayloadTooLarge",
+    "PostboxError",
+    "ReceivedEvent",
+    "SequenceConflict",
+    "Transaction",
+    "TryLater",
+    "TypedEvent",
+    "Worker",
+    "correlate",
+    "correlation_id",
+    "decode",
+    "schema_sql",
+    "verify",
+]

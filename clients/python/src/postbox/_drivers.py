@@ -1,0 +1,226 @@
+"""An executor for each driver. Each refuses a connection outside a transaction, without a round trip.
+
+A connection that would begin a transaction implicitly is refused too. Publishing after the commit would otherwise look
+like success, and the event would be rolled back when the connection closes.
+
+The drivers are optional, so this module imports them only once it has been given one of their objects.
+"""
+
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Any
+
+from postbox._errors import NotInTransaction
+from postbox._executor import Dialect, Executor, Placeholder, Rows
+
+# libpq's transaction states.
+_IDLE = 0
+_ACTIVE = 1
+# The flag SERVER_STATUS_IN_TRANS of MySQL's protocol.
+_IN_TRANSACTION = 1
+_DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
+_PLACEHOLDERS: dict[str, Placeholder] = {"format": "%s", "pyformat": "%s", "qmark": "?", "numeric_dollar": "$1"}
+
+
+def _outside(hint: str) -> NotInTransaction:
+    return NotInTransaction(f"the connection is not in a transaction; hint: {hint}")
+
+
+def _dialect(name: str) -> Dialect:
+    if name not in _DIALECTS:
+        raise TypeError(f"postbox does not support the database {name}")
+    return _DIALECTS[name]
+
+
+class AsyncExecutor(Executor):
+    """Checks the transaction when it is created, which must not need an `await`."""
+
+    async def prepare(self) -> None:
+        """Runs once, before the first statement."""
+
+    def spoil(self) -> None:
+        """Makes the transaction's commit raise an error."""
+
+
+class Psycopg(Executor):
+    def __init__(self, connection: Any) -> None:
+        state = connection.pgconn.transaction_status
+        # A busy connection is in a pipeline or serves another task, so only psycopg's count of blocks can tell.
+        if state == _IDLE or (state == _ACTIVE and connection.autocommit and not connection._num_transactions):
+            raise _outside("use `with connection.transaction():`")
+        self.connection = connection
+        psycopg = sys.modules["psycopg"]
+        self.tuple_row = psycopg.rows.tuple_row
+        if issubclass(connection.cursor_factory, (psycopg.RawCursor, psycopg.AsyncRawCursor)):
+            self.placeholder = "$1"
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        cursor = self.connection.cursor(row_factory=self.tuple_row).execute(sql, values)
+        return cursor.fetchall() if sql.startswith("SELECT") else (), 0
+
+
+class AsyncPsycopg(Psycopg, AsyncExecutor):
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        cursor = await self.connection.cursor(row_factory=self.tuple_row).execute(sql, values)
+        return await cursor.fetchall() if sql.startswith("SELECT") else (), 0
+
+    def spoil(self) -> None:
+        _disconnect(self.connection)
+
+
+class Asyncpg(AsyncExecutor):
+    placeholder = "$1"
+
+    def __init__(self, connection: Any) -> None:
+        if not connection.is_in_transaction():
+            raise _outside("use `async with connection.transaction():`")
+        self.connection = connection
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        return await self.connection.fetch(sql, *values), 0
+
+    def spoil(self) -> None:
+        _disconnect(self.connection)
+
+
+def _disconnect(connection: Any) -> None:
+    """Ends the transaction of an async connection of psycopg or asyncpg, if it has one."""
+    if not hasattr(connection, "pgconn"):
+        if connection.is_in_transaction():
+            connection.terminate()
+    elif not connection.closed and connection.pgconn.transaction_status != _IDLE:
+        # psycopg's transaction block ends without an error if it knows that the connection is closed.
+        with socket.socket(fileno=socket.dup(connection.fileno())) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+
+class _DbApi(Executor):
+    connection: Any
+
+    def cursor(self) -> Any:
+        return self.connection.cursor()
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        with closing(self.cursor()) as cursor:
+            cursor.execute(sql, values)
+            return cursor.fetchall() if cursor.description else (), cursor.rowcount
+
+
+class PyMySQLBeforeBegin(_DbApi):
+    """For the procedure `take`, which must begin its transaction itself."""
+
+    dialect = "mysql"
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    def cursor(self) -> Any:
+        return self.connection.cursor(sys.modules["pymysql"].cursors.Cursor)
+
+
+class PyMySQL(PyMySQLBeforeBegin):
+    def __init__(self, connection: Any) -> None:
+        if not connection.server_status & _IN_TRANSACTION:
+            raise _outside("call `connection.begin()` first")
+        super().__init__(connection)
+
+
+class Sqlite(_DbApi):
+    dialect = "sqlite"
+    placeholder = "?"
+
+    def __init__(self, connection: Any) -> None:
+        if not connection.in_transaction:
+            raise _outside("execute `BEGIN IMMEDIATE` first")
+        self.connection = connection
+
+    def cursor(self) -> Any:
+        cursor = self.connection.cursor()
+        cursor.row_factory = None
+        return cursor
+
+
+class Django(_DbApi):
+    def __init__(self, connection: Any) -> None:
+        if not connection.in_atomic_block:
+            raise _outside(f"use `with transaction.atomic(using={connection.alias!r}):`")
+        self.connection = connection
+        self.dialect = _dialect(connection.vendor)
+
+
+class SQLAlchemy(Executor):
+    """Takes a `Connection`."""
+
+    def __init__(self, connection: Any) -> None:
+        if not connection.in_transaction():
+            raise _outside("use `with engine.begin() as connection:`")
+        self.adopt(connection)
+        self.connection = connection
+
+    def adopt(self, connection: Any) -> None:
+        dialect, driver = connection.dialect, connection.connection.dbapi_connection
+        self.dialect = _dialect(dialect.name)
+        self.placeholder = _PLACEHOLDERS[dialect.paramstyle]
+        # On SQLite, the usual recipe turns autocommit on and sends BEGIN itself.
+        if dialect.detect_autocommit_setting(driver) and not (self.dialect == "sqlite" and driver.in_transaction):
+            raise _outside("its isolation level is AUTOCOMMIT, so choose another")
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        return _read(self.connection.exec_driver_sql(sql, tuple(values)))
+
+
+def _read(result: Any) -> tuple[Rows, int]:
+    return (result.all(), 0) if result.returns_rows else ((), result.rowcount)
+
+
+def _is_scoped(session: Any) -> bool:
+    return not hasattr(session, "in_transaction")
+
+
+class SQLAlchemySession(SQLAlchemy):
+    def __init__(self, session: Any) -> None:
+        session = session() if _is_scoped(session) else session
+        if not session.in_transaction():
+            raise _outside("use `with session.begin():`")
+        # Pending updates must lock their rows before the event is written, or its aggregate's order is not kept.
+        if not session._flushing:
+            session.flush()
+        super().__init__(session.connection())
+
+
+class AsyncSQLAlchemy(SQLAlchemy, AsyncExecutor):
+    def __init__(self, connection: Any) -> None:
+        if connection.sync_connection is None or not connection.in_transaction():
+            raise _outside("use `async with engine.begin() as connection:`")
+        self.adopt(connection.sync_connection)
+        self.connection = connection
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        return _read(await self.connection.exec_driver_sql(sql, tuple(values)))
+
+    def spoil(self) -> None:
+        if self.connection.in_transaction():
+            _disconnect(self.connection.sync_connection.connection.driver_connection)
+
+
+class AsyncSQLAlchemySession(AsyncSQLAlchemy):
+    def __init__(self, session: Any) -> None:
+        self.session = session() if _is_scoped(session) else session
+        self.transaction = self.session.sync_session.get_transaction()
+        if self.transaction is None:
+            raise _outside("use `async with session.begin():`")
+
+    async def prepare(self) -> None:
+        await self.session.flush()  # for the same reason as in a blocking session
+        super().__init__(await self.session.connection())
+
+    def spoil(self) -> None:
+        from sqlalchemy import event
+
+        def refuse(session: Any) -> None:
+            if session.get_transaction() is self.transaction:
+                raise RuntimeError("a call of postbox in this transaction was never awaited; hint: add `await`")
+
+        event.listen(self.session.sync_session, "before_commit", refuse)

@@ -1,0 +1,65 @@
+"""The one interface between the library's statements and the drivers.
+
+All logic that runs statements is written once, as coroutines. With a blocking driver they never suspend, so the
+blocking API runs them with `run_blocking` and needs no event loop.
+"""
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Sequence
+from functools import lru_cache
+from itertools import count
+from typing import Any, Literal, TypeVar
+
+from postbox._sqlstate import typed_error
+
+T = TypeVar("T")
+Dialect = Literal["postgres", "mysql", "sqlite"]
+Placeholder = Literal["%s", "?", "$1"]
+Rows = Sequence[Sequence[Any]]
+
+
+class Executor(ABC):
+    """Runs statements in one transaction of a driver."""
+
+    dialect: Dialect = "postgres"
+    placeholder: Placeholder = "%s"
+
+    @abstractmethod
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        """Returns the rows, and on MySQL and SQLite the number of changed rows."""
+
+    async def run(
+        self, schema: str, part: str, template: str, values: Sequence[object] = (), checks_sequence: bool = False
+    ) -> tuple[Rows, int]:
+        """Runs a statement of the schema's `part`. In `template`, `?` is a value and `@name` an object of postbox."""
+        try:
+            return await self.execute(_render(template, schema, self.dialect, self.placeholder), values)
+        except Exception as error:
+            if typed := typed_error(error, part, checks_sequence):
+                raise typed from error
+            raise
+
+
+@lru_cache(maxsize=1024)
+def _render(template: str, schema: str, dialect: Dialect, placeholder: Placeholder) -> str:
+    numbers = count(1)
+    quote = "`" if dialect == "mysql" else '"'
+    escaped = schema.replace(quote, quote * 2).replace("%", "%%" if placeholder == "%s" else "%")
+
+    def replace(match: re.Match[str]) -> str:
+        if match[0] == "?":
+            return f"${next(numbers)}" if placeholder == "$1" else placeholder
+        return f'"{escaped}_{match[1]}"' if dialect == "sqlite" else f"{quote}{escaped}{quote}.{match[1]}"
+
+    return re.sub(r"\?|@(\w+)", replace, template)
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    coroutine.close()
+    raise RuntimeError("a blocking call reached an async driver; hint: use postbox's classes that start with Async")

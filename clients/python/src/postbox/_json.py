@@ -1,0 +1,38 @@
+"""Strict JSON. Python's module would read and write NaN and infinity, which no other consumer can parse."""
+
+import json
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from postbox._errors import InvalidEvent
+
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+
+
+def _refuse(constant: str) -> NoReturn:
+    raise ValueError(f"{constant} is not JSON")
+
+
+# Checks only the syntax, so that it accepts numbers of any size.
+SCANNER = json.JSONDecoder(parse_constant=_refuse, parse_float=str, parse_int=str)
+
+
+def dumps(value: object) -> str:
+    try:
+        return _encode(value)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidEvent(f"the value cannot be written as JSON: {error}") from error
+
+
+def loads(text: str | bytes, parse_float: Callable[[str], object] = float) -> Any:
+    try:
+        return json.loads(text, parse_constant=_refuse, parse_float=parse_float)
+    except (ValueError, ArithmeticError, RecursionError) as error:
+        raise InvalidEvent(f"the payload is not valid JSON: {error}") from error
+
+
+def check(text: str) -> None:
+    try:
+        SCANNER.decode(text)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidEvent(f"the payload is not valid JSON: {error}") from error

@@ -1,0 +1,89 @@
+"""The outbox and the inbox on MySQL and MariaDB. The outbox has no routines, so it uses the Rust crate's SQL."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from postbox._arguments import Arguments, with_defaults
+from postbox._errors import InvalidEvent, SequenceConflict
+from postbox._executor import Executor
+
+# The width of the outbox's text columns.
+_TEXT_CHARS_MAX = 1_000
+_TEXTS = ("aggregate_type", "aggregate_id", "event_type", "content_type", "destination")
+_COLUMNS = (*_TEXTS, "event_id", "aggregate_seq", "schema_version", "payload", "payload_binary", "headers")
+_KEY = "unhex(sha2(CAST(? AS BINARY), 256))"
+_LOCK = f"INSERT INTO @outbox_sequence (aggregate_key) VALUES ({_KEY}) ON DUPLICATE KEY UPDATE drawn = drawn"
+_USE_SEQ = f"""UPDATE @outbox_sequence SET published = ?
+WHERE aggregate_key = {_KEY} AND (published IS NULL OR published < ?)"""
+_DRAW = f"""INSERT INTO @outbox_sequence (aggregate_key, drawn) VALUES ({_KEY}, 1)
+ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1"""
+_DRAWN = f"SELECT drawn FROM @outbox_sequence WHERE aggregate_key = {_KEY} FOR UPDATE"
+
+
+def _insert_sql(start: str) -> str:
+    # A time after the year 9999 would become NULL in a lax sql_mode, and the event would be delivered at once.
+    delay = f"least(CAST(? AS SIGNED), timestampdiff(MICROSECOND, {start}, '9999-12-31 00:00:00'))"
+    values = f"{'?, ' * len(_COLUMNS)}{start} + INTERVAL {delay} MICROSECOND"
+    return f"INSERT INTO @outbox ({', '.join(_COLUMNS)}, available_at) VALUES ({values})"
+
+
+_INSERT_AFTER = _insert_sql("utc_timestamp(6)")
+_INSERT_AT = _insert_sql("TIMESTAMP '1970-01-01 00:00:00.000000'")
+
+
+def _encoded(values: Iterable[object]) -> list[object]:
+    """Text travels as UTF-8 bytes, because a connection with another character set would corrupt it."""
+    return [value.encode() if isinstance(value, str) else value for value in values]
+
+
+async def publish(db: Executor, schema: str, events: list[Arguments], payload_bytes_max: int) -> list[str]:
+    events = [with_defaults(event, payload_bytes_max) for event in events]
+    for event in events:
+        for name in _TEXTS:
+            if (chars := len(event.get(name, ""))) > _TEXT_CHARS_MAX:
+                raise InvalidEvent(f"{name} has {chars} characters, over the limit of 1000; hint: shorten it")
+    for event in events:
+        await _lock_aggregate(db, schema, event)
+        sql, time = (_INSERT_AFTER, "delay_us") if "delay_us" in event else (_INSERT_AT, "available_us")
+        await db.run(schema, "outbox", sql, _encoded(map(event.get, (*_COLUMNS, time))))
+    return [event["event_id"] for event in events]
+
+
+async def _lock_aggregate(db: Executor, schema: str, event: Arguments) -> None:
+    """Comes before the INSERT, so that the aggregate's ids are allocated in commit order."""
+    seq = event.get("aggregate_seq")
+    if seq is None and "ordered" not in event:
+        return
+    key = f"{event['aggregate_type']}\0{event['aggregate_id']}".encode()
+    await db.run(schema, "outbox", _LOCK, [key])
+    if seq is not None:
+        _, changed = await db.run(schema, "outbox", _USE_SEQ, [seq, key, seq])
+        if changed != 1:
+            raise SequenceConflict(
+                f"{event['aggregate_type']}/{event['aggregate_id']} has had an event with aggregate_seq {seq} or a "
+                "greater one; hint: roll back, reload the aggregate and retry",
+                "23000",
+            )
+
+
+async def next_seq(db: Executor, schema: str, aggregate: tuple[str, str]) -> Any:
+    key = ["\0".join(aggregate).encode()]
+    await db.run(schema, "outbox", _DRAW, key)
+    rows, _ = await db.run(schema, "outbox", _DRAWN, key)
+    return rows[0][0]
+
+
+async def once(db: Executor, schema: str, consumer: str, event_id: str) -> Any:
+    rows, _ = await db.run(schema, "inbox", "SELECT @accept_any(?, ?) AS result", _encoded([consumer, event_id]))
+    return rows[0][0]
+
+
+async def in_order(db: Executor, schema: str, key: tuple[str, str, str], seq: int, event_id: str) -> Any:
+    sql = "SELECT @accept_in_order(?, ?, ?, ?, @to_event_id(?)) AS result"
+    rows, _ = await db.run(schema, "inbox", sql, _encoded([*key, seq, event_id]), checks_sequence=True)
+    return rows[0][0]
+
+
+async def newer(db: Executor, schema: str, key: tuple[str, str, str], seq: int) -> Any:
+    rows, _ = await db.run(schema, "inbox", "SELECT @accept_newer(?, ?, ?, ?) AS result", _encoded([*key, seq]))
+    return rows[0][0]

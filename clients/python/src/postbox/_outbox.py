@@ -1,0 +1,96 @@
+"""The publisher's API."""
+
+from collections.abc import Coroutine, Iterable
+from typing import Any
+
+from postbox import _json, _postgres
+from postbox._arguments import Arguments, arguments_of, id_text
+from postbox._dialects import STATEMENTS, require_postgres
+from postbox._event import Event, Id, TypedEvent
+from postbox._executor import Executor, run_blocking
+from postbox._transaction import AsyncTransaction, Transaction, attach, call_async
+
+# Most brokers limit a message to about 1 MB. This leaves 16 KiB of that for the envelope and the headers.
+_PAYLOAD_BYTES_MAX = 1_000_000 - 16 * 1024
+
+
+class _Outbox:
+    def __init__(self, *, schema: str = "postbox", payload_bytes_max: int = _PAYLOAD_BYTES_MAX) -> None:
+        """`schema` is unquoted. It is the database on MySQL, and the table prefix on SQLite.
+
+        `payload_bytes_max` applies on MySQL and SQLite. On PostgreSQL, the SQL function `payload_max` sets the limit.
+        """
+        self._schema = schema
+        self._payload_bytes_max = payload_bytes_max
+
+    async def _publish(self, db: Executor, event: Event | TypedEvent) -> str:
+        events = [arguments_of(event)]
+        return (await STATEMENTS[db.dialect].publish(db, self._schema, events, self._payload_bytes_max))[0]
+
+    async def _publish_all(self, db: Executor, events: Iterable[Event | TypedEvent]) -> list[str]:
+        checked: list[Arguments] = [arguments_of(event) for event in events]
+        if not checked:
+            return []
+        return await STATEMENTS[db.dialect].publish(db, self._schema, checked, self._payload_bytes_max)
+
+    async def _next_seq(self, db: Executor, aggregate_type: str, aggregate_id: Id) -> int:
+        aggregate = (id_text(aggregate_type, "aggregate type"), id_text(aggregate_id, "aggregate id"))
+        return int(await STATEMENTS[db.dialect].next_seq(db, self._schema, aggregate))
+
+    async def _audit(self, db: Executor, entity: str, id: Id, action: str, data: object) -> None:
+        require_postgres(db.dialect, "the audit trail")
+        text = None if data is None else _json.dumps(data)
+        entry = (id_text(entity, "entity"), id_text(id, "entity's id"), id_text(action, "action"), text)
+        await _postgres.audit(db, self._schema, entry)
+
+
+class Outbox(_Outbox):
+    """Publishes events in your transactions. It holds no connection, so create it once and share it.
+
+        with connection.transaction():
+            connection.execute("INSERT INTO orders VALUES (42, 10)")
+            outbox.publish(connection, OrderPlaced(42, 10))
+
+    Every method raises `NotInTransaction` if `tx` has not begun a transaction, and `NotInstalled` without the schema.
+    """
+
+    def publish(self, tx: Transaction, event: Event | TypedEvent) -> str:
+        """Writes the event and returns its id. The event is delivered if and only if `tx` commits.
+
+        Raises `InvalidEvent`, `PayloadTooLarge` or `SequenceConflict`.
+        """
+        return run_blocking(self._publish(attach(tx), event))
+
+    def publish_all(self, tx: Transaction, events: Iterable[Event | TypedEvent]) -> list[str]:
+        """Publishes the events in this order, and returns their ids. On PostgreSQL, that takes one round trip."""
+        return run_blocking(self._publish_all(attach(tx), events))
+
+    def next_seq(self, tx: Transaction, aggregate_type: str, aggregate_id: Id) -> int:
+        """Returns the aggregate's next `aggregate_seq`, from 1. Its other callers wait until `tx` ends."""
+        return run_blocking(self._next_seq(attach(tx), aggregate_type, aggregate_id))
+
+    def audit(self, tx: Transaction, entity: str, id: Id, action: str, data: object = None) -> None:
+        """Appends an entry to the audit trail, with `data` as JSON. Needs PostgreSQL and `postbox migrate audit`."""
+        run_blocking(self._audit(attach(tx), entity, id, action, data))
+
+
+class AsyncOutbox(_Outbox):
+    """`Outbox` for async drivers. If a call's result is dropped without `await`, the transaction fails to commit."""
+
+    def publish(self, tx: AsyncTransaction, event: Event | TypedEvent) -> Coroutine[Any, Any, str]:
+        """See `Outbox.publish`."""
+        return call_async(tx, lambda db: self._publish(db, event))
+
+    def publish_all(self, tx: AsyncTransaction, events: Iterable[Event | TypedEvent]) -> Coroutine[Any, Any, list[str]]:
+        """See `Outbox.publish_all`."""
+        return call_async(tx, lambda db: self._publish_all(db, events))
+
+    def next_seq(self, tx: AsyncTransaction, aggregate_type: str, aggregate_id: Id) -> Coroutine[Any, Any, int]:
+        """See `Outbox.next_seq`."""
+        return call_async(tx, lambda db: self._next_seq(db, aggregate_type, aggregate_id))
+
+    def audit(
+        self, tx: AsyncTransaction, entity: str, id: Id, action: str, data: object = None
+    ) -> Coroutine[Any, Any, None]:
+        """See `Outbox.audit`."""
+        return call_async(tx, lambda db: self._audit(db, entity, id, action, data))

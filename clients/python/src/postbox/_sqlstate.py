@@ -1,0 +1,92 @@
+"""Reads the error codes of all drivers, and turns postbox's own into typed errors."""
+
+from collections.abc import Iterator
+
+from postbox._errors import InvalidEvent, InvalidId, NotInstalled, PayloadTooLarge, PostboxError, SequenceConflict
+
+_TYPES: dict[str, type[PostboxError]] = {
+    "PB001": PayloadTooLarge,
+    "PB002": InvalidEvent,
+    "PB003": InvalidEvent,
+    "PB004": InvalidEvent,
+    "PB005": InvalidId,
+    "PB008": InvalidEvent,
+}
+# No such schema, table or function on PostgreSQL.
+_MISSING = {"3F000", "42P01", "42883"}
+# No such database, column, table or routine on MySQL. Its SQLSTATE 42000 has too many other meanings.
+_MYSQL_MISSING = {1049, 1054, 1146, 1305}
+# MySQL's drivers may report only the error number.
+_MYSQL_STATES = {
+    **dict.fromkeys([1044, 1049, 1142, 1143, 1305, 1370], "42000"),
+    **{30000 + number: f"PB{number:03}" for number in range(1, 100)},
+    1054: "42S22",
+    1062: "23000",
+    1146: "42S02",
+    1213: "40001",
+}
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Django and SQLAlchemy raise their own exception from the driver's."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__
+
+
+def _mysql_number(error: BaseException) -> int | None:
+    is_mysql = type(error).__module__.partition(".")[0] in ("pymysql", "MySQLdb")
+    return error.args[0] if is_mysql and error.args and isinstance(error.args[0], int) else None
+
+
+def _own_state(error: BaseException) -> str | None:
+    if number := _mysql_number(error):
+        return _MYSQL_STATES.get(number)
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    return state if isinstance(state, str) else None
+
+
+def sqlstate(error: BaseException) -> str:
+    """The SQLSTATE of the error or of a cause, or an empty string."""
+    return next(filter(None, map(_own_state, _causes(error))), "")
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Whether the database ended the transaction for a serialization failure or a deadlock."""
+    return sqlstate(error) in ("40001", "40P01")
+
+
+def typed_error(error: Exception, part: str, checks_sequence: bool) -> PostboxError | None:
+    """The typed error for a failed statement of the schema's `part`, or `None` if the error is not postbox's."""
+    # The innermost cause is the driver's. SQLAlchemy's message would quote the parameters, and so the payload.
+    causes = list(_causes(error))
+    cause = next((cause for cause in reversed(causes) if _own_state(cause) or _sqlite_code(cause)), None)
+    if cause is None:
+        return None
+    state = _own_state(cause)
+    message = _message(cause)
+    # SQLite has no code of its own for a missing table.
+    lacks_table = _sqlite_code(cause) == "SQLITE_ERROR" and message.startswith("no such table")
+    if state in _MISSING or _mysql_number(cause) in _MYSQL_MISSING or lacks_table:
+        command = "postbox migrate" if part == "outbox" else f"postbox migrate {part}"
+        return NotInstalled(f"{message}; hint: postbox's schema is missing or outdated, run `{command}`", state)
+    if checks_sequence and (state in ("23505", "23000") or _sqlite_code(cause) == "SQLITE_CONSTRAINT_TRIGGER"):
+        return SequenceConflict(message + _hint(cause), state)
+    if state and state.startswith("PB"):
+        return _TYPES.get(state, PostboxError)(message + _hint(cause), state)
+    return None
+
+
+def _sqlite_code(error: BaseException) -> str | None:
+    return getattr(error, "sqlite_errorname", None)
+
+
+def _message(error: BaseException) -> str:
+    return str(error.args[-1] if _mysql_number(error) else error).partition("\n")[0]
+
+
+def _hint(error: BaseException) -> str:
+    hint = getattr(error, "hint", None) or getattr(getattr(error, "diag", None), "message_hint", None)
+    return f"; hint: {hint}" if hint else ""

@@ -1,0 +1,204 @@
+"""Idempotent requests for FastAPI, Starlette and other ASGI applications on asyncio."""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, MutableMapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from postbox import _requests
+from postbox._database import AsyncDatabase, Database
+from postbox._errors import NotInTransaction
+from postbox._executor import run_blocking
+from postbox._requests import BODY_BYTES_MAX, Receipt, Response
+
+__all__ = ["IdempotencyMiddleware", "transaction"]
+
+_T = TypeVar("_T")
+_Message = MutableMapping[str, Any]
+_Receive = Callable[[], Awaitable[_Message]]
+_Send = Callable[[_Message], Awaitable[None]]
+_App = Callable[[_Message, _Receive, _Send], Awaitable[None]]
+
+_SCOPE_KEY = "postbox.receipt"
+
+
+def transaction(request: Mapping[str, Any], database: Database[_T] | AsyncDatabase[_T]) -> _T:
+    """Returns the middleware's transaction for a Starlette or FastAPI `Request`, or for an ASGI scope.
+
+    Raises `NotInTransaction` if no middleware with this `database` covers the route, or if the response is complete.
+    """
+    receipt: Receipt | None = request.get(_SCOPE_KEY)
+    if receipt is None or receipt._database is not database or receipt.tx is None:
+        raise NotInTransaction("this request has no transaction; hint: add its route to IdempotencyMiddleware's routes")
+    tx: _T = receipt.tx
+    return tx
+
+
+class IdempotencyMiddleware:
+    """Runs a request once per `Idempotency-Key`, and sends the stored response to its retries.
+
+        app.add_middleware(IdempotencyMiddleware, database=database, routes={"POST /orders/{id}/pay": "order.pay"})
+
+    The handler writes in `transaction(request, database)`. After a 2xx or 3xx response, the middleware stores the
+    response and commits, and only then sends it. Any other response or an exception rolls back, which frees the key.
+    It needs PostgreSQL and `postbox migrate requests`.
+    """
+
+    def __init__(
+        self,
+        app: _App,
+        *,
+        database: Database[Any] | AsyncDatabase[Any],
+        routes: Mapping[str, str],
+        tenant: Callable[[_Message], str] = lambda scope: "",
+        patience: timedelta = _requests.PATIENCE,
+        schema: str = "postbox",
+    ) -> None:
+        """`routes` maps `METHOD /path` to the operation that scopes its keys. `{name}` matches one path segment.
+
+        `tenant` gets the ASGI scope and names the authenticated client, so that none gets another's response. A retry
+        waits for the original request for `patience`, and then gets a 409.
+        """
+        if isinstance(database, Database) and database._is_thread_local:
+            raise TypeError("Django's connections belong to one thread; hint: use postbox.django.idempotent")
+        self._app = app
+        self._database = database
+        self._routes = [(_pattern(route), operation) for route, operation in routes.items()]
+        self._tenant = tenant
+        self._patience = patience
+        self._schema = schema
+        self._shielded: set[asyncio.Task[None]] = set()
+
+    async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
+        operation = self._operation(scope) if scope["type"] == "http" else None
+        if operation is None:
+            return await self._app(scope, receive, send)
+        if isinstance(self._database, AsyncDatabase):
+            return await self._handle(operation, scope, receive, send, lambda step: step)
+        # A blocking handler's thread cannot be cancelled, so its connection must not be released under it.
+        task = asyncio.create_task(self._handle_blocking(operation, scope, receive, send))
+        self._shielded.add(task)
+        task.add_done_callback(self._shielded.discard)
+        await asyncio.shield(task)
+
+    def _operation(self, scope: _Message) -> str | None:
+        path, root = scope["path"], scope.get("root_path", "")
+        line = f"{scope['method']} {path.removeprefix(root) if path.startswith(root + '/') else path}"
+        return next((operation for pattern, operation in self._routes if pattern.fullmatch(line)), None)
+
+    async def _handle_blocking(self, operation: str, scope: _Message, receive: _Receive, send: _Send) -> None:
+        # In a shared pool, waiting retries could occupy every thread, and keep the original from committing.
+        thread = ThreadPoolExecutor(1, "postbox")
+        context = copy_context()
+
+        def run(step: Coroutine[Any, Any, Any]) -> Awaitable[Any]:
+            return asyncio.wrap_future(thread.submit(context.run, run_blocking, step))
+
+        try:
+            await self._handle(operation, scope, receive, send, run)
+        finally:
+            thread.shutdown(wait=False)
+
+    async def _handle(
+        self,
+        operation: str,
+        scope: _Message,
+        receive: _Receive,
+        send: _Send,
+        run: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+    ) -> None:
+        key = next((value for name, value in scope["headers"] if name == b"idempotency-key"), b"").decode("latin-1")
+        if refusal := _requests.check_key(key):
+            return await _send(send, refusal)
+        body = await _read_body(receive)
+        if body is None:
+            return None
+        if len(body) > BODY_BYTES_MAX:
+            return await _send(send, _requests.too_large())
+        target = _requests.target_of(scope.get("raw_path"), scope["path"], scope.get("query_string", b""))
+        receipt = Receipt(self._database, self._schema, operation, self._tenant(scope), key)
+
+        async def settle(response: Response) -> None:
+            failure = await run(receipt.commit(response)) if _requests.is_stored(response.status) else None
+            await run(receipt.close())
+            await _send(send, failure or response)
+            if failure:
+                raise _NotCommitted
+
+        try:
+            digest = _requests.request_hash(scope["method"], target, body)
+            if answer := await run(receipt.begin(digest, self._patience)):
+                await run(receipt.close())
+                return await _send(send, answer)
+            # Extensions would let the application send a response that cannot be buffered.
+            inner = {**scope, _SCOPE_KEY: receipt, "extensions": _without_responses(scope.get("extensions") or {})}
+            try:
+                await self._app(inner, _replaying(body, receive), _Buffer(settle))
+            except* _NotCommitted:
+                pass
+        finally:
+            await run(receipt.close())
+
+
+class _NotCommitted(Exception):
+    """Unwinds the application from its last `send`, so that the response's background tasks do not run."""
+
+
+class _Buffer:
+    """The `send` of the application. It holds the response back until it is complete or too large to store."""
+
+    def __init__(self, settle: Callable[[Response], Awaitable[None]]) -> None:
+        self._settle = settle
+        self._start: _Message = {}
+        self._body = bytearray()
+
+    async def __call__(self, message: _Message) -> None:
+        if message["type"] == "http.response.start":
+            self._start = message
+        elif message["type"] == "http.response.body":
+            self._body += message.get("body", b"")
+            status = self._start["status"]
+            if not message.get("more_body") or (len(self._body) > BODY_BYTES_MAX and _requests.is_stored(status)):
+                pairs = self._start.get("headers", ())
+                headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
+                await self._settle(Response(status, headers, bytes(self._body)))
+
+
+def _pattern(route: str) -> re.Pattern[str]:
+    if not re.fullmatch(r"[A-Z]+ /.*", route):
+        raise ValueError(f"the route {route!r} is malformed; hint: write it as 'POST /orders'")
+    return re.compile("[^/]+".join(map(re.escape, re.split(r"\{[^/]*?\}", route))))
+
+
+def _without_responses(extensions: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in extensions.items() if not name.startswith("http.response.")}
+
+
+async def _read_body(receive: _Receive) -> bytes | None:
+    """Returns `None` if the client has gone. Stops reading once the body is too large."""
+    body = bytearray()
+    while True:
+        message = await receive()
+        if message["type"] != "http.request":
+            return None
+        body += message.get("body", b"")
+        if not message.get("more_body") or len(body) > BODY_BYTES_MAX:
+            return bytes(body)
+
+
+def _replaying(body: bytes, receive: _Receive) -> _Receive:
+    unread: list[_Message] = [{"type": "http.request", "body": body}]
+
+    async def replay() -> _Message:
+        return unread.pop() if unread else await receive()
+
+    return replay
+
+
+async def _send(send: _Send, response: Response) -> None:
+    headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in response.headers]
+    await send({"type": "http.response.start", "status": response.status, "headers": headers})
+    await send({"type": "http.response.body", "body": response.body})

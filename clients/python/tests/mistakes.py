@@ -1,0 +1,61 @@
+"""Never run. mypy must accept each plain line, and in strict mode it reports each `ignore` that it does not need."""
+
+import sqlite3
+from dataclasses import dataclass
+
+import asyncpg
+import psycopg
+import pymysql
+from django.db import connection
+from psycopg_pool import ConnectionPool
+from sqlalchemy import Connection, Engine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+
+import postbox.asyncpg
+import postbox.sqlalchemy
+from postbox import AsyncOutbox, AsyncWorker, Outbox, ReceivedEvent, TypedEvent, Worker
+
+
+@dataclass
+class Placed(TypedEvent, event_type="order.placed", aggregate_type="order", aggregate_id="id"):
+    id: int
+
+
+def blocking(
+    tx: "psycopg.Connection | pymysql.Connection[pymysql.cursors.Cursor] | sqlite3.Connection | Session | Connection",
+    pool: ConnectionPool,
+    engine: Engine,
+    session: AsyncSession,
+) -> None:
+    Outbox().publish(tx, Placed(1))
+    Outbox().publish(connection, Placed(1))
+    Outbox().publish(tx, {"id": 1})  # type: ignore[arg-type]
+    Outbox().publish(pool, Placed(1))  # type: ignore[arg-type]
+    Outbox().publish(engine, Placed(1))  # type: ignore[arg-type]
+    Outbox().publish(session, Placed(1))  # type: ignore[arg-type]
+
+
+async def not_blocking(
+    tx: "psycopg.AsyncConnection | AsyncSession | AsyncConnection", pool: "asyncpg.Pool[asyncpg.Record]"
+) -> None:
+    await AsyncOutbox().publish(tx, Placed(1))
+    async with pool.acquire() as acquired:
+        await AsyncOutbox().publish(acquired, Placed(1))
+    AsyncWorker(postbox.asyncpg.async_database(pool.acquire), "billing")
+    await AsyncOutbox().publish(pool, Placed(1))  # type: ignore[arg-type]
+    await AsyncOutbox().publish(Session(), Placed(1))  # type: ignore[arg-type]
+    AsyncOutbox().publish(tx, Placed(1))  # type: ignore[unused-coroutine]
+
+
+def handlers(engine: Engine, async_engine: AsyncEngine) -> None:
+    def bill(tx: Session, order: Placed, event: ReceivedEvent) -> None: ...
+    def misread(tx: Session, order: int, event: ReceivedEvent) -> None: ...
+    async def bill_async(tx: AsyncSession, order: Placed, event: ReceivedEvent) -> None: ...
+
+    worker = Worker(postbox.sqlalchemy.database(sessionmaker(engine)), "billing")
+    worker.on(Placed)(bill)
+    worker.on(Placed)(misread)  # type: ignore[arg-type]
+    worker.on(Placed)(bill_async)  # type: ignore[arg-type]
+    Worker(postbox.sqlalchemy.database(engine), "billing").on(Placed)(bill)  # type: ignore[arg-type]
+    AsyncWorker(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "billing").on(Placed)(bill_async)

@@ -1,0 +1,185 @@
+// Connects each adapter as an application would. Each loads only its own packages, so that the driver starts quickly.
+
+import type { Postbox, PostgresPostbox } from "postbox";
+
+export interface Connected<Tx> {
+  postbox: Postbox<Tx>;
+  transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T>;
+  sql(tx: Tx, text: string): Promise<unknown>;
+  effect(tx: Tx, eventId: string, detail: string): Promise<unknown>;
+  /** Calls `use` with something that is not a transaction. */
+  outside(kind: "pool" | "connection", use: (tx: Tx) => Promise<unknown>): Promise<unknown>;
+  close(): Promise<unknown>;
+}
+
+/** The suite asks for features of PostgreSQL only where they exist. */
+export function postboxOf(db: { postbox: unknown }): PostgresPostbox<unknown> {
+  return db.postbox as PostgresPostbox<unknown>;
+}
+
+const INSERT = "INSERT INTO effect (event_id, detail) VALUES ($1, $2)";
+
+async function pgPool(connectionString: string): Promise<import("pg").Pool> {
+  const { Pool } = await import("pg");
+  return new Pool({ connectionString });
+}
+
+/** Checks the adapter's types, and then forgets them. */
+function connected<Tx>(adapter: Connected<Tx>): Connected<unknown> {
+  return adapter;
+}
+
+export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<Connected<unknown>>> = {
+  async pg(url, schema) {
+    const { createPostbox, transaction } = await import("postbox/pg");
+    const pool = await pgPool(url);
+    return connected({
+      postbox: createPostbox(pool, { schema }),
+      transaction: (work) => transaction(pool, work),
+      sql: (tx, text) => tx.query(text),
+      effect: (tx, ...values) => tx.query(INSERT, values),
+      async outside(kind, use) {
+        if (kind === "pool") return use(pool as never);
+        const client = await pool.connect();
+        return use(client).finally(() => {
+          client.release();
+        });
+      },
+      close: () => pool.end(),
+    });
+  },
+
+  async prisma(url, schema) {
+    const { createPostbox } = await import("postbox/prisma");
+    const { PrismaPg } = await import("@prisma/adapter-pg");
+    const { PrismaClient } = await import("./generated/client.js");
+    const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+    return connected({
+      postbox: createPostbox(prisma, { schema }),
+      transaction: (work) => prisma.$transaction(work, { maxWait: 60_000, timeout: 60_000 }),
+      sql: (tx, text) => tx.$executeRawUnsafe(text),
+      effect: (tx, event_id, detail) => tx.effect.create({ data: { event_id, detail } }),
+      outside: (_, use) => use(prisma as never),
+      close: () => prisma.$disconnect(),
+    });
+  },
+
+  async drizzle(url, schema) {
+    const { createPostbox } = await import("postbox/drizzle");
+    const { sql } = await import("drizzle-orm");
+    const { drizzle } = await import("drizzle-orm/node-postgres");
+    const db = drizzle(await pgPool(url));
+    return connected({
+      postbox: createPostbox(db, { schema }),
+      transaction: (work) => db.transaction(work),
+      sql: (tx, text) => tx.execute(text),
+      effect: (tx, id, detail) => tx.execute(sql`INSERT INTO effect (event_id, detail) VALUES (${id}, ${detail})`),
+      outside: async (kind, use) =>
+        use(kind === "pool" ? (db as never) : await db.transaction((tx) => Promise.resolve(tx))),
+      close: () => db.$client.end(),
+    });
+  },
+
+  async kysely(url, schema) {
+    const { createPostbox } = await import("postbox/kysely");
+    const { Kysely, PostgresDialect, sql } = await import("kysely");
+    const pool = await pgPool(url);
+    const db = new Kysely<{ effect: { event_id: string; detail: string } }>({ dialect: new PostgresDialect({ pool }) });
+    return connected({
+      postbox: createPostbox(db, { schema, pool }),
+      transaction: (work) => db.transaction().execute(work),
+      sql: (tx, text) => sql.raw(text).execute(tx),
+      effect: (tx, event_id, detail) => tx.insertInto("effect").values({ event_id, detail }).execute(),
+      outside: (kind, use) =>
+        kind === "pool" ? use(db as never) : db.connection().execute((one) => use(one as never)),
+      close: () => db.destroy(),
+    });
+  },
+
+  async knex(url, schema) {
+    const { createPostbox } = await import("postbox/knex");
+    const { default: connect } = await import("knex");
+    // Knex logs to standard output by default.
+    const knex = connect({ client: "pg", connection: url, log: { warn: console.error, error: console.error } });
+    return connected({
+      postbox: createPostbox(knex, { schema }),
+      transaction: (work) => knex.transaction(work),
+      sql: (tx, text) => tx.raw(text),
+      effect: (tx, event_id, detail) => tx("effect").insert({ event_id, detail }),
+      async outside(kind, use) {
+        if (kind === "pool") return use(knex as never);
+        const ended = await knex.transaction();
+        await ended.commit();
+        return use(ended);
+      },
+      close: () => knex.destroy(),
+    });
+  },
+
+  async typeorm(url, schema) {
+    const { createPostbox } = await import("postbox/typeorm");
+    const { DataSource } = await import("typeorm");
+    const source = await new DataSource({ type: "postgres", url }).initialize();
+    return connected({
+      postbox: createPostbox(source, { schema }),
+      transaction: (work) => source.transaction(work),
+      sql: (tx, text) => tx.query(text),
+      effect: (tx, ...values) => tx.query(INSERT, values),
+      outside: (kind, use) => use(kind === "pool" ? source.manager : source.createQueryRunner().manager),
+      close: () => source.destroy(),
+    });
+  },
+
+  async mysql2(url, schema) {
+    const { createPostbox, transaction } = await import("postbox/mysql2");
+    const { createPool } = await import("mysql2/promise");
+    const pool = createPool(url);
+    return connected({
+      postbox: createPostbox(pool, { schema }),
+      transaction: (work) => transaction(pool, work),
+      sql: (tx, text) => tx.query(text),
+      effect: (tx, ...values) => tx.execute(INSERT.replace(/\$\d/g, "?"), values),
+      async outside(kind, use) {
+        if (kind === "pool") return use(pool);
+        const connection = await pool.getConnection();
+        return use(connection).finally(() => {
+          connection.release();
+        });
+      },
+      close: () => pool.end(),
+    });
+  },
+
+  /** Puts the synchronous API behind the asynchronous one. The driver serves one request at a time. */
+  async "better-sqlite3"(url, schema) {
+    const { createPostbox } = await import("postbox/better-sqlite3");
+    const { default: Database } = await import("better-sqlite3");
+    const db = new Database(url.replace("sqlite:", ""));
+    const sqlite = createPostbox(db, { schema });
+    const postbox: Omit<Postbox<unknown>, "worker"> = {
+      publish: (_, ...args) => Promise.resolve(sqlite.publish(...args)),
+      publishAll: (_, ...args) => Promise.resolve(sqlite.publishAll(...args)),
+      nextSeq: (_, ...args) => Promise.resolve(sqlite.nextSeq(...args)),
+      once: (_, ...args) => Promise.resolve(sqlite.once(...args)),
+      acceptInOrder: (_, ...args) => Promise.resolve(sqlite.acceptInOrder(...args)),
+      acceptNewer: (_, ...args) => Promise.resolve(sqlite.acceptNewer(...args)),
+    };
+    return {
+      postbox: postbox as Postbox<unknown>,
+      async transaction(work) {
+        db.exec("BEGIN IMMEDIATE");
+        try {
+          const result = await work(db);
+          db.exec("COMMIT");
+          return result;
+        } finally {
+          if (db.inTransaction) db.exec("ROLLBACK");
+        }
+      },
+      sql: (_, text) => Promise.resolve(db.exec(text)),
+      effect: () => Promise.reject(new Error("SQLite has no worker")),
+      outside: (_, use) => use(db),
+      close: () => Promise.resolve(db.close()),
+    };
+  },
+};

@@ -1,0 +1,40 @@
+// `postbox/drizzle`: transactions of Drizzle on node-postgres. Drizzle's types for ESM and for CommonJS do not match
+// each other, so the signatures here describe only what is called.
+
+import { sql } from "drizzle-orm";
+import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
+import { notInTransaction } from "../sql/failure.js";
+import { checkPool, isIdle, type PgPool, queryAlone } from "../sql/pg-pool.js";
+import type { Rows } from "../sql/postgres.js";
+
+interface Transaction {
+  execute(query: never): PromiseLike<unknown>;
+  rollback(): never;
+}
+
+/**
+ * Creates postbox for a database of `drizzle-orm/node-postgres` on a pool. A transaction is the argument of
+ * `db.transaction(async (tx) => ..)`.
+ */
+export function createPostbox<Tx extends Transaction>(
+  db: { readonly $client: PgPool; transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T> },
+  options: PostboxOptions = {},
+): PostgresPostbox<Tx> {
+  checkPool(db.$client, "create the database with drizzle(pool) of drizzle-orm/node-postgres");
+  return new PostgresPostbox<Tx>(
+    {
+      async query(tx, { parts, values }) {
+        // Drizzle lets a transaction run statements after it has ended, which only its client can tell.
+        const { rollback, session } = tx as { rollback?: unknown; session?: { client?: unknown } };
+        if (!rollback || isIdle(session?.client)) throw notInTransaction("pass the tx of db.transaction(..)");
+        const query = sql(parts as TemplateStringsArray, ...values);
+        return ((await tx.execute(query as never)) as { rows: Rows }).rows;
+      },
+      transaction: (work) => db.transaction(work),
+      // Drizzle keeps its client for ever if BEGIN fails, so polling through it would drain the pool in an outage.
+      queryAlone: (statement) => queryAlone(db.$client, statement),
+      pool: () => db.$client,
+    },
+    options,
+  );
+}

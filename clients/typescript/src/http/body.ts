@@ -1,0 +1,22 @@
+// Reads the bytes of a request, from which its hash is computed.
+
+import { finished, type Readable } from "node:stream";
+import { BODY_BYTES_MAX } from "./capture.js";
+
+/** Stops keeping a body once it is over the limit, and returns that much of it. */
+export function readBody(stream: Readable): Promise<Buffer> {
+  return new Promise((resolve, reject) => {
+    const chunks: Buffer[] = [];
+    let bytes = 0;
+    stream.on("data", (chunk: Buffer | string) => {
+      if (bytes > BODY_BYTES_MAX) return;
+      chunks.push(Buffer.from(chunk));
+      bytes += Buffer.byteLength(chunk);
+      if (bytes > BODY_BYTES_MAX) resolve(Buffer.concat(chunks));
+    });
+    finished(stream, (error) => {
+      if (error) reject(error);
+      else resolve(Buffer.concat(chunks));
+    });
+  });
+}

@@ -1,0 +1,25 @@
+// The package's root: everything that is the same for all drivers.
+
+export { decodeMessage } from "./consumer/decode.js";
+export type { MessageHeaders } from "./consumer/headers.js";
+export { verifySignature } from "./consumer/signature.js";
+export { correlationId, withCorrelationId } from "./core/context.js";
+export {
+  BadMessageError,
+  BadSignatureError,
+  InvalidEventError,
+  InvalidIdError,
+  NotInstalledError,
+  NotInTransactionError,
+  PayloadTooLargeError,
+  PostboxError,
+  SequenceConflictError,
+  TryLater,
+} from "./core/errors.js";
+export { defineEvent } from "./core/event.js";
+export type { EventDefinition, EventOptions, Message, OutgoingEvent, TypedEvent, UntypedEvent } from "./core/event.js";
+export { parseJson } from "./core/json.js";
+export type { IdempotencyOptions } from "./http/idempotency.js";
+export type { Postbox, PostboxOptions, PostgresPostbox } from "./postbox.js";
+export type { InOrder, Position, QueuedEvent } from "./sql/store.js";
+export type { Handler, Worker, WorkerOptions } from "./worker/worker.js";

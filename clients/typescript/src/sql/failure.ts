@@ -1,0 +1,112 @@
+// Finds the SQLSTATE in the errors of drivers and ORMs, and turns postbox's own into typed errors.
+
+import {
+  InvalidEventError,
+  InvalidIdError,
+  NotInstalledError,
+  NotInTransactionError,
+  PayloadTooLargeError,
+  PostboxError,
+  SequenceConflictError,
+} from "../core/errors.js";
+
+/** A part of the schema, as `postbox migrate` names it. */
+export type SchemaPart = "outbox" | "inbox" | "requests" | "audit" | "queue";
+
+const TYPED: Record<string, typeof PostboxError> = {
+  PB001: PayloadTooLargeError,
+  PB002: InvalidEventError,
+  PB003: InvalidEventError,
+  PB004: InvalidEventError,
+  PB005: InvalidIdError,
+  PB008: InvalidEventError,
+  "23505": SequenceConflictError,
+};
+/** PostgreSQL's SQLSTATEs and MySQL's error numbers for a missing schema, table or routine. */
+const MISSING = new Set<unknown>(["3F000", "42P01", "42883", 1049, 1146, 1305]);
+/** Ends the walk through causes that form a cycle. */
+const CAUSES_MAX = 10;
+
+interface Link {
+  message?: unknown;
+  code?: unknown;
+  cause?: unknown;
+  /** pg. */
+  hint?: unknown;
+  /** mysql2. */
+  sqlState?: unknown;
+  errno?: unknown;
+  /** TypeORM. */
+  driverError?: unknown;
+  /** Drizzle. */
+  params?: unknown;
+  /** Prisma. */
+  clientVersion?: unknown;
+  meta?: { driverAdapterError?: unknown; code?: unknown };
+  originalCode?: unknown;
+  originalMessage?: unknown;
+}
+
+function chainOf(error: unknown): Link[] {
+  const chain: Link[] = [];
+  while (typeof error === "object" && error !== null && chain.length < CAUSES_MAX) {
+    const link: Link = error;
+    chain.push(link);
+    error = link.cause ?? link.driverError ?? link.meta?.driverAdapterError;
+  }
+  return chain;
+}
+
+function statesOf(error: unknown): string[] {
+  // Prisma's own codes, such as P2010, look like SQLSTATEs. Its P2034 stands for both kinds of conflict.
+  const prisma = (link: Link): unknown => (link.code === "P2034" ? "40001" : link.meta?.code);
+  return chainOf(error)
+    .map((link) => link.sqlState ?? link.originalCode ?? (link.clientVersion ? prisma(link) : link.code))
+    .filter((state): state is string => typeof state === "string" && /^[\dA-Z]{5}$/.test(state));
+}
+
+export function sqlstate(error: unknown): string | undefined {
+  return statesOf(error)[0];
+}
+
+/** Whether the database ended the transaction for a serialization failure or a deadlock. */
+export function isConflict(error: unknown): boolean {
+  return statesOf(error).some((state) => state === "40001" || state === "40P01");
+}
+
+/** Describes an error for the queue and for logs. */
+export function describe(error: unknown): string {
+  if (error instanceof PostboxError) return error.message;
+  const texts: string[] = [];
+  for (const link of chainOf(error)) {
+    // Drizzle's wrapper lists the statement's parameters, which may hold a payload.
+    if (link.params && link.cause) continue;
+    const text = [link.originalMessage, link.message, link.code].find((one) => typeof one === "string" && one !== "");
+    if (typeof text === "string" && !texts.some((outer) => outer.includes(text))) texts.push(text.trim());
+  }
+  const fallback = typeof error === "string" ? error : "an error without a message";
+  return texts.join(": ") || fallback;
+}
+
+/** Returns the typed error for the failure of one of postbox's statements, or else the error itself. */
+export function translate(error: unknown, part: SchemaPart): unknown {
+  if (error instanceof PostboxError) return error;
+  const code = sqlstate(error);
+  const chain = chainOf(error);
+  const root = chain.at(-1);
+  if (MISSING.has(code) || MISSING.has(root?.errno)) return notInstalled(part, describe(root), code, error);
+  const Typed = code?.startsWith("PB") ? (TYPED[code] ?? PostboxError) : TYPED[code ?? ""];
+  if (!Typed) return error;
+  // Knex puts the statement before the server's message, and the others keep that message in the innermost error.
+  const hint = typeof root?.hint === "string" ? `; hint: ${root.hint}` : "";
+  return new Typed(describe(root) + hint, { code, cause: error });
+}
+
+export function notInstalled(part: SchemaPart, problem: string, code: string | undefined, cause: unknown): Error {
+  const command = part === "outbox" ? "postbox migrate" : `postbox migrate ${part}`;
+  return new NotInstalledError(`${problem}; hint: run \`${command}\``, { code, cause });
+}
+
+export function notInTransaction(hint: string): Error {
+  return new NotInTransactionError(`postbox needs an open transaction, and this is none; hint: ${hint}`);
+}

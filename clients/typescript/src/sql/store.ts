@@ -1,0 +1,71 @@
+// What the API needs from a database. `postgres.ts` and `mysql.ts` implement it.
+
+import { InvalidIdError } from "../core/errors.js";
+import type { Id, Message } from "../core/event.js";
+import { idText, seqOf, toEventId } from "../core/ids.js";
+import type { Row } from "../core/row.js";
+
+/** What `acceptInOrder` found: the event is next, was already applied, or must wait for an earlier one. */
+export type InOrder = "apply" | "duplicate" | "gap";
+
+/** An event's place in its aggregate. A decoded {@link Message} fits. */
+export interface Position {
+  readonly aggregateType: string;
+  readonly aggregateId: Id;
+  /** `null` is an error, because the producer must number its events. */
+  readonly aggregateSeq: number | bigint | null;
+}
+
+/** An event from the receive queue. */
+export interface QueuedEvent extends Message {
+  /** The topic, subject or queue that the message was read from. */
+  readonly topic: string;
+  /** The number of earlier attempts that failed. */
+  readonly attempts: number;
+}
+
+/** A checked `Position` of one consumer. */
+export interface Guard {
+  consumer: string;
+  aggregateType: string;
+  aggregateId: string;
+  seq: bigint;
+}
+
+export function guardOf(consumer: string, position: Position): Guard {
+  return {
+    consumer: idText("the consumer", consumer, InvalidIdError),
+    aggregateType: idText("aggregateType", position.aggregateType, InvalidIdError),
+    aggregateId: idText("aggregateId", position.aggregateId, InvalidIdError),
+    seq: seqOf(position.aggregateSeq, InvalidIdError),
+  };
+}
+
+/** The consumer, and the UUID that its inbox stores for the event. */
+export function inboxKey(consumer: string, eventId: Id): [consumer: string, eventId: string] {
+  return [idText("the consumer", consumer, InvalidIdError), toEventId(eventId)];
+}
+
+/** The events of one `take`, of which there is at least one. */
+export interface Lease {
+  id: string;
+  events: QueuedEvent[];
+}
+
+/** Each method that takes a transaction refuses anything else. */
+export interface Store<Tx> {
+  publish(tx: Tx, rows: Row[]): Promise<string[]>;
+  nextSeq(tx: Tx, aggregateType: string, aggregateId: string): Promise<bigint>;
+  accept(tx: Tx, consumer: string, eventId: string): Promise<boolean>;
+  acceptInOrder(tx: Tx, guard: Guard, eventId: string): Promise<InOrder>;
+  acceptNewer(tx: Tx, guard: Guard): Promise<boolean>;
+
+  /** Resolves only if the transaction has committed. */
+  transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T>;
+  take(consumer: string, max: number): Promise<Lease | undefined>;
+  complete(tx: Tx, lease: string): Promise<void>;
+  fail(lease: string, error: string): Promise<void>;
+  defer(lease: string, seconds: number, reason: string): Promise<void>;
+  /** Runs beside a worker until `stop`, and never rejects. If `wake` is given, it may call that for new events. */
+  watch(consumer: string, wake: (() => void) | undefined, stop: AbortSignal): Promise<void>;
+}

@@ -1,0 +1,173 @@
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import type { AddressInfo } from "node:net";
+import { Readable } from "node:stream";
+import { test, type TestContext } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import express from "express";
+import fastify, { type FastifyInstance, type FastifyRequest } from "fastify";
+import type { ClientBase } from "pg";
+import * as forExpress from "postbox/express";
+import * as forFastify from "postbox/fastify";
+import { committed, event, postbox } from "./support.mjs";
+
+const options = { operation: "test", onError: (): void => undefined };
+
+type Post = (path: string, key: string, init?: RequestInit) => Promise<Response>;
+
+async function listen(t: TestContext, app: express.Express | FastifyInstance): Promise<Post> {
+  const server = typeof app === "function" ? app.set("env", "test").listen(0, "127.0.0.1") : app.server;
+  await (typeof app === "function" ? once(server, "listening") : app.listen({ host: "127.0.0.1", port: 0 }));
+  t.after(() => {
+    server.close().closeAllConnections();
+  });
+  const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  return (path, key, init) => {
+    const headers = { "Idempotency-Key": key, "Content-Type": "application/json" };
+    return fetch(origin + path, { method: "POST", body: "{}", headers, signal: AbortSignal.timeout(60_000), ...init });
+  };
+}
+
+/** Publishes an event whose aggregate is the request's key. */
+function place(tx: ClientBase, request: { headers: Record<string, unknown> }): Promise<string> {
+  return postbox.publish(tx, event({ aggregateId: String(request.headers["idempotency-key"]) }));
+}
+
+/** Sends a request twice, and checks that it has one effect and one answer. */
+async function twice(post: Post, path: string, status: number, text: string): Promise<[Response, Response]> {
+  const key = randomUUID();
+  const responses: [Response, Response] = [await post(path, key), await post(path, key)];
+  for (const response of responses) assert.deepEqual([response.status, await response.text()], [status, text], path);
+  assert.equal(await committed(key), 1, path);
+  return responses;
+}
+
+async function rolledBack(post: Post, path: string, status: number, init?: RequestInit): Promise<void> {
+  const key = randomUUID();
+  const response = await post(path, key, init);
+  assert.deepEqual([response.status, response.headers.get("location"), await committed(key)], [status, null, 0], path);
+  assert.doesNotMatch(await response.text(), /placed/);
+}
+
+test("Express: every way to respond is held back and replayed", async (t) => {
+  const ways: Record<string, (response: express.Response) => unknown> = {
+    send: (response) => response.status(201).send("ab"),
+    node: (response) => response.writeHead(201, ["a", "1", "a", "2"]).end("6162", "hex"),
+    stream: (response) => Readable.from(["a", "b"]).pipe(response.status(201)),
+    later: (response) => void setImmediate().then(() => response.status(201).send("ab")),
+  };
+  const app = express().use((_, response, next) => {
+    response.set("request-id", randomUUID());
+    next();
+  });
+  const route = forExpress.idempotent<ClientBase, { way: string }>(postbox, options, async (tx, request, response) => {
+    await place(tx, request);
+    ways[request.params.way]?.(response);
+  });
+  const post = await listen(t, app.post("/:way", route));
+  for (const way of Object.keys(ways)) {
+    const [first, retry] = await twice(post, `/${way}`, 201, "ab");
+    assert.equal(retry.headers.get("a"), way === "node" ? "1, 2" : null);
+    assert.notEqual(retry.headers.get("request-id"), first.headers.get("request-id"));
+  }
+});
+
+test("Express: a failure after the response was written replaces it", async (t) => {
+  const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
+    await place(tx, request);
+    response.location("/1").send("placed".repeat(request.path === "/large" ? 400_000 : 1));
+    if (request.path === "/throws") throw new Error("late");
+    if (request.path === "/swallows") await tx.query("SELECT 1 / 0").catch(() => undefined);
+  });
+  const post = await listen(t, express().post("/:way", route));
+  await rolledBack(post, "/throws", 500);
+  await rolledBack(post, "/swallows", 503);
+  await rolledBack(post, "/large", 500);
+});
+
+test("Express: the hash needs the body's bytes and the whole path", async (t) => {
+  const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
+    await place(tx, request);
+    response.send(typeof (request.body as { id?: unknown }).id);
+  });
+  const router = express.Router().post("/orders", route);
+  const anonymous = forExpress.idempotent(postbox, { ...options, tenant: () => undefined as never }, place);
+  const app = express().use("/dropped", express.json(), router).use("/a", router).use("/b", router);
+  const post = await listen(t, app.post("/anonymous", anonymous));
+  const key = randomUUID();
+  const body = '{"id": 9007199254740993}';
+  assert.equal(await (await post("/a/orders", key, { body })).text(), "bigint");
+  assert.equal((await post("/b/orders", key, { body })).status, 422);
+  await rolledBack(post, "/dropped/orders", 500);
+  await rolledBack(post, "/a/orders", 400, { body: "{" });
+  await rolledBack(post, "/a/orders", 413, { body: " ".repeat((2 << 20) + 1) });
+  await rolledBack(post, "/anonymous", 500);
+});
+
+test("Express: a client that leaves before any response frees its key", async (t) => {
+  const leave = new AbortController();
+  const route = forExpress.idempotent(postbox, { ...options, patienceMs: 60_000 }, async (tx, request, response) => {
+    await place(tx, request);
+    if (leave.signal.aborted) response.send("second");
+    else leave.abort();
+  });
+  const post = await listen(t, express().post("/", route));
+  const key = randomUUID();
+  await assert.rejects(post("/", key, { signal: leave.signal }));
+  assert.equal(await (await post("/", key)).text(), "second");
+  assert.equal(await committed(key), 1);
+});
+
+function fastifyApp(): FastifyInstance {
+  return fastify()
+    .addHook("onRequest", async (_, reply) => void reply.header("request-id", randomUUID()))
+    .addHook("onSend", (_, __, payload) => setImmediate(typeof payload === "string" ? `<${payload}>` : payload));
+}
+
+test("Fastify: every way to respond is held back and replayed, and hooks apply once", async (t) => {
+  const app = fastifyApp().post("/:way", {
+    schema: { response: { 201: { type: "object", properties: { id: { type: "integer" } } } } },
+    ...forFastify.idempotent(
+      postbox,
+      options,
+      async (tx, request: FastifyRequest<{ Params: { way: string } }>, reply) => {
+        await place(tx, request);
+        const order = { id: 1, secret: true };
+        reply.code(201);
+        if (request.params.way === "value") return order;
+        if (request.params.way === "reply") return reply.send(order);
+        if (request.params.way === "await") await reply.send(order);
+        if (request.params.way === "send") reply.send(order);
+        if (request.params.way === "stream") return Readable.from(['<{"id"', ":1}>"]);
+        return undefined;
+      },
+    ),
+  });
+  const post = await listen(t, app);
+  for (const way of ["value", "reply", "await", "send", "stream", "nothing"]) {
+    const [first, retry] = await twice(post, `/${way}`, 201, way === "nothing" ? "" : '<{"id":1}>');
+    assert.ok(retry.headers.has("request-id"));
+    assert.notEqual(retry.headers.get("request-id"), first.headers.get("request-id"));
+  }
+});
+
+test("Fastify: a failure after the response was written replaces it", async (t) => {
+  const route = forFastify.idempotent(postbox, options, async (tx, request, reply) => {
+    await place(tx, request);
+    reply.header("location", "/1").send("placed");
+    if (request.url === "/throws") throw Object.assign(new Error("late"), { statusCode: 402 });
+    await tx.query("SELECT 1 / 0").catch(() => undefined);
+  });
+  const post = await listen(t, fastifyApp().post("/:way", route));
+  await rolledBack(post, "/throws", 402);
+  await rolledBack(post, "/swallows", 503);
+  await rolledBack(post, "/large", 413, { body: " ".repeat((2 << 20) + 1) });
+});
+
+test("Fastify: inject works", async () => {
+  const app = fastify().post("/", forFastify.idempotent(postbox, options, place));
+  const request = { method: "POST", url: "/", body: {}, headers: { "idempotency-key": randomUUID() } } as const;
+  const [first, retry] = [await app.inject(request), await app.inject(request)];
+  assert.deepEqual([first.statusCode, retry.body, retry.headers["idempotency-replayed"]], [200, first.body, "true"]);
+});

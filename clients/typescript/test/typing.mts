@@ -1,0 +1,86 @@
+// Never run: `tasks lint` checks that these calls compile, and that the marked ones do not.
+/* eslint-disable @typescript-eslint/no-unsafe-class-instance-assignment -- the marked calls are wrong on purpose */
+
+import type { DataSource } from "typeorm";
+import type { NodePgDatabase } from "drizzle-orm/node-postgres";
+import type { Knex } from "knex";
+import type { Kysely } from "kysely";
+import type { Pool } from "pg";
+import { defineEvent, type Message } from "postbox";
+import * as drizzle from "postbox/drizzle";
+import * as knex from "postbox/knex";
+import * as kysely from "postbox/kysely";
+import * as pg from "postbox/pg";
+import * as prisma from "postbox/prisma";
+import * as typeorm from "postbox/typeorm";
+import { z } from "zod";
+import type { PrismaClient } from "../conformance/generated/client.js";
+
+const OrderPlaced = defineEvent({
+  eventType: "order.placed",
+  aggregateType: "order",
+  aggregateId: (order) => order.id,
+  schema: z.object({ id: z.bigint(), note: z.string().default("") }),
+});
+const event = OrderPlaced.create({ id: 1n });
+
+export async function events(pool: Pool, message: Message): Promise<void> {
+  // @ts-expect-error The id is a bigint.
+  OrderPlaced.create({ id: "1" });
+  const data: { id: bigint; note: string } = await OrderPlaced.parse(message);
+  const worker = pg.createPostbox(pool).worker("billing");
+  worker.on(OrderPlaced, (tx, { data: { note } }) => tx.query("SELECT $1", [note.length + data.note.length]));
+  // @ts-expect-error The data has no such field.
+  worker.on(OrderPlaced, (tx, received) => tx.query("SELECT $1", [received.data.total]));
+  // @ts-expect-error A handler must return its work, or the transaction would commit before it.
+  worker.on(OrderPlaced, (tx) => void tx.query("SELECT"));
+}
+
+export async function withPg(pool: Pool): Promise<void> {
+  const postbox = pg.createPostbox(pool);
+  await postbox.publish(await pool.connect(), event);
+  // @ts-expect-error A pool is no transaction.
+  await postbox.publish(pool, event);
+}
+
+export async function withPrisma(client: PrismaClient): Promise<void> {
+  const postbox = prisma.createPostbox(client);
+  await client.$transaction((tx) => postbox.publish(tx, event));
+  postbox.worker("billing").fallback((tx) => tx.effect.create({ data: { detail: "typed" } }));
+  // @ts-expect-error The client is no transaction.
+  await postbox.publish(client, event);
+
+  const extended = client.$extends({ client: { $shop: "acme" } });
+  await extended.$transaction((tx) => prisma.createPostbox(extended).publish(tx, event));
+}
+
+export async function withDrizzle(db: NodePgDatabase & { $client: Pool }): Promise<void> {
+  const postbox = drizzle.createPostbox(db);
+  await db.transaction((tx) => postbox.publish(tx, event));
+  // @ts-expect-error The database is no transaction.
+  await postbox.publish(db, event);
+}
+
+export async function withKysely(db: Kysely<{ orders: { id: number } }>): Promise<void> {
+  const postbox = kysely.createPostbox(db);
+  await db.transaction().execute((tx) => postbox.publish(tx, event));
+  await postbox.publish(await db.startTransaction().execute(), event);
+  // @ts-expect-error The handler's transaction knows the tables.
+  postbox.worker("billing").fallback((tx) => tx.deleteFrom("absent").execute());
+  // @ts-expect-error The database is no transaction.
+  await postbox.publish(db, event);
+}
+
+export async function withKnex(db: Knex): Promise<void> {
+  const postbox = knex.createPostbox(db);
+  await db.transaction((tx) => postbox.publish(tx, event));
+  // @ts-expect-error The instance is no transaction.
+  await postbox.publish(db, event);
+}
+
+export async function withTypeorm(source: DataSource): Promise<void> {
+  const postbox = typeorm.createPostbox(source);
+  await source.transaction((manager) => postbox.publish(manager, event));
+  // @ts-expect-error The data source is no transaction.
+  await postbox.publish(source, event);
+}
