@@ -1,5 +1,6 @@
 //! `cargo x dist`: builds a tarball and a Debian package. Both have the stripped binary, shell completions, manual
-//! pages, licences, and the systemd unit and configuration from `deploy/systemd`.
+//! pages, licences, and the systemd unit and configuration from `deploy/systemd`. It also builds the client libraries'
+//! packages, and wraps the binary as a wheel and an npm package.
 
 mod debian;
 mod notices;
@@ -15,6 +16,8 @@ pub(crate) use debian::library_packages;
 
 /// The workspace has one version, so xtask's version is the relay's.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The folders in `clients` that have a package.
+pub(crate) const LIBRARIES: [&str; 4] = ["typescript", "python", "go", "java"];
 const CONFIGURATION: [&str; 2] = ["postbox.toml", "postbox.env"];
 
 #[derive(Default, clap::Args)]
@@ -33,14 +36,16 @@ impl Options {
 }
 
 pub(crate) struct Artifacts {
+    /// Holds all files.
+    pub(crate) folder: PathBuf,
     pub(crate) tarball: PathBuf,
     /// `None` on a system without Debian's tools.
     pub(crate) package: Option<PathBuf>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let Artifacts { tarball, package } = build(options)?;
-    println!("{}", json!({ "tarball": tarball, "package": package }));
+    let Artifacts { folder, tarball, package } = build(options)?;
+    println!("{}", json!({ "folder": folder, "tarball": tarball, "package": package }));
     Ok(())
 }
 
@@ -76,10 +81,23 @@ pub(crate) fn build(options: &Options) -> Result<Artifacts> {
     tar.arg(&tarball).arg(&name);
     shell::run(tar)?;
 
+    language_packages(&prefix, &output)?;
+
     let mut sums = shell::command_in(&output, "sha256sum", &[]);
-    sums.args([Some(&tarball), package.as_ref()].into_iter().flatten().filter_map(|file| file.file_name()));
+    let names = fs::read_dir(&output)?.map(|entry| entry.map(|entry| entry.file_name()));
+    sums.args(names.collect::<Result<std::collections::BTreeSet<_>, _>>()?);
     write(&output.join("SHA256SUMS"), &shell::output(sums)?)?;
-    Ok(Artifacts { tarball, package })
+    Ok(Artifacts { folder: output, tarball, package })
+}
+
+fn language_packages(prefix: &Path, output: &Path) -> Result<()> {
+    let (prefix, output) = (prefix.display().to_string(), output.display().to_string());
+    shell::run(shell::command("bash", &["clients/cli/package", &prefix, VERSION, &output]))?;
+    for tasks in LIBRARIES.map(|library| format!("clients/{library}/tasks")) {
+        shell::run(shell::command("bash", &[&tasks, "prepare"]))?;
+        shell::run(shell::command("bash", &[&tasks, "package", &output]))?;
+    }
+    Ok(())
 }
 
 /// Writes the files that both archives have, as they are laid out under `/usr/local`.

@@ -5,6 +5,7 @@ mod crates;
 mod deploy;
 mod package;
 mod trial;
+mod wrappers;
 
 use crate::{dist, shell, tools};
 use anyhow::Result;
@@ -34,6 +35,8 @@ pub(crate) enum Check {
     Dependencies,
     /// The Debian package and the tarball install, and relay an event
     Package,
+    /// The binary's wheel and npm package install, and relay an event
+    Wrappers,
     /// The Dockerfile, the Compose file and the Kubernetes manifests are valid, and their settings relay an event
     Deploy,
     /// `cargo install --git` builds the last commit, and the result relays an event. Ignores --binary
@@ -55,6 +58,7 @@ impl Check {
             Check::Crates => crates::check(),
             Check::Dependencies => dependencies(),
             Check::Package => package::check(&dist::build(options)?),
+            Check::Wrappers => wrappers::check(&dist::build(options)?),
             Check::Deploy => deploy::check(&options.binary()?),
             Check::Git => from_git(),
         }

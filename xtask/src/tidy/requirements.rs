@@ -8,7 +8,7 @@ const MAP: &str = "docs/requirements.md";
 
 /// The requirement numbers. Each must have a row.
 fn numbers() -> impl Iterator<Item = u32> {
-    (1..=6).chain(10..=21).chain(30..=34).chain(40..=46).chain(50..=51).chain(60..=61)
+    (1..=7).chain(10..=21).chain(30..=34).chain(40..=46).chain(50..=51).chain(60..=61)
 }
 
 /// Checks that every requirement has a row, and that `done` and `part` rows name existing tests and an existing page.

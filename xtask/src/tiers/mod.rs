@@ -28,8 +28,9 @@ const COMMON_RUNS: &[&str] = &[
     "bench operations --small",
 ];
 
-/// Tests that run a second time, with the installed Debian package's binary in `TEST_RELAY`.
-const WITH_PACKAGED_RELAY: &str = "test(django_delivers_to_rabbitmq)";
+/// Tests that run a second time, with the installed Debian package's binary in `TEST_RELAY`, and the libraries' packages
+/// in `TEST_PACKAGES`.
+const WITH_PACKAGES: &str = "test(django_delivers_to_rabbitmq) | test(/libraries::.*quick_start/)";
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -106,10 +107,11 @@ fn release_checks(report: &mut Report) {
     report.step("optimized simulator", || run_xtask("sim --seeds 5000"));
     report.step("packaged build", lean::check_full);
     let mut package = None; // stays installed while the tests run
-    report.tests("tests with the packaged relay", || {
-        let package = package.insert(installation::Installed::new(&dist::build(&dist::Options::default())?)?);
-        let tests = Tests::new(Profile::Full, &["--filterset".into(), WITH_PACKAGED_RELAY.into()])?;
-        Ok(tests.env("TEST_RELAY", package.binary()))
+    report.tests("tests with the packages", || {
+        let built = dist::build(&dist::Options::default())?;
+        let package = package.insert(installation::Installed::new(&built)?);
+        let tests = Tests::new(Profile::Full, &["--filterset".into(), WITH_PACKAGES.into()])?;
+        Ok(tests.env("TEST_RELAY", package.binary()).env("TEST_PACKAGES", built.folder))
     });
     drop(package);
     for check in Check::value_variants() {

@@ -58,7 +58,11 @@ pub(super) const PARTS: &[Part] = &[
     // Consumers.
     Part { runs_on_mysql: true, ..Part::new("receive", &["receive"], &["crash --kills 3 --receive all"]) },
     // Libraries.
-    Part::new("postbox", &[], &[]).and("package(=postbox) | binary(~released)"),
+    Part::new("postbox", &["rust_crate"], &[]).and("package(=postbox) | binary(~released)"),
+    Part::new("typescript", &["typescript", "drizzle"], &[]),
+    Part::new("python", &["python", "django", "sqlalchemy"], &[]),
+    Part::new("go", &[], &[]).and("test(/libraries::go::|_go$/)"),
+    Part::new("java", &["java", "spring"], &[]),
     Part::new("postbox-consumer", &[], &[]).and("package(=postbox-consumer)"),
     Part::new("postbox-engine", &[], &["sim --debug --seeds 5000"])
         .and("package(=postbox-engine) | package(=postbox-sim)"),

@@ -22,7 +22,7 @@ mod dropped;
 mod dynamodb;
 mod embedded_default;
 mod events;
-#[cfg(all(feature = "kafka", feature = "webhook"))]
+#[cfg(feature = "full")]
 mod examples;
 mod failover;
 mod fairness;
@@ -43,6 +43,8 @@ mod kafka;
 #[cfg(feature = "kafka")]
 mod kafka_failures;
 mod lease;
+#[cfg(feature = "full")]
+mod libraries;
 mod like_psql;
 mod migrate_script;
 mod monitoring;
@@ -78,7 +80,7 @@ mod stalls;
 mod streams;
 mod tables;
 mod takeover;
-#[cfg(all(feature = "kafka", feature = "webhook"))]
+#[cfg(feature = "full")]
 mod toolchains;
 mod upgrade;
 mod verify;

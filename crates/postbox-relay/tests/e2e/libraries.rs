@@ -1,0 +1,195 @@
+//! The libraries in `clients`: their conformance suite, their own tests, and their quick starts across languages.
+
+use crate::harness::{Folder, Running, until};
+use crate::postgres::{execute, fresh};
+use crate::toolchains;
+use postbox_testkit::brokers::redis::{self, Redis};
+use postbox_testkit::services::{MariaDb, PgBouncer, PgVersion, Postgres};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients");
+
+macro_rules! libraries {
+    ($($library:ident => $consumer:ident),*) => {$(
+        mod $library {
+            #[test]
+            fn the_first_adapter_conforms() {
+                super::prepare(stringify!($library));
+                super::conforms(stringify!($library), "--first");
+            }
+
+            #[test]
+            fn full_tier_every_adapter_conforms() {
+                super::prepare(stringify!($library));
+                super::conforms(stringify!($library), "");
+            }
+
+            #[test]
+            fn full_tier_own_tests_pass() {
+                super::own_tests_pass(stringify!($library));
+            }
+
+            #[test]
+            fn full_tier_quick_start_has_one_effect_in_another_language() {
+                super::has_one_effect(stringify!($library), stringify!($consumer));
+            }
+        }
+    )*};
+}
+
+libraries!(typescript => python, python => go, go => java, java => typescript);
+
+#[test]
+fn the_rust_crate_conforms() {
+    conforms("rust", "");
+}
+
+fn tasks(library: &str, arguments: &str) -> Command {
+    toolchains::shell(&format!("'{CLIENTS}/{library}/tasks' {arguments}"))
+}
+
+fn prepare(library: &str) {
+    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    toolchains::run(&mut tasks(library, "prepare"));
+}
+
+/// A folder with the library's package files. The third tier names those of `cargo x dist` in `TEST_PACKAGES`.
+pub(crate) fn packages(library: &str) -> (PathBuf, Folder) {
+    let folder = Folder::new();
+    if let Some(built) = std::env::var_os("TEST_PACKAGES") {
+        return (built.into(), folder);
+    }
+    prepare(library);
+    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    toolchains::run(&mut tasks(library, &format!("package '{}'", folder.path().display())));
+    (folder.path().into(), folder)
+}
+
+/// The suite creates many databases and connections, so it has a server of its own.
+fn conforms(library: &str, arguments: &str) {
+    let postgres = Postgres::start(PgVersion::V15).unwrap();
+    let pooler = PgBouncer::start(postgres.port(), "transaction").unwrap();
+    let mut suite = toolchains::shell(&format!("'{CLIENTS}/conformance/run' {library} {arguments}"));
+    suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
+    suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
+    suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
+    if arguments != "--first" && library != "rust" {
+        suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
+    }
+    toolchains::run(&mut suite); // pytest also fails if it finds no test
+}
+
+fn own_tests_pass(library: &str) {
+    prepare(library);
+    let (folder, database) = fresh();
+    folder.ok(&["migrate", "outbox", "requests", "audit", "queue"]);
+    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    let url = Postgres::shared(PgVersion::V15).url(&database);
+    toolchains::run(tasks(library, "test").env("DATABASE_URL", url).env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
+}
+
+/// `UPDATE_DOCS=1` rewrites the files.
+#[test]
+fn the_schema_files_are_what_migrate_prints() {
+    use postbox::schema::{MYSQL, POSTGRES, SQLITE};
+    for (dialect, parts) in [("postgres", POSTGRES), ("mysql", MYSQL), ("sqlite", SQLITE)] {
+        for part in parts {
+            let mut arguments = vec!["migrate", part.name, "--print", "--dialect", dialect];
+            arguments.extend((dialect != "mysql").then_some("--no-transaction"));
+            let (printed, file) =
+                (Folder::new().ok(&arguments).stdout, format!("go/schema/{dialect}/{}.sql", part.name));
+            if std::env::var_os("UPDATE_DOCS").is_some() {
+                std::fs::write(Path::new(CLIENTS).join(&file), &printed).unwrap();
+            }
+            let stored = std::fs::read_to_string(Path::new(CLIENTS).join(&file)).unwrap_or_default();
+            assert!(stored == printed, "clients/{file} is outdated; hint: run this test with UPDATE_DOCS=1");
+        }
+    }
+}
+
+#[test]
+fn the_readmes_code_is_that_of_the_quick_start() {
+    let read = |name| std::fs::read_to_string(format!("{CLIENTS}/python/quickstart/{name}.py")).unwrap();
+    let listings = crate::guide::listings(include_str!("../../../../README.md"), "python");
+    for (listing, name) in listings.into_iter().zip(["events", "place", "bill"]) {
+        assert!(read(name).contains(listing), "{name}.py does not contain:\n{listing}");
+    }
+}
+
+/// Installs a library's quick start outside the checkout.
+fn install(library: &str) -> Folder {
+    let ((packages, _kept), folder) = (packages(library), Folder::new());
+    let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
+    toolchains::run(&mut tasks(library, &format!("install '{}' '{}'", packages.display(), folder.path().display())));
+    folder
+}
+
+/// While the table `gate` has a row, an insert into the table with that name waits.
+fn add_gates(database: &str, tables: &[&str]) {
+    let function = "CREATE TABLE gate (name text);
+        CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+          WHILE EXISTS (SELECT FROM public.gate WHERE name = TG_ARGV[0]) LOOP PERFORM pg_sleep(0.02); END LOOP;
+          RETURN NULL;
+        END $$;";
+    let trigger = |table| format!("CREATE TRIGGER wait AFTER INSERT ON {table} EXECUTE FUNCTION wait('{table}');");
+    execute(database, &(function.to_owned() + &String::from_iter(tables.iter().map(trigger))));
+}
+
+/// Kills a process in the middle of its transaction.
+fn kill_at(database: &str, table: &str, start: impl Fn() -> Running) {
+    execute(database, &format!("INSERT INTO gate VALUES ('{table}')"));
+    let process = start();
+    let waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    until(&format!("a process writes to {table}"), || !execute(database, waiting).is_empty());
+    process.kill();
+    execute(database, "DELETE FROM gate");
+}
+
+fn has_one_effect(publisher: &str, consumer: &str) {
+    let (publisher, consumer) = (install(publisher), install(consumer));
+    let ((outbox, shop), (queue, billing)) = (fresh(), fresh());
+    let (url, topic) = (redis::url(Redis::shared().unwrap().port), postbox_testkit::unique_name("order"));
+    let lease = format!("relay.lease = '{}'", crate::lease::SHORT);
+    let stream = format!("sink = 'redis'\nroutes = [{{ topic = '{topic}' }}]\nredis.url = '{url}'");
+    std::fs::write(outbox.file("postbox.toml"), format!("{lease}\n[stream.main]\n{stream}")).unwrap();
+    let receive = format!("from = 'redis'\ntopics = ['{topic}']\nredis.url = '{url}'");
+    std::fs::write(queue.file("postbox.toml"), format!("{lease}\n[receive.billing]\n{receive}")).unwrap();
+    outbox.ok(&["migrate"]);
+    queue.ok(&["migrate"]);
+    execute(&shop, "CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
+    execute(&billing, "CREATE TABLE invoices (order_id bigint, total bigint)");
+    add_gates(&shop, &["postbox.outbox"]);
+    add_gates(&billing, &["postbox.queue", "invoices"]);
+    let program = |path: PathBuf, database: &str| {
+        let mut command = Command::new(path);
+        command.env("DATABASE_URL", Postgres::shared(PgVersion::V15).url(database));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    };
+    let place = |id: &str| Running::new(program(publisher.file("place"), &shop).args([id, "10"]).spawn().unwrap());
+    let bill = || Running::new(program(consumer.file("bill"), &billing).spawn().unwrap());
+    let placed = |count: usize| until("the order is placed", || execute(&shop, "SELECT 1 FROM orders").len() == count);
+
+    kill_at(&shop, "postbox.outbox", || place("1"));
+    let _retried = place("1");
+    placed(1);
+    let relay = outbox.leading_relay();
+    kill_at(&billing, "postbox.queue", || queue.start(&["receive"]));
+    relay.kill();
+    let _second = place("2");
+    placed(2);
+    let _running = (outbox.relay(&[]), queue.start(&["receive"]));
+    kill_at(&billing, "invoices", bill);
+    let _worker = bill();
+    outbox.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    until("the replay is dropped and the queue is empty", || {
+        let status = &queue.json(&["status", "--json"])[0];
+        status["received"] == 2
+            && status["duplicates"].as_u64() >= Some(1)
+            && status["pending"] == 0
+            && status["retry"] == 0
+    });
+    let invoices = execute(&billing, "SELECT order_id || ':' || total FROM invoices ORDER BY 1");
+    assert_eq!(invoices, [[Some("1:10".into())], [Some("2:10".into())]]);
+}
