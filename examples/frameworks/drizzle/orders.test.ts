@@ -1,15 +1,35 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { sql } from "drizzle-orm";
-import { drizzle } from "drizzle-orm/node-postgres";
-import { placeOrder } from "./orders.js";
+import { eq, TransactionRollbackError } from "drizzle-orm";
+import { handle, published } from "postbox/testing";
+import { worker } from "./billing.js";
+import { db, postbox } from "./db.js";
+import { OrderPlaced, placeOrder } from "./orders.js";
+import { invoices } from "./schema.js";
 
-const db = drizzle(process.env.DATABASE_URL ?? "");
 after(() => db.$client.end());
 
-test("placing an order publishes an event", async () => {
-  const id = await placeOrder(db, "ann", 10);
-  const { rows } = await db.execute(sql`
-    SELECT event_type, payload FROM postbox.outbox WHERE aggregate_type = 'order' AND aggregate_id = ${id}`);
-  assert.deepEqual(rows, [{ event_type: "order.placed", payload: { customer: "ann", total: 10 } }]);
-});
+/** Runs a test in a transaction, and rolls it back. */
+async function rolledBack(work: Parameters<typeof db.transaction>[0]): Promise<void> {
+  try {
+    await db.transaction(async (tx) => {
+      await work(tx);
+      tx.rollback();
+    });
+  } catch (error) {
+    if (!(error instanceof TransactionRollbackError)) throw error;
+  }
+}
+
+test("placing an order publishes an event", () =>
+  rolledBack(async (tx) => {
+    const id = await placeOrder(tx, "ann", 10);
+    const events = await published(postbox, tx);
+    assert.deepEqual(await Promise.all(events.map(OrderPlaced.parse)), [{ id, customer: "ann", total: 10 }]);
+  }));
+
+test("a placed order is billed", () =>
+  rolledBack(async (tx) => {
+    await handle(worker, tx, OrderPlaced.create({ id: 42, customer: "ann", total: 10 }));
+    assert.deepEqual(await tx.select().from(invoices).where(eq(invoices.orderId, 42)), [{ orderId: 42, total: 10 }]);
+  }));

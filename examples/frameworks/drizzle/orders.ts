@@ -1,12 +1,20 @@
-import { sql } from "drizzle-orm";
 import type { NodePgDatabase } from "drizzle-orm/node-postgres";
+import { defineEvent } from "postbox";
+import { z } from "zod";
+import { postbox } from "./db.js";
 import { orders } from "./schema.js";
+
+export const OrderPlaced = defineEvent({
+  eventType: "order.placed",
+  aggregateType: "order",
+  aggregateId: (order) => order.id,
+  schema: z.object({ id: z.int(), customer: z.string(), total: z.int() }),
+});
 
 export function placeOrder(db: NodePgDatabase, customer: string, total: number): Promise<number> {
   return db.transaction(async (tx) => {
     const [{ id }] = await tx.insert(orders).values({ customer, total }).returning();
-    const payload = JSON.stringify({ customer, total });
-    await tx.execute(sql`SELECT postbox.publish('order', ${id}, 'order.placed', ${payload})`);
+    await postbox.publish(tx, OrderPlaced.create({ id, customer, total }));
     return id;
   });
 }

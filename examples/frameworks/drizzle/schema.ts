@@ -5,3 +5,8 @@ export const orders = pgTable("orders", {
   customer: text().notNull(),
   total: integer().notNull(),
 });
+
+export const invoices = pgTable("invoices", {
+  orderId: integer("order_id").primaryKey(),
+  total: integer().notNull(),
+});

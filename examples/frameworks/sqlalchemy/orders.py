@@ -1,26 +1,22 @@
+from dataclasses import dataclass
 from uuid import UUID, uuid4
 
-from sqlalchemy import func, literal, select
-from sqlalchemy.dialects.postgresql import JSONB
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+import postbox
+from sqlalchemy.orm import Session
+
+from models import Order
 
 
-class Base(DeclarativeBase):
-    pass
-
-
-class Order(Base):
-    __tablename__ = "orders"
-
-    id: Mapped[UUID] = mapped_column(primary_key=True)
-    customer: Mapped[str]
-    total: Mapped[int]
+@dataclass
+class OrderPlaced(postbox.TypedEvent, event_type="order.placed", aggregate_type="order", aggregate_id="id"):
+    id: UUID
+    customer: str
+    total: int
 
 
 def place_order(session: Session, customer: str, total: int) -> Order:
     """The order and its event commit with the session's transaction."""
     order = Order(id=uuid4(), customer=customer, total=total)
     session.add(order)
-    payload = literal({"customer": customer, "total": total}, JSONB)
-    session.execute(select(func.postbox.publish("order", order.id, "order.placed", payload)))
+    postbox.Outbox().publish(session, OrderPlaced(order.id, customer, total))
     return order

@@ -1,20 +1,27 @@
-import os
+from uuid import uuid4
 
 import pytest
-from sqlalchemy import create_engine, text
-from sqlalchemy.orm import Session
+from postbox.testing import handle, published
 
-from orders import place_order
-
-PUBLISHED = text("SELECT aggregate_id, event_type, payload FROM postbox.outbox WHERE txid = pg_current_xact_id()")
+from billing import worker
+from models import Invoice, sessions
+from orders import OrderPlaced, place_order
 
 
 @pytest.fixture
 def session():
-    with Session(create_engine(os.environ["DATABASE_URL"])) as session:
+    with sessions() as session:
+        session.begin()
         yield session  # closing the session rolls back
 
 
 def test_placing_an_order_publishes_an_event(session):
     order = place_order(session, "ann", 10)
-    assert session.execute(PUBLISHED).all() == [(str(order.id), "order.placed", {"customer": "ann", "total": 10})]
+    [event] = published(session)
+    assert event.typed(OrderPlaced) == OrderPlaced(order.id, "ann", 10)
+
+
+def test_a_placed_order_is_billed(session):
+    order = OrderPlaced(uuid4(), "ann", 10)
+    handle(worker, session, order)
+    assert session.get_one(Invoice, order.id).total == 10

@@ -4,7 +4,6 @@ use crate::guide::listings;
 use crate::harness::{Folder, eventually};
 use crate::postgres::execute;
 use crate::toolchains;
-use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::{self, RabbitMq};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::os::unix::process::CommandExt;
@@ -19,10 +18,17 @@ fn commands(heading: &str) -> Vec<&'static str> {
     listings(PAGE.split("\n## ").find(|section| section.lines().next() == Some(heading)).expect(heading), "sh")
 }
 
+/// The command with which a recipe names its database.
+fn export_url(heading: &str) -> &'static str {
+    commands(heading)[0].lines().next().unwrap()
+}
+
 /// A copy of a recipe, with an empty database whose owner is not a superuser.
 struct Recipe {
     folder: Folder,
     database: String,
+    /// The folder with the library's package files.
+    packages: (PathBuf, Folder),
 }
 
 impl Recipe {
@@ -42,7 +48,12 @@ impl Recipe {
         let binary = std::env::var_os("TEST_RELAY").map_or(env!("CARGO_BIN_EXE_postbox").into(), PathBuf::from);
         std::fs::create_dir(folder.file(".bin")).unwrap();
         std::os::unix::fs::symlink(binary.canonicalize().unwrap(), folder.file(".bin/postbox")).unwrap();
-        Recipe { folder, database }
+        let library = match name {
+            "drizzle" => "typescript",
+            "spring" => "java",
+            _ => "python",
+        };
+        Recipe { folder, database, packages: crate::libraries::packages(library) }
     }
 
     /// Package managers need this machine's environment. Only the page's addresses are replaced.
@@ -52,7 +63,7 @@ impl Recipe {
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));
         let mut shell = toolchains::shell(&format!("PATH=\"$PWD/.bin:$PATH\"\n{commands}"));
-        shell.current_dir(self.folder.path());
+        shell.current_dir(self.folder.path()).env("PACKAGES", &self.packages.0);
         shell
     }
 
@@ -70,6 +81,45 @@ impl Recipe {
         recipe.run("DATABASE_URL=postgres://shop@localhost/shop postbox check");
         recipe
     }
+
+    /// Runs commands that do not end, until `table` has an invoice. Returns its order id and total.
+    fn first_invoice(&self, setup: &str, services: &str, table: &str) -> Vec<Option<String>> {
+        let log = std::fs::File::create(self.folder.file("session.log")).unwrap();
+        let mut shell = self.shell(&format!("{setup}\ntouch prepared\n{services}"));
+        let mut shell = shell.stdout(log.try_clone().unwrap()).stderr(log).process_group(0).spawn().unwrap();
+        // The shell exits at the first error, which the log then shows.
+        let mut has_exited = || shell.try_wait().unwrap().is_some();
+        let is_prepared = || self.folder.file("prepared").exists();
+        let invoices = || execute(&self.database, &format!("SELECT order_id, total FROM {table}"));
+        eventually(|| is_prepared() || has_exited());
+        eventually(|| !is_prepared() || !invoices().is_empty() || has_exited());
+        Command::new("kill").args(["-TERM", "--", &format!("-{}", shell.id())]).status().unwrap();
+        shell.wait().unwrap();
+
+        let log = std::fs::read_to_string(self.folder.file("session.log")).unwrap();
+        assert!(is_prepared(), "{log}");
+        let [invoice] = &invoices()[..] else { panic!("expected one invoice:\n{log}") };
+        invoice.clone()
+    }
+
+    /// Starts the worker that the page's table names, and delivers an event to it without a broker.
+    fn check_worker(&self, heading: &str, order_id: serde_json::Value) {
+        let row = PAGE.split(&format!("\n| {heading} | `")).nth(1).expect(heading);
+        let (build, worker) = toolchains::split(row.split('`').next().unwrap());
+        self.run(&build);
+        let config = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'\n";
+        std::fs::write(self.folder.file("postbox.toml"), config).unwrap();
+        let payload = serde_json::json!({ "id": order_id, "customer": "ann", "total": 10 });
+        execute(&self.database, &format!("SELECT postbox.publish('order', '1', 'order.placed', '{payload}')"));
+        let setup = [
+            export_url(heading),
+            "export DATABASE_URL=${SPRING_DATASOURCE_URL:-$DATABASE_URL}",
+            "PATH=$PWD/.venv/bin:$PATH",
+            "postbox migrate",
+        ];
+        let invoice = self.first_invoice(&setup.join("\n"), &format!("postbox relay &\n{worker}"), "invoices");
+        assert_eq!(invoice, [Some(order_id.to_string().replace('"', "")), Some("10".into())]);
+    }
 }
 
 #[test]
@@ -85,66 +135,52 @@ fn the_pages_code_is_that_of_the_recipes() {
             compared += 1;
         }
     }
-    assert!(compared >= 8, "each recipe shows its code and its test");
+    assert!(compared >= 12, "each recipe shows its publisher, its handler and its tests");
 }
 
-/// Django's migration runs the printed script, and its ORM inserts an event with only the writer role's privileges.
+/// The library also publishes with only the writer role's privileges.
 #[test]
 fn full_tier_django_recipe() {
     let recipe = Recipe::check("django", "Django", "Ran 3 tests");
     let database = &recipe.database;
-    let environment = format!("{}\n. .venv/bin/activate", commands("Django")[0].lines().next().unwrap());
+    let environment = format!("{}\n. .venv/bin/activate", export_url("Django"));
     let grants =
         recipe.run(&format!("{environment}\npostbox migrate --print --roles writer_{database},relay_{database}"));
     execute(database, &format!("{grants} GRANT writer_{database} TO {database}"));
-    let create = "from shop.models import OutboxEvent; \
-        OutboxEvent.objects.create(aggregate_type='order', aggregate_id='1', event_type='created', payload={'a': 1})";
-    recipe.run(&format!("{environment}\nPGOPTIONS=-crole=writer_{database} python manage.py shell -c \"{create}\""));
-    assert_eq!(execute(database, "SELECT payload FROM postbox.outbox"), [[Some(r#"{"a": 1}"#.into())]]);
+    execute(database, &format!("GRANT SELECT, INSERT ON shop_order TO writer_{database}"));
+    let place = "from shop.orders import place_order; place_order('ann', 10)";
+    recipe.run(&format!("{environment}\nPGOPTIONS=-crole=writer_{database} python manage.py shell -c \"{place}\""));
+    assert_eq!(execute(database, "SELECT payload ->> 'customer' FROM postbox.outbox"), [[Some("ann".into())]]);
 }
 
 #[test]
 fn full_tier_sqlalchemy_recipe() {
-    Recipe::check("sqlalchemy", "SQLAlchemy and Alembic", "1 passed");
+    let heading = "SQLAlchemy and Alembic";
+    Recipe::check("sqlalchemy", heading, "2 passed")
+        .check_worker(heading, "0193a5c0-7f3a-7000-8000-00000000002a".into());
 }
 
 #[test]
 fn full_tier_drizzle_recipe() {
-    Recipe::check("drizzle", "Drizzle", "pass 1");
+    Recipe::check("drizzle", "Drizzle", "pass 2").check_worker("Drizzle", 42.into());
 }
 
 #[test]
 fn full_tier_spring_recipe() {
-    Recipe::check("spring", "Spring and Flyway", "Tests run: 1, Failures: 0");
+    let heading = "Spring and Flyway";
+    Recipe::check("spring", heading, "Tests run: 2, Failures: 0").check_worker(heading, 42.into());
 }
 
 #[test]
 fn full_tier_django_delivers_to_rabbitmq() {
     let (recipe, broker) = (Recipe::new("django"), RabbitMq::shared().unwrap());
-    let [prepare, relay] = commands("Deliver the events")[..] else { panic!("unexpected number of shell blocks") };
+    let [prepare, services] = commands("Deliver the events")[..] else { panic!("unexpected number of shell blocks") };
     // The downloads run first and without a deadline, so the session finds its packages installed.
     let lines = commands("Django")[0].lines().chain(prepare.lines());
     recipe.run(&Vec::from_iter(lines.filter(|line| line.contains("pip install"))).join("\n"));
     // One shell runs all blocks, as a reader's terminal does.
-    let session = [commands("Django")[0], prepare, "touch prepared\n", relay].concat();
-    let mut shell = recipe.shell(&session.replace("amqp://guest:guest@localhost", &rabbitmq::url(broker.port)));
-    let log = std::fs::File::create(recipe.folder.file("session.log")).unwrap();
-    let mut shell = shell.stdout(log.try_clone().unwrap()).stderr(log).process_group(0).spawn().unwrap();
-    // The shell exits at the first error, which the log then shows.
-    eventually(|| recipe.folder.file("prepared").exists() || shell.try_wait().unwrap().is_some());
-
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let queue = runtime.block_on(broker.queue("order", "quorum", Default::default())).unwrap();
-    let received = || runtime.block_on(queue.received()).unwrap();
-    eventually(|| !received().is_empty() || shell.try_wait().unwrap().is_some());
-    Command::new("kill").args(["-TERM", "--", &format!("-{}", shell.id())]).status().unwrap();
-    shell.wait().unwrap();
-
-    let log = std::fs::read_to_string(recipe.folder.file("session.log")).unwrap();
-    let [message] = &received()[..] else { panic!("expected one message:\n{log}") };
-    let event_id = uuid::Uuid::from_bytes(message.event_id).to_string();
-    let stored = execute(&recipe.database, "SELECT event_id, orders.id FROM postbox.outbox, shop_order orders");
-    assert_eq!(stored, [[Some(event_id), Some(message.key.clone())]]);
-    assert_eq!(message.body.as_deref(), Some(&br#"{"customer": "ann", "total": 10}"#[..]));
-    assert!(message.headers.contains(&("event_type".into(), "order.placed".into())), "{message:?}");
+    let setup = [commands("Django")[0], prepare].concat();
+    let setup = setup.replace("amqp://guest:guest@localhost", &rabbitmq::url(broker.port));
+    let invoice = recipe.first_invoice(&setup, services, "shop_invoice");
+    assert_eq!(execute(&recipe.database, "SELECT id, total FROM shop_order"), [invoice]);
 }

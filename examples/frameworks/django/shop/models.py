@@ -1,10 +1,11 @@
 from django.db import models
 
-from shop.outbox import OutboxEvent
-
-__all__ = ["Order", "OutboxEvent"]
-
 
 class Order(models.Model):
     customer = models.TextField()
+    total = models.IntegerField()
+
+
+class Invoice(models.Model):
+    order_id = models.BigIntegerField()
     total = models.IntegerField()

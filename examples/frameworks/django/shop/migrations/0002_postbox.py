@@ -1,8 +1,7 @@
-from pathlib import Path
-
+import postbox.django
 from django.db import migrations
 
 
 class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
-    operations = [migrations.RunSQL([Path(__file__).with_suffix(".sql").read_text("utf-8-sig")])]
+    operations = [postbox.django.Install("outbox", "queue")]

@@ -12,3 +12,8 @@ def upgrade() -> None:
         sa.Column("customer", sa.Text, nullable=False),
         sa.Column("total", sa.Integer, nullable=False),
     )
+    op.create_table(
+        "invoices",
+        sa.Column("order_id", sa.Uuid, primary_key=True),
+        sa.Column("total", sa.Integer, nullable=False),
+    )

@@ -7,21 +7,25 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.transaction.annotation.Transactional;
+import postbox.spring.PostboxTestTemplate;
 
-@SpringBootTest
+@SpringBootTest(properties = "postbox.worker.enabled=false")
 @Transactional
 class OrdersTest {
-    record Event(String aggregateId, String eventType, int total) {}
-
     @Autowired Orders orders;
     @Autowired JdbcClient jdbc;
+    @Autowired PostboxTestTemplate tester;
 
     @Test
     void placingAnOrderPublishesAnEvent() {
         long id = orders.place("ann", 10);
-        var events = jdbc.sql("""
-            SELECT aggregate_id, event_type, payload ->> 'total' AS total
-            FROM postbox.outbox WHERE txid = pg_current_xact_id()""").query(Event.class).list();
-        assertThat(events).containsExactly(new Event(Long.toString(id), "order.placed", 10));
+        assertThat(tester.published()).map(event -> event.json(OrderPlaced.class))
+            .containsExactly(new OrderPlaced(id, "ann", 10));
+    }
+
+    @Test
+    void aPlacedOrderIsBilled() throws Exception {
+        tester.handle("billing", new OrderPlaced(42, "ann", 10));
+        assertThat(jdbc.sql("SELECT total FROM invoices WHERE order_id = 42").query(int.class).single()).isEqualTo(10);
     }
 }

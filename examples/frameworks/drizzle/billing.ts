@@ -1,0 +1,7 @@
+import { postbox } from "./db.js";
+import { OrderPlaced } from "./orders.js";
+import { invoices } from "./schema.js";
+
+export const worker = postbox.worker("billing").on(OrderPlaced, async (tx, { data }) => {
+  await tx.insert(invoices).values({ orderId: data.id, total: data.total });
+});

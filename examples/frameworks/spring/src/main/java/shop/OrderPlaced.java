@@ -1,0 +1,7 @@
+package shop;
+
+import postbox.AggregateId;
+import postbox.EventType;
+
+@EventType(name = "order.placed", aggregate = "order")
+public record OrderPlaced(@AggregateId long id, String customer, int total) {}

@@ -1,0 +1,16 @@
+import postbox.sqlalchemy
+from sqlalchemy.orm import Session
+
+from models import Invoice, sessions
+from orders import OrderPlaced
+
+worker = postbox.Worker(postbox.sqlalchemy.database(sessions), "billing")
+
+
+@worker.on(OrderPlaced)
+def bill(session: Session, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
+    session.add(Invoice(order_id=order.id, total=order.total))
+
+
+if __name__ == "__main__":
+    worker.run(signals=True)
