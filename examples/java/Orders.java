@@ -1,109 +1,103 @@
-import static com.fasterxml.jackson.databind.DeserializationFeature.*;
-
+import com.fasterxml.jackson.core.JacksonException;
+import com.fasterxml.jackson.databind.DeserializationFeature;
 import com.fasterxml.jackson.databind.ObjectMapper;
-import com.sun.net.httpserver.*;
 import com.zaxxer.hikari.HikariDataSource;
+import jakarta.servlet.DispatcherType;
+import jakarta.servlet.http.HttpServlet;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.net.InetSocketAddress;
-import java.security.MessageDigest;
-import java.sql.*;
-import java.util.*;
-import java.util.concurrent.Executors;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.EnumSet;
+import org.eclipse.jetty.ee10.servlet.ServletContextHandler;
+import org.eclipse.jetty.server.Server;
+import postbox.*;
 
 /**
- * An order service: POST /orders places an order, and a consumer adds up what each customer has spent.
- * Kill it at any instant and start it again: no order is lost, and none is placed or billed twice.
+ * An order service: POST /orders places an order, and a worker totals what each customer has spent.
+ * If you kill and restart it at any moment, no order is lost, and none is placed or billed twice.
  */
-public final class Orders {
+@SuppressWarnings("serial") // the servlet is never serialized
+public final class Orders extends HttpServlet {
     static final String TABLES = """
-        CREATE TABLE IF NOT EXISTS orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
-        CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL);""";
+        CREATE TABLE IF NOT EXISTS orders (
+          id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer varchar(200) NOT NULL, total bigint NOT NULL);
+        CREATE TABLE IF NOT EXISTS spent (customer varchar(200) PRIMARY KEY, total numeric NOT NULL)""";
+    static final ObjectMapper JSON = new ObjectMapper().disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT);
+    static final Postbox POSTBOX = Postbox.create();
 
-    /** What the database says of a request that it refuses. Any other error may be over soon: 503, and the client tries again. */
-    static final Map<String, Integer> REFUSED = Map.of(
-        "55P03", 409,   // the first request with this key is still being worked on
-        "PB006", 422,   // the key was used for another body
-        "PB007", 400);  // no key, or too long a one
+    record NewOrder(String customer, long total) {}
 
-    static final Map<String, String> ENV = System.getenv();
-    /** Newer producers may add fields, and 10.5 is no whole number. */
-    static final ObjectMapper JSON = new ObjectMapper().disable(FAIL_ON_UNKNOWN_PROPERTIES, ACCEPT_FLOAT_AS_INT);
-    static final HikariDataSource pool = new HikariDataSource();
+    @EventType(name = "order.placed", aggregate = "order")
+    public record OrderPlaced(@AggregateId long id, String customer, long total) {}
 
-    record Order(String customer, Long total) {}
-    interface Work<T> { T in(Connection db) throws Exception; }
-    interface Effect { void of(Map<String, String> headers, String payload) throws Exception; }
-
-    /** Commits what the work did, or nothing of it where it throws: a connection that goes back without a commit is rolled back. */
-    static <T> T transaction(Work<T> work) throws Exception {
-        try (var db = pool.getConnection()) {
-            T result = work.in(db);
-            db.commit();
-            return result;
+    /** Writes in the filter's transaction, which commits together with the stored response. */
+    @Override
+    protected void doPost(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        Connection tx = IdempotencyFilter.transaction(request);
+        try (var insert = tx.prepareStatement("INSERT INTO orders (customer, total) VALUES (?, ?) RETURNING id")) {
+            var order = JSON.readValue(request.getInputStream(), NewOrder.class);
+            if (order == null || order.customer == null || !order.customer.matches("[^\0]{1,200}") || order.total <= 0) {
+                response.setStatus(400);
+                return;
+            }
+            insert.setString(1, order.customer);
+            insert.setLong(2, order.total);
+            var row = insert.executeQuery();
+            row.next();
+            long id = row.getLong("id");
+            POSTBOX.publish(tx, new OrderPlaced(id, order.customer, order.total));
+            POSTBOX.audit(tx, "order", Long.toString(id), "placed", order);
+            response.setStatus(201);
+            response.setContentType("application/json");
+            response.getWriter().print("{\"order\": \"" + id + "\"}");
+        } catch (JacksonException error) {
+            response.setStatus(400);
+        } catch (SQLException error) {
+            log("cannot place the order", error);
+            response.setStatus(503);
         }
     }
 
-    /** The first column of a statement's only row, as text; null, where it has no rows to give. */
-    static String one(Connection db, String sql, Object... values) throws SQLException {
-        try (var statement = db.prepareStatement(sql)) {
-            for (int i = 0; i < values.length; i++) statement.setObject(i + 1, values[i]);
-            if (!statement.execute()) return null;
-            var rows = statement.getResultSet(); // ends with its statement
-            rows.next();
-            return rows.getString(1);
+    /** Commits together with the record that its event is applied. */
+    static void bill(Connection tx, OrderPlaced order, Message message) throws SQLException {
+        try (var add = tx.prepareStatement("""
+                INSERT INTO spent VALUES (?, ?)
+                ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total""")) {
+            add.setString(1, order.customer);
+            add.setLong(2, order.total);
+            add.execute();
         }
     }
 
-    /** Places the order once, however often the request comes. Each time the answer is the same. */
-    static String place(String key, byte[] body) throws Exception {
-        var order = JSON.readValue(body, Order.class);
-        if (order.customer == null || order.total == null) throw new IOException("an order has a customer and a total");
-        var data = JSON.writeValueAsString(order);
-        var hash = HexFormat.of().formatHex(MessageDigest.getInstance("SHA-256").digest(body));
-        return transaction(db -> {
-            var answer = one(db, "SELECT response FROM postbox.begin_request('order.place', ?, ?)", key, hash);
-            if (answer != null) return answer; // the one that the request had
-            var id = one(db, "INSERT INTO orders (customer, total) VALUES (?, ?) RETURNING id", order.customer, order.total);
-            one(db, "SELECT postbox.audit('order', ?, 'placed', ?::json)", id, data);
-            one(db, "SELECT postbox.publish('order', ?, 'order.placed', ?::json)", id, data);
-            answer = JSON.writeValueAsString(Map.of("order", id));
-            one(db, "SELECT postbox.finish_request('order.place', ?, ?::json)", key, answer);
-            return answer;
-        });
-    }
-
-    /** Adds the order to what its customer has spent. An event can come again: only the first time it is accepted. */
-    static void bill(Map<String, String> headers, String payload) throws Exception {
-        if (!Objects.requireNonNull(headers.get("event_type"), "no event_type").equals("order.placed")) return; // all that happens to orders comes here
-        transaction(db -> one(db, """
-            INSERT INTO spent SELECT * FROM json_to_record(?::json) AS o (customer text, total bigint)
-            WHERE (SELECT postbox.accept('billing', ?::uuid))
-            ON CONFLICT (customer) DO UPDATE SET total = spent.total + excluded.total""", payload, headers.get("event_id")));
-    }
-
-    static void answer(HttpExchange request) throws IOException {
-        int status = 201;
-        String answer;
-        try {
-            answer = place(request.getRequestHeaders().getFirst("Idempotency-Key"), request.getRequestBody().readAllBytes());
-        } catch (Exception error) {
-            var state = error instanceof SQLException sql ? "" + sql.getSQLState() : "22"; // data that no table takes
-            status = state.startsWith("22") ? 400 : REFUSED.getOrDefault(state, 503);
-            answer = JSON.writeValueAsString(Map.of("error", String.valueOf(error.getMessage())));
+    static void ignoreOtherTypes(Connection tx, Message message) {
+        if (message.eventType().equals("order.placed")) {
+            throw new IllegalArgumentException("unknown schema version " + message.schemaVersion());
         }
-        request.sendResponseHeaders(status, 0);
-        request.getResponseBody().write(answer.getBytes("UTF-8"));
-        request.close();
     }
 
     public static void main(String... args) throws Exception {
-        pool.setJdbcUrl(ENV.getOrDefault("JDBC_URL", "jdbc:postgresql://localhost/shop"));
-        pool.setAutoCommit(false);
-        transaction(db -> db.createStatement().execute(TABLES));
-        var server = HttpServer.create(new InetSocketAddress("127.0.0.1", Integer.parseInt(ENV.getOrDefault("PORT", "8080"))), 0);
-        server.createContext("/orders", Orders::answer);
-        server.setExecutor(Executors.newFixedThreadPool(10));
-        server.start();
-        Kafka.consume(Orders::bill);
+        var pool = new HikariDataSource();
+        pool.setJdbcUrl(System.getenv().getOrDefault("JDBC_URL", "jdbc:postgresql://localhost/shop"));
+        var transactions = Transactions.of(pool);
+        transactions.run(tx -> tx.createStatement().execute(TABLES));
+
+        var context = new ServletContextHandler();
+        var once = new IdempotencyFilter(POSTBOX, transactions, "order.place");
+        context.addFilter(once, "/orders", EnumSet.of(DispatcherType.REQUEST));
+        context.addServlet(new Orders(), "/orders");
+        int port = Integer.parseInt(System.getenv().getOrDefault("PORT", "8080"));
+        var server = new Server(new InetSocketAddress("127.0.0.1", port));
+        server.setHandler(context);
+
+        var handlers = Handlers.create().on(OrderPlaced.class, Orders::bill).fallback(Orders::ignoreOtherTypes);
+        try (Worker worker = POSTBOX.worker(pool, "billing", handlers).start()) {
+            server.start();
+            worker.ended().toCompletableFuture().join();
+        } finally {
+            server.stop();
+        }
     }
 }

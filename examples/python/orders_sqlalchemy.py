@@ -1,28 +1,28 @@
-"""An order service with SQLAlchemy and FastAPI: POST /orders places an order, and a consumer adds up what each customer has spent.
+"""An order service on SQLAlchemy: POST /orders places an order, and a worker totals what each customer has spent.
 
-Kill it at any instant and start it again: no order is lost, and none is placed or billed twice.
+If you kill and restart it at any moment, no order is lost, and none is placed or billed twice.
 """
 
-import hashlib
-import json
 import os
-from http import HTTPStatus
+from dataclasses import dataclass
 from threading import Thread
-from uuid import UUID
 
+import postbox.sqlalchemy
 import uvicorn
-from fastapi import Body, FastAPI, Header, Response
-from kafka_events import consume
-from sqlalchemy import JSON, BigInteger, Identity, Numeric, String, create_engine, func, literal, select
+from fastapi import FastAPI, Request
+from postbox.asgi import IdempotencyMiddleware, transaction
+from pydantic import BaseModel, Field
+from sqlalchemy import BigInteger, Identity, Numeric, String, create_engine, make_url
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.exc import DataError, DBAPIError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-DATABASE_URL = os.environ.get("DATABASE_URL", "postgres://localhost/shop")
-engine = create_engine(DATABASE_URL.replace("postgres://", "postgresql+psycopg://"))
-Transaction = sessionmaker(engine).begin  # commits at the end of its block, and an exception rolls it back
-postbox = func.postbox  # its functions, as SQLAlchemy calls them: postbox.accept(..)
+url = make_url(os.environ.get("DATABASE_URL", "postgres://localhost/shop"))
+engine = create_engine(url.set(drivername="postgresql+psycopg"))
+database = postbox.sqlalchemy.database(sessionmaker(engine))
+outbox = postbox.Outbox()
+worker = postbox.Worker(database, "billing")
 app = FastAPI()
+app.add_middleware(IdempotencyMiddleware, database=database, routes={"POST /orders": "order.place"})
 
 
 class Base(DeclarativeBase):
@@ -42,60 +42,45 @@ class Spent(Base):
     total: Mapped[int] = mapped_column(Numeric)
 
 
-def begin_request(db: Session, operation: str, key: str, request: object) -> str | None:
-    """The answer that the request had, if it was answered."""
-    request_hash = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()
-    response = select(func.to_json(postbox.begin_request(operation, key, request_hash)))
-    return db.scalar(response)["response"]
+class NewOrder(BaseModel, strict=True):
+    customer: str = Field(pattern=r"^[^\x00]{1,200}$")  # what the columns can store
+    total: int = Field(gt=0, lt=2**63)
 
 
-@app.post("/orders", status_code=HTTPStatus.CREATED)
-def place_order(customer: str = Body(), total: int = Body(), idempotency_key: str = Header()) -> dict:
-    """Places the order once, however often the request comes. Each time the answer is the same."""
-    data = {"customer": customer, "total": total}
-    with Transaction() as db:
-        answer = begin_request(db, "order.place", idempotency_key, data)
-        if answer is None:
-            order = Order(**data)
-            db.add(order)
-            db.flush()  # now it has its id
-            answer = {"order": str(order.id)}
-            db.execute(select(postbox.audit("order", str(order.id), "placed", literal(data, JSON))))
-            db.execute(select(postbox.publish("order", str(order.id), "order.placed", literal(data, JSON))))
-            db.execute(select(postbox.finish_request("order.place", idempotency_key, literal(answer, JSON))))
-    return answer
+@dataclass
+class OrderPlaced(postbox.TypedEvent, event_type="order.placed", aggregate_type="order", aggregate_id="id"):
+    id: int
+    customer: str
+    total: int
 
 
-# What the database says of a request that it refuses. Any other error may be over soon: 503, and the client tries again.
-REFUSED = {
-    "55P03": HTTPStatus.CONFLICT,  # the first request with this key is still being worked on
-    "PB006": HTTPStatus.UNPROCESSABLE_ENTITY,  # the key was used for another body
-    "PB007": HTTPStatus.BAD_REQUEST,  # no key, or too long a one
-}
+@app.post("/orders", status_code=201)
+def place(new: NewOrder, request: Request) -> dict[str, str]:
+    session = transaction(request, database)  # commits together with the stored response
+    order = Order(customer=new.customer, total=new.total)
+    session.add(order)
+    session.flush()  # assigns the id
+    outbox.publish(session, OrderPlaced(order.id, order.customer, order.total))
+    outbox.audit(session, "order", order.id, "placed", new.model_dump())
+    return {"order": str(order.id)}
 
 
-@app.exception_handler(DBAPIError)
-def refused(_request, error: DBAPIError):
-    if isinstance(error, DataError):  # no table takes it
-        return Response(status_code=HTTPStatus.BAD_REQUEST)
-    return Response(status_code=REFUSED.get(error.orig.sqlstate, HTTPStatus.SERVICE_UNAVAILABLE))
+@worker.on(OrderPlaced)
+def bill(session: Session, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
+    """Commits together with the record that its event is applied."""
+    add = insert(Spent).values(customer=order.customer, total=order.total)
+    session.execute(add.on_conflict_do_update(index_elements=["customer"], set_={"total": Spent.total + order.total}))
 
 
-def bill(headers, payload):
-    """Adds the order to what its customer has spent. An event can come again: only the first time it is accepted."""
-    if headers["event_type"] != "order.placed":
-        return  # all that happens to orders comes here
-    with Transaction() as db:
-        if db.scalar(select(postbox.accept("billing", UUID(headers["event_id"])))):
-            order = json.loads(payload)
-            add = insert(Spent).values(customer=order["customer"], total=order["total"])
-            add = add.on_conflict_do_update(index_elements=["customer"], set_={"total": Spent.total + add.excluded.total})
-            db.execute(add)
+@worker.fallback
+def ignore_other_types(session: Session, event: postbox.ReceivedEvent) -> None:
+    if event.event_type == "order.placed":
+        raise ValueError(f"unknown schema version {event.schema_version}")
 
 
 if __name__ == "__main__":
     Base.metadata.create_all(engine)
-    config = uvicorn.Config(app, host="127.0.0.1", port=int(os.environ.get("PORT", "8080")))
-    listen = {"sockets": [config.bind_socket()]}  # here: where the port is taken, nothing starts
-    Thread(target=uvicorn.Server(config).run, kwargs=listen, daemon=True).start()
-    consume(bill)
+    config = uvicorn.Config(app, port=int(os.environ.get("PORT", "8080")))
+    sockets = [config.bind_socket()]  # in the main thread, so that a port in use ends the process
+    Thread(target=uvicorn.Server(config).run, args=[sockets], daemon=True).start()
+    worker.run(signals=True)

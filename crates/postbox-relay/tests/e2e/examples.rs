@@ -41,9 +41,8 @@ const STRANGER: &str =
     SELECT aggregate_type, 'stranger', 'note.added', headers, '\\x0800ff', 'text/plain' FROM postbox.outbox LIMIT 1";
 
 pub(crate) struct Example {
-    /// The line of examples/README.md that starts it.
-    pub(crate) start: &'static str,
-    pub(crate) folder: &'static str,
+    /// The end of its link in examples/README.md, whose row has the command that starts it.
+    pub(crate) file: &'static str,
     pub(crate) path: &'static str,
     /// Of a request: who, and how much.
     pub(crate) body: [&'static str; 2],
@@ -52,22 +51,11 @@ pub(crate) struct Example {
     pub(crate) sum: &'static str,
 }
 
-/// What starts a program of the folder for Python.
-macro_rules! python {
-    ($file:literal) => {
-        python!("requirements.txt", $file)
-    };
-    ($packages:literal, $file:literal) => {
-        concat!("python3 -m venv .venv && .venv/bin/pip install -r ", $packages, " && .venv/bin/python ", $file)
-    };
-}
-
 /// The tests start what cargo has built for it beside them.
 const RUST: &str = "cargo run -p postbox-consumer --example ";
 
 const ORDER: Example = Example {
-    start: "",
-    folder: "",
+    file: "",
     path: "/orders",
     body: ["customer", "total"],
     made: "SELECT count(*), sum(total), (SELECT count(*) FROM postbox.audit) FROM orders",
@@ -77,8 +65,7 @@ const ORDER: Example = Example {
 #[test]
 fn case_i1_i4_go() {
     let payments = Example {
-        start: "go run .",
-        folder: "go",
+        file: "go/payments.go",
         path: "/payments",
         body: ["purpose", "amount"],
         made: "SELECT count(*), sum(amount), (SELECT count(*) FROM postbox.audit) FROM payments",
@@ -89,48 +76,47 @@ fn case_i1_i4_go() {
 
 #[test]
 fn case_i1_i4_typescript() {
-    Example { start: "npm install && npx tsx orders.ts", folder: "typescript", ..ORDER }.is_whole();
+    Example { file: "typescript/orders.ts", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_python() {
-    Example { start: python!("orders.py"), folder: "python", ..ORDER }.is_whole();
+    Example { file: "python/orders.py", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_java() {
-    Example { start: "mvn compile exec:java", folder: "java", ..ORDER }.is_whole();
+    Example { file: "java/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_spring() {
-    Example { start: "mvn spring-boot:run", folder: "spring", ..ORDER }.is_whole();
+    Example { file: "spring/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_sqlalchemy() {
-    Example { start: python!("requirements-sqlalchemy.txt", "orders_sqlalchemy.py"), folder: "python", ..ORDER }
-        .is_whole();
+    Example { file: "python/orders_sqlalchemy.py", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_rust() {
-    Example { start: "cargo run -p postbox-consumer --example orders", folder: "..", ..ORDER }.is_whole();
+    Example { file: "examples/orders.rs", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_rust_webhook() {
-    Example { start: "cargo run -p postbox-consumer --example orders_webhook", folder: "..", ..ORDER }.is_whole();
+    Example { file: "examples/orders_webhook.rs", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_sea_orm() {
-    Example { start: "cargo run -p postbox-consumer --example orders_sea_orm", folder: "..", ..ORDER }.is_whole();
+    Example { file: "examples/orders_sea_orm.rs", ..ORDER }.is_whole();
 }
 
 #[test]
 fn case_i1_i4_psql() {
-    Example { start: "./consume.sh", folder: "psql", path: "", ..ORDER }.is_whole();
+    Example { file: "psql/place.sql", path: "", ..ORDER }.is_whole();
 }
 
 #[test]
@@ -139,16 +125,9 @@ fn each_example_has_less_than_150_lines() {
     let rows = readme.lines().filter(|line| line.starts_with("| ["));
     let files: Vec<&str> = rows.map(|row| row.split("](").nth(1).unwrap().split(')').next().unwrap()).collect();
     assert_eq!(files.len(), 12);
-    let lines = |file: &Path| std::fs::read_to_string(file).unwrap().lines().count();
-    for file in files.into_iter().map(|file| examples().join(file)) {
-        // With what brings it events, for each broker.
-        let beside = file.parent().unwrap().read_dir().unwrap().map(|entry| entry.unwrap().path());
-        let is_way = |path: &std::path::PathBuf| {
-            let name = path.file_name().unwrap().to_str().unwrap().to_lowercase();
-            path.extension() == file.extension() && ["kafka", "webhook"].iter().any(|broker| name.starts_with(broker))
-        };
-        let way = beside.filter(is_way).map(|way| lines(&way)).max().unwrap_or(0);
-        assert!(lines(&file) + way < 150, "{} has {} and {way}", file.display(), lines(&file));
+    for file in files {
+        let lines = std::fs::read_to_string(examples().join(file)).unwrap().lines().count();
+        assert!(lines < 150, "{file} has {lines} lines");
     }
 }
 
@@ -156,15 +135,13 @@ fn each_example_has_less_than_150_lines() {
 #[test]
 fn case_i1_an_agents_runs_come_to_their_end_and_each_step_counts_once() {
     let runs = Example {
-        start: python!("agent.py"),
-        folder: "python",
+        file: "python/agent.py",
         path: "/runs",
         body: ["goal", "budget"],
         made: "SELECT count(*), sum(budget), count(*) FROM runs",
-        // What a worker must know is in the headers, and the goal is nowhere.
+        // An event names its run and its step, and never contains the goal.
         sum: "SELECT sum(cost) FROM actions HAVING count(*) = 3 * (SELECT count(*) FROM runs) AND NOT EXISTS (
-                SELECT FROM postbox.outbox WHERE payload::text !~ '^{\"step\": \"[a-z]+\"}$'
-                OR NOT headers::jsonb ?& '{run_id,action_id,contract_version}')",
+                SELECT FROM postbox.outbox WHERE payload::jsonb - 'run_id' - 'step' <> '{}')",
     };
     runs.is_whole();
 }
@@ -181,7 +158,11 @@ impl Example {
         let has_spent = |orders| execute(&database, self.sum) == [[Some(sum(orders))]];
         let spent = |orders| until("effects", || has_spent(orders));
         let mut answers = Vec::new();
-        execute(&database, TRAPS);
+        let config = std::fs::read_to_string(relay.file("postbox.toml")).unwrap();
+        let has_worker = config.contains("[receive.");
+        // A worker's transaction writes its lease. Only the receiver writes to the inbox.
+        let on_lease = TRAPS.replace("INSERT ON postbox.inbox", "UPDATE OF ended_at ON postbox.queue_lease");
+        execute(&database, if has_worker { &on_lease } else { TRAPS });
         for (moment, is_killed) in [("write", false), ("write", true), ("commit", true)] {
             (0..CALM).for_each(|_| answers.push(self.ask_at_once(&door, answers.len())));
             spent(answers.len());
@@ -214,14 +195,15 @@ impl Example {
         }
         assert_eq!(execute(&database, self.made), [[orders.to_string(), sum(orders), orders.to_string()].map(Some)]);
         spent(orders);
-        if std::fs::read_to_string(relay.file("postbox.toml")).unwrap().contains("[stream.main.webhook]") {
+        if config.contains("[stream.main.webhook]") {
             service.is_sent_a_captured_request(&database);
+            assert!(has_spent(orders), "the forged id had an effect");
             execute(&database, &STRANGER.replace("00ff", "00")); // some libraries check the signatures of UTF-8 alone
         } else {
             execute(&database, STRANGER);
         }
         if self.has_keys() {
-            self.tells_of_poison_until_it_is_given_up(&database, &service);
+            self.tells_of_poison_until_it_is_given_up(&database, &service, has_worker);
         }
         // All of it comes once more, and then one that is new: behind them, since the topic has one partition.
         relay.ok(&["events", "replay", "--state", "published", "--yes"]);
@@ -237,13 +219,10 @@ impl Example {
         let relay = relay.env("POSTBOX__STREAM__MAIN__ROUTES", &routes);
         let (_running, before) = (relay.leading_relay(), service.log().len());
         self.ask(&door, orders + 1);
-        until("an effect or an error", || service.log()[before..].contains("event_type") || has_spent(orders + 2));
+        let has_failed = || !has_worker && service.log()[before..].contains("event_type");
+        until("an effect or an error", || has_failed() || has_spent(orders + 2));
         if self.path == "/orders" && self.body[0] == "customer" {
-            let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
-            let call = readme.lines().find(|line| line.starts_with("curl ")).unwrap().replace("Key: 1'", "Key: new'");
-            let call = call.replace(":8080", &format!(":{}", door.port));
-            let answer = relay.shell(&format!("{call} -sS --fail-with-body"));
-            assert!(answer.code == Some(0) && answer.stdout.contains("order"), "{answer:?}");
+            answers_the_readmes_request(&relay, door.port);
         }
     }
 
@@ -253,7 +232,7 @@ impl Example {
     }
 
     /// As the page for people on call says.
-    fn tells_of_poison_until_it_is_given_up(&self, database: &str, service: &Service) {
+    fn tells_of_poison_until_it_is_given_up(&self, database: &str, service: &Service, has_worker: bool) {
         let poison = format!(
             "SELECT postbox.publish(aggregate_type, 'poison', event_type, (payload::jsonb || jsonb_build_object('{}', repeat('x', 300)))::json)
              FROM (SELECT * FROM postbox.outbox ORDER BY id LIMIT 1) o",
@@ -261,6 +240,11 @@ impl Example {
         );
         let before = service.log().len();
         let id = execute(database, &poison).remove(0).remove(0).unwrap();
+        if has_worker {
+            let failed =
+                format!("SELECT 1 FROM postbox.queue WHERE event_id = '{id}' AND error LIKE '%value too long%'");
+            return until("its error is stored", || !execute(database, &failed).is_empty()); // it delays no other aggregate
+        }
         until("its error is told", || service.log()[before..].contains("value too long"));
         until("its id is told, by the service or the relay", || {
             service.log().contains(&id)
@@ -297,21 +281,38 @@ impl Example {
         let (port, events_port, topic) = (free_port().unwrap(), free_port().unwrap(), topic_name());
         let brokers = Kafka::shared().bootstrap();
         let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
-        let (relay, database) = if self.folder == "typescript" || self.start.ends_with("webhook") {
-            let config = listings(&readme, "toml")[0].replace("localhost:8081", &format!("localhost:{events_port}"));
+        let row =
+            readme.lines().find(|row| row.starts_with("| [") && row.contains(&format!("{})", self.file))).unwrap();
+        let command = &*row.split("`cd ").nth(1).unwrap().split('`').next().unwrap().to_owned().leak();
+        let (folder, start) = command.split_once("; ").unwrap();
+        let listing = |table: &str| listings(&readme, "toml").into_iter().find(|text| text.contains(table)).unwrap();
+        let (relay, database) = if folder == "typescript" || start.ends_with("webhook") {
+            let config =
+                listing("[stream.main.webhook]").replace("localhost:8081", &format!("localhost:{events_port}"));
             assert!(config.contains(SECRET));
             let (folder, database) = crate::postgres::migrated();
             std::fs::write(folder.file("postbox.toml"), config).unwrap();
             (folder, database)
-        } else {
+        } else if ["..", "psql"].contains(&folder) {
             Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
             to_topic(&brokers, &topic, "", "")
+        } else {
+            Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
+            let (relay, database) = crate::postgres::fresh();
+            let consumer = if self.path == "/runs" { "agent" } else { "billing" };
+            let config = listing("[receive.billing]").replace("billing", consumer).replace("localhost:9092", &brokers);
+            std::fs::write(relay.file("postbox.toml"), config).unwrap();
+            let relay = relay.env("POSTBOX__STREAM__MAIN__ROUTES", &format!("[{{ topic = '{topic}' }}]"));
+            let variable = |key: &str| format!("POSTBOX__RECEIVE__{}__{key}", consumer.to_uppercase());
+            let relay = relay.env(&variable("TOPICS"), &topic).env(&variable("GROUP"), &topic);
+            relay.ok(&["migrate"]);
+            (relay, database)
         };
         relay.ok(&["migrate", "inbox", "requests", "audit"]);
         let url = Postgres::shared(PgVersion::V15).url(&database);
         let jdbc = url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres";
         let door = Door { port, url: url.clone() };
-        let environment = vec![
+        let mut environment = vec![
             ("PATH", path()),
             ("DATABASE_URL", url),
             ("JDBC_URL", jdbc),
@@ -322,8 +323,11 @@ impl Example {
             ("EVENTS_PORT", events_port.to_string()),
             ("WEBHOOK_SECRET", SECRET.into()),
         ];
-        assert!(readme.contains(&format!("`cd {}; {}`", self.folder, self.start)), "{}", self.start);
-        (relay, database, Service::new((self.folder, self.start), environment, door))
+        // Go's `replace` names the library's source. The others install a package file.
+        let library = if folder == "spring" { "java" } else { folder };
+        let packages = (!["..", "psql", "go"].contains(&library)).then(|| crate::libraries::packages(library));
+        environment.extend(packages.iter().map(|(path, _kept)| ("PACKAGES", path.display().to_string())));
+        (relay, database, Service::new((folder, start), environment, door))
     }
 
     /// Sends a request until it is answered.
@@ -347,7 +351,19 @@ impl Example {
     }
 }
 
+/// pip keeps an installed package of the same version, even if its wheel has changed since.
+const DROP_OUTDATED_WHEEL: &str = r#"wheel=$(echo "$PACKAGES"/postbox-*-py3-none-any.whl)
+cmp -s "$wheel" .venv/installed.whl || { rm -rf .venv && mkdir .venv && cp "$wheel" .venv/installed.whl; }"#;
+
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+
+fn answers_the_readmes_request(folder: &Folder, port: u16) {
+    let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
+    let call = readme.lines().find(|line| line.starts_with("curl ")).unwrap().replace("Key: 1'", "Key: new'");
+    let call = call.replace(":8080", &format!(":{port}"));
+    let answer = folder.shell(&format!("{call} -sS --fail-with-body"));
+    assert!(answer.code == Some(0) && answer.stdout.contains("order"), "{answer:?}");
+}
 
 fn amount(order: usize) -> usize {
     order * order + 1
@@ -421,6 +437,7 @@ impl Service {
         let (folder, (install, start)) = (example.0, toolchains::split(example.1));
         // The Python examples share one virtual environment, which pip does not lock.
         let turn = (folder == "python").then(|| postbox_testkit::lock("examples-python"));
+        let install = if folder == "python" { format!("{DROP_OUTDATED_WHEEL}\n{install}") } else { install };
         let mut shell = toolchains::shell(&install);
         toolchains::run(shell.current_dir(examples().join(folder)).envs(environment.iter().cloned()));
         drop(turn);
@@ -444,7 +461,8 @@ impl Service {
         self.environment.iter().find(|(known, _)| *known == name).map(|(_, value)| &**value)
     }
 
-    /// The first event again, with other ids in headers that nobody signed: it stays a duplicate.
+    /// Sends the first event again, with another id in the unsigned headers. The service may refuse it, or drop it as a
+    /// duplicate.
     fn is_sent_a_captured_request(&self, database: &str) {
         let first = execute(database, "SELECT event_id, event_type, payload FROM postbox.outbox ORDER BY id LIMIT 1");
         let [Some(id), Some(event_type), Some(payload)] = &first[0][..] else { panic!("{first:?}") };
@@ -457,7 +475,8 @@ impl Service {
         );
         let port = self.variable("EVENTS_PORT").unwrap().parse().unwrap();
         for _ in 0..10 {
-            assert_eq!(post_with(port, "/", &headers, payload).unwrap().0, "204"); // Go reads headers in any order
+            let (status, body) = post_with(port, "/", &headers, payload).unwrap(); // Go reads headers in any order
+            assert!(status == "204" || status.starts_with('4'), "{status}: {body}");
         }
         assert!(execute(database, &format!("SELECT 1 FROM postbox.inbox WHERE event_id = '{other}'")).is_empty());
     }
