@@ -100,7 +100,7 @@ fn explain(answers: &Answers) {
     if !project::has_service(answers) {
         console::notice("no service or consumer was generated, because their code needs PostgreSQL");
     } else if !project::has_consumer(answers) {
-        console::notice(&format!("no consumer was generated for {sink} in {}", answers.language.title()));
+        console::notice(&format!("no consumer was generated, because `postbox receive` cannot read {sink}"));
     }
     for (feature, is_missing) in [
         (sink, !answers.sink.is_built()),

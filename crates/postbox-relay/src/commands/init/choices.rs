@@ -67,14 +67,13 @@ pub(crate) enum Existing {
     EventStore,
 }
 
-/// Any sink that has a starter project, even one that this build lacks.
+/// Any sink, even one that this build lacks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sink(pub(super) SinkType);
 
 impl ValueEnum for Sink {
     fn value_variants<'a>() -> &'a [Sink] {
-        static ALL: LazyLock<Vec<Sink>> =
-            LazyLock::new(|| SinkType::all().filter(|sink| *sink != SinkType::QUEUE).map(Sink).collect());
+        static ALL: LazyLock<Vec<Sink>> = LazyLock::new(|| SinkType::all().map(Sink).collect());
         &ALL
     }
 

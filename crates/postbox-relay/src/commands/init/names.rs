@@ -1,7 +1,7 @@
 //! Parses the user's domain and event names, and derives identifiers from them.
 //!
 //! A name is kept exactly as typed wherever it is data. Where code needs an identifier, templates use an ASCII form that
-//! cannot be a keyword: an uppercase or prefixed constant, or a quoted table name.
+//! cannot be a keyword: an uppercase constant, a type name with a suffix, or a quoted table name.
 
 use heck::{ToSnakeCase, ToUpperCamelCase};
 use serde::Serialize;
@@ -22,8 +22,8 @@ pub(super) struct EventType {
     pub(super) aggregate: String,
     /// A unique identifier such as `ORDER_PLACED`.
     constant: String,
-    /// A unique identifier such as `OrderPlaced`.
-    pascal: String,
+    /// A unique identifier such as `OrderPlacedEvent`. The suffix keeps it apart from `None`, `String` and the like.
+    type_name: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -54,8 +54,8 @@ pub(super) fn parse_events(text: &str) -> Result<Vec<EventType>, String> {
         if events.iter().all(|event| event.name != name) {
             // Ignoring underscores keeps the identifier unique in both letter cases.
             let snake = unique(&identifier(name, "event"), |candidate| taken.insert(candidate.replace('_', "")));
-            let (constant, pascal) = (snake.to_uppercase(), snake.to_upper_camel_case());
-            events.push(EventType { name: name.into(), aggregate: aggregate_of(name).into(), constant, pascal });
+            let (constant, type_name) = (snake.to_uppercase(), snake.to_upper_camel_case() + "Event");
+            events.push(EventType { name: name.into(), aggregate: aggregate_of(name).into(), constant, type_name });
         }
     }
     if events.is_empty() {
@@ -213,9 +213,9 @@ mod tests {
     #[test]
     fn colliding_names_stay_distinct() {
         let events = parse_events("é.a e.a,, e.a, EA, è.a_2, ee.1_2, ee.12").unwrap();
-        let pascal: HashSet<&str> = events.iter().map(|event| &*event.pascal).collect();
+        let types: HashSet<&str> = events.iter().map(|event| &*event.type_name).collect();
         let constants: HashSet<&str> = events.iter().map(|event| &*event.constant).collect();
-        assert_eq!((events.len(), pascal.len(), constants.len()), (6, 6, 6));
+        assert_eq!((events.len(), types.len(), constants.len()), (6, 6, 6));
 
         let events = parse_events("café.opened, cafe.opened, cafè.opened, cafe.closed").unwrap();
         let topics: Vec<String> = aggregates(&events).into_iter().map(|aggregate| aggregate.topic).collect();

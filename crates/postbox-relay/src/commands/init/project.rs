@@ -4,7 +4,7 @@ use super::answers::Answers;
 use super::choices::{Database, Language};
 use super::names;
 use super::source::{describe, recommend};
-use super::templates::{self, Renderer};
+use super::templates::Renderer;
 use crate::config::{SourceType, show_duration};
 use crate::failure::Failure;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -26,17 +26,23 @@ pub(super) struct File {
     pub(super) is_secret: bool,
 }
 
-/// The generated code uses PostgreSQL's driver and postbox's SQL functions.
+/// The libraries' middleware, audit trail and test helpers need PostgreSQL.
 pub(super) fn has_service(answers: &Answers) -> bool {
     answers.database == Database::Postgres
 }
 
 pub(super) fn has_consumer(answers: &Answers) -> bool {
-    has_service(answers) && templates::exists(&consumer_template(answers))
+    has_service(answers) && (is_receivable(answers) || answers.sink.name() == "webhook")
 }
 
-fn consumer_template(answers: &Answers) -> String {
-    format!("{}/{}.j2", answers.language.folder(), answers.sink.name())
+/// Whether the sink's events can reach a receive queue. SNS and EventBridge deliver through SQS.
+fn is_receivable(answers: &Answers) -> bool {
+    answers.sink.has_receiver() || ["eventbridge", "queue", "sns"].contains(&answers.sink.name())
+}
+
+/// Whether the configuration has a consumer. The queue sink always needs one.
+fn has_receiver(answers: &Answers) -> bool {
+    has_service(answers) && is_receivable(answers) || answers.sink.name() == "queue"
 }
 
 pub(super) fn files(answers: &Answers) -> Result<Vec<File>, Failure> {
@@ -59,32 +65,42 @@ fn layout(answers: &Answers) -> Vec<(&'static str, String)> {
     let mut files = Vec::new();
     if has_service(answers) {
         shared.extend(["schema.sql", "service.sql"]);
-        let (service, consumer) = source_files(answers.language);
+        let (folder, (service, [consumer, test])) = (answers.language.folder(), source_files(answers.language));
         for path in service {
             let name = path.rsplit('/').next().unwrap_or(path);
-            files.push((*path, format!("{}/{name}.j2", answers.language.folder())));
+            files.push((*path, format!("{folder}/{name}.j2")));
         }
-        files.extend(has_consumer(answers).then(|| (consumer, consumer_template(answers))));
+        let form = if is_receivable(answers) { "worker" } else { "webhook" };
+        files.extend(has_consumer(answers).then(|| (consumer, format!("{folder}/{form}.j2"))));
+        files.push((test, format!("{folder}/test.j2")));
     }
     files.extend(shared.into_iter().map(|path| (path, format!("{}.j2", path.trim_start_matches('.')))));
     files
 }
 
-/// The paths of the service's files, and of its consumer. No path depends on the user's names, which could shadow a
-/// standard module (collections.py) or act as a build constraint (shop_windows.go).
-fn source_files(language: Language) -> (&'static [&'static str], &'static str) {
+/// The paths of the service's files, and of its consumer and its test. No path depends on the user's names, which could
+/// shadow a standard module (collections.py) or act as a build constraint (shop_windows.go).
+fn source_files(language: Language) -> (&'static [&'static str], [&'static str; 2]) {
     match language {
-        Language::Go => (&["service.go", "events.go", "go.mod"], "consumer.go"),
-        Language::Java => {
-            (&["src/main/java/Service.java", "src/main/java/EventType.java", "pom.xml"], "src/main/java/Consumer.java")
-        }
-        Language::Python => {
-            (&["service.py", "events.py", "pyproject.toml", "requirements.txt", "requirements-dev.txt"], "consumer.py")
-        }
-        Language::Rust => (&["src/main.rs", "src/events.rs", "Cargo.toml"], "src/consumer.rs"),
-        Language::Typescript => {
-            (&["service.ts", "events.ts", "package.json", "tsconfig.json", "eslint.config.js"], "consumer.ts")
-        }
+        Language::Go => (&["service.go", "events.go", "go.mod"], ["consumer.go", "service_test.go"]),
+        Language::Java => (
+            &[
+                "src/main/java/app/Service.java",
+                "src/main/java/app/Events.java",
+                "src/main/resources/application.properties",
+                "pom.xml",
+            ],
+            ["src/main/java/app/Consumer.java", "src/test/java/app/ServiceTest.java"],
+        ),
+        Language::Python => (
+            &["service.py", "events.py", "database.py", "pyproject.toml", "requirements.txt", "requirements-dev.txt"],
+            ["consumer.py", "test_service.py"],
+        ),
+        Language::Rust => (&["src/main.rs", "src/events.rs", "Cargo.toml"], ["src/consumer.rs", "src/tests.rs"]),
+        Language::Typescript => (
+            &["main.ts", "service.ts", "events.ts", "database.ts", "package.json", "tsconfig.json", "eslint.config.js"],
+            ["consumer.ts", "service.test.ts"],
+        ),
     }
 }
 
@@ -112,13 +128,16 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
         "language_title": answers.language.title(),
         "has_service": has_service(answers),
         "has_consumer": has_consumer(answers),
+        "has_receiver": has_receiver(answers),
+        "is_receivable": is_receivable(answers),
+        "version": env!("CARGO_PKG_VERSION"),
 
         "order": answers.order,
         "volume": answers.volume,
         "retention": show_duration(answers.retention),
         "gigabytes": u64::from(answers.volume) * answers.retention.as_secs() * EVENT_BYTES / 1_000_000_000,
         "inbox_days": inbox_days(answers.retention),
-        "migrations": migrations(source, answers.retention)?,
+        "migrations": migrations(source, answers.retention, has_receiver(answers))?,
     }))
 }
 
@@ -132,12 +151,12 @@ fn inbox_days(retention: Duration) -> Option<u64> {
 }
 
 /// The script of `postbox migrate --print` for the schema parts that the service uses.
-fn migrations(source: SourceType, retention: Duration) -> Result<String, Failure> {
+fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Result<String, Failure> {
     let location =
         Location { url: "postgres://localhost/".into(), listen_url: None, password: None, schema: "postbox".into() };
     let admin = postbox_sources::open_admin(&location, retention)?;
     let parts = (source == SourceType::Log).then_some("outbox").into_iter().chain(["inbox", "requests", "audit"]);
-    parts.map(|part| Ok(admin.migrate_script(part)?)).collect()
+    parts.chain(has_queue.then_some("queue")).map(|part| Ok(admin.migrate_script(part)?)).collect()
 }
 
 /// Generates a random key in the Standard Webhooks format.

@@ -1,15 +1,19 @@
 //! Follows each generated README: lints the code, starts the service against real servers, and runs the examples' crash
 //! test on it. Killing the service must neither lose nor duplicate an effect.
 //!
-//! A language's projects are generated one after another into the same directory, so they share installed packages.
+//! A worker's code does not depend on the broker, so each broker is tested with one language. A language's projects are
+//! generated one after another into the same directory, so they share installed packages.
 
 use super::{AWKWARD, Project};
 use crate::examples::{Door, Example, Service};
 use crate::harness::{DEADLINE, Folder, eventually};
 use crate::postgres::execute;
 use crate::toolchains;
+use async_nats::jetstream::stream::Config as StreamConfig;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
+use postbox_testkit::brokers::nats::{self, Nats};
 use postbox_testkit::brokers::rabbitmq::{self, RabbitMq};
+use postbox_testkit::brokers::redis::{self, Redis};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -18,31 +22,36 @@ type Environment = Vec<(&'static str, String)>;
 
 #[test]
 fn starters_in_go() {
-    test_language("go", &["webhook", "kafka", "rabbitmq", "sqs"]);
+    test_language("go", &["webhook", "kafka"]);
 }
 
 #[test]
 fn starters_in_java() {
-    test_language("java", &["webhook", "kafka"]);
+    test_language("java", &["webhook", "rabbitmq"]);
 }
 
 #[test]
 fn starters_in_python() {
-    test_language("python", &["webhook", "kafka", "rabbitmq", "sqs"]);
+    test_language("python", &["webhook", "sqs"]);
 }
 
 #[test]
 fn starters_in_rust() {
-    test_language("rust", &["webhook", "kafka"]);
+    test_language("rust", &["webhook", "queue"]);
 }
 
 #[test]
 fn starters_in_typescript() {
-    test_language("typescript", &["webhook", "kafka", "rabbitmq", "sqs"]);
+    test_language("typescript", &["webhook", "nats", "redis"]);
 }
 
 fn test_language(language: &str, sinks: &[&str]) {
     let project = Project { home: Folder::new() };
+    let packages = (language != "rust").then(|| crate::libraries::packages(language));
+    let library = match &packages {
+        Some(folder) => ("PACKAGES", folder.display().to_string()),
+        None => ("CHECKOUT", concat!(env!("CARGO_MANIFEST_DIR"), "/../..").into()),
+    };
     for sink in sinks {
         // The event that the service publishes, and the table and path that follow from it.
         let (event, table) = match *sink {
@@ -52,13 +61,20 @@ fn test_language(language: &str, sinks: &[&str]) {
         };
         let name = format!("init_{language}_{sink}");
         regenerate(&project, &["--language", language, "--broker", sink, "--domain", &name], &event);
-        lint(&project, language);
+        lint(&project, language, &library);
         run(&project, sink, &name, &table);
         let published = execute(&name, "SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
         assert_eq!(published, [[Some(event)]]);
     }
-    regenerate(&project, &["--language", language, "--broker", "nats", "--existing", "debezium"], "no.consumer");
-    lint(&project, language);
+    // The remaining branches of the templates: an existing table, with and without a consumer.
+    for (sink, existing) in [("stdout", "outbox-table"), ("webhook", "event-store")] {
+        let name = format!("init_{language}_existing_{sink}");
+        let options = ["--language", language, "--broker", sink, "--existing", existing, "--domain", &name];
+        regenerate(&project, &options, "order.placed");
+        lint(&project, language, &library);
+        project.set_up(&Postgres::shared(PgVersion::V15).url(""), "");
+        run_own_test(&project, &name);
+    }
 }
 
 /// Replaces the project by a new one, and keeps its installed packages.
@@ -77,14 +93,27 @@ fn tool_environment() -> Environment {
 }
 
 /// Runs the README's linter and type checker, which also installs the dependencies.
-fn lint(project: &Project, language: &str) {
-    let mut script = project.listing("Check the code", "sh");
+fn lint(project: &Project, language: &str, (variable, library): &(&str, String)) {
+    let mut script = format!("{variable}='{library}'\n");
+    script += &(project.listing("Add the library", "sh") + &project.listing("Check the code", "sh"));
     if language == "rust" {
         let lock = include_str!("../../../../../Cargo.lock"); // pins the versions
         std::fs::write(project.home.file("project/Cargo.lock"), lock).unwrap();
         script += "cargo build"; // also for the project whose service no test starts
     }
     toolchains::run(toolchains::shell(&script).current_dir(project.home.file("project")).envs(tool_environment()));
+}
+
+fn database_environment(name: &str) -> Environment {
+    let url = Postgres::shared(PgVersion::V15).url(name);
+    let jdbc = url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres";
+    vec![("DATABASE_URL", url), ("JDBC_URL", jdbc)]
+}
+
+fn run_own_test(project: &Project, name: &str) {
+    let mut shell = toolchains::shell(&project.listing("Test the code", "sh"));
+    shell.current_dir(project.home.file("project")).envs(tool_environment()).envs(database_environment(name));
+    toolchains::run(&mut shell);
 }
 
 /// Does what the README asks for the sink. Returns the addresses for the relay and the service, and in `TOPIC` the
@@ -98,15 +127,43 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
             topics.iter().copied().for_each(create_topic_once);
             let brokers = Kafka::shared().bootstrap();
             vec![
-                ("KAFKA", brokers.clone()),
+                ("POSTBOX__RECEIVE__BILLING__KAFKA__BROKERS", brokers.clone()),
                 ("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", brokers),
                 ("TOPIC", topics[0].into()),
             ]
         }
         "rabbitmq" => {
-            let url = rabbitmq::url(RabbitMq::shared().unwrap().port);
-            vec![("AMQP_URL", url.clone()), ("POSTBOX__STREAM__MAIN__RABBITMQ__URL", url)]
+            let server = RabbitMq::shared().unwrap();
+            tokio::runtime::Runtime::new().unwrap().block_on(declare(server, name));
+            let url = rabbitmq::url(server.port);
+            vec![
+                ("POSTBOX__RECEIVE__BILLING__RABBITMQ__URL", url.clone()),
+                ("POSTBOX__STREAM__MAIN__RABBITMQ__URL", url),
+            ]
         }
+        "nats" => {
+            let port = Nats::shared().unwrap().port;
+            tokio::runtime::Runtime::new().unwrap().block_on(async {
+                let stream = nats::Stream::shared(Default::default()).await.unwrap();
+                let config =
+                    StreamConfig { name: name.into(), subjects: vec![format!("{name}.>")], ..Default::default() };
+                async_nats::jetstream::new(stream.client).create_stream(config).await.unwrap();
+            });
+            let url = nats::url(port);
+            let urls =
+                [("POSTBOX__RECEIVE__BILLING__NATS__URL", url.clone()), ("POSTBOX__STREAM__MAIN__NATS__URL", url)];
+            urls.into_iter().chain([("TOPIC", format!("{name}.any"))]).collect()
+        }
+        "redis" => {
+            let (server, runtime) = (Redis::shared().unwrap(), tokio::runtime::Runtime::new().unwrap());
+            let commands = project.listing("Prepare", "sh").replace("redis-cli ", "");
+            commands.lines().for_each(|command| runtime.block_on(server.run::<()>(command)).unwrap());
+            let (url, topic) = (redis::url(server.port), commands.split(' ').nth(2).unwrap());
+            let urls =
+                [("POSTBOX__RECEIVE__BILLING__REDIS__URL", url.clone()), ("POSTBOX__STREAM__MAIN__REDIS__URL", url)];
+            urls.into_iter().chain([("TOPIC", topic.into())]).collect()
+        }
+        "queue" => Vec::new(),
         "sqs" => {
             let queue = format!("{name}.fifo");
             assert!(project.listing("Prepare", "sh").contains(&queue));
@@ -118,10 +175,9 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
             });
             let endpoint = format!("http://127.0.0.1:{port}");
             let mut environment = aws::environment();
-            environment
-                .extend([("AWS_ENDPOINT_URL", endpoint.clone()), ("POSTBOX__STREAM__MAIN__SQS__ENDPOINT", endpoint)]);
-            environment.extend([("AWS_REGION", aws::REGION.into()), ("AWS_DEFAULT_REGION", aws::REGION.into())]);
-            environment.push(("TOPIC", queue));
+            environment.push(("POSTBOX__RECEIVE__BILLING__SQS__ENDPOINT", endpoint.clone()));
+            environment.push(("POSTBOX__STREAM__MAIN__SQS__ENDPOINT", endpoint));
+            environment.extend([("AWS_REGION", aws::REGION.into()), ("TOPIC", queue)]);
             environment
         }
         _ => {
@@ -133,6 +189,15 @@ fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
             ]
         }
     }
+}
+
+/// The README's exchange, queue and binding. The test server has no management plugin.
+async fn declare(server: &RabbitMq, name: &str) {
+    let (channel, queue) = (server.channel().await.unwrap(), format!("{name}.billing"));
+    let durable = lapin::options::ExchangeDeclareOptions { durable: true, ..Default::default() };
+    channel.exchange_declare(name.into(), lapin::ExchangeKind::Topic, durable, Default::default()).await.unwrap();
+    server.queue(&queue, "quorum", Default::default()).await.unwrap();
+    channel.queue_bind(queue.into(), name.into(), "#".into(), Default::default(), Default::default()).await.unwrap();
 }
 
 /// The projects share all topics but their first, to which alone they publish. So another test may have created this one.
@@ -149,13 +214,10 @@ fn run(project: &Project, sink: &str, name: &str, table: &str) {
     let mut environment = prepare(project, sink, name);
     let exports: Vec<String> = environment.iter().map(|(name, value)| format!("export {name}='{value}'")).collect();
     project.set_up(&server.url(""), &exports.join("\n"));
+    run_own_test(project, name);
 
     let (url, port) = (server.url(name), free_port().unwrap());
-    environment.extend([
-        ("DATABASE_URL", url.clone()),
-        ("JDBC_URL", url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres"),
-        ("PORT", port.to_string()),
-    ]);
+    environment.extend(database_environment(name).into_iter().chain([("PORT", port.to_string())]));
     let relay = Folder::with_config(&project.read("postbox.toml"));
     let relay = environment.iter().fold(relay, |relay, (name, value)| relay.env(name, value));
     if sink == "webhook" {
@@ -165,13 +227,14 @@ fn run(project: &Project, sink: &str, name: &str, table: &str) {
 
     let commands = project.listing("Run the", "sh");
     let example = Example {
-        start: commands.split_once("postbox relay &\n").unwrap().1.trim().to_owned().leak(),
-        folder: project.home.file("project").display().to_string().leak(),
+        file: "",
         path: format!("/{table}").leak(),
         body: ["customer", "total"],
         made: format!("SELECT count(*), sum(total), (SELECT count(*) FROM postbox.audit) FROM \"{table}\"").leak(),
         sum: "SELECT sum(total) FROM spent",
     };
-    let service = Service::new((example.folder, example.start), environment, Door { port, url });
+    let start = commands.split_once("postbox relay &\n").unwrap().1.trim().to_owned().leak();
+    let folder = project.home.file("project").display().to_string().leak();
+    let service = Service::new((folder, start), environment, Door { port, url });
     example.is_whole_in((relay, name.into(), service));
 }

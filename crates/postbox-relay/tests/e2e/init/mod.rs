@@ -9,7 +9,7 @@ use crate::guide::listings;
 use crate::harness::Folder;
 
 /// Event types with reserved words, leading digits, collisions after conversion, and the syntax of every output language.
-const AWKWARD: &str = r#"class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
+const AWKWARD: &str = r#"class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,none,string,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
 
 /// A generated project, in the directory `project` of a temporary folder.
 struct Project {
@@ -93,7 +93,7 @@ fn invalid_options_write_nothing() {
 fn the_design_follows_the_answers() {
     for (options, expected) in [
         (&["--volume", "5000", "--retention", "60d"][..], ["hundreds of rows", "82 days", "23328 GB"]),
-        (&["--volume", "50000"], ["1.5 database cores", "dead = \"block\"", "its partition waits"]),
+        (&["--volume", "50000"], ["1.5 database cores", "dead = \"block\"", "Other aggregates continue"]),
         (&["--broker", "webhook", "--order", "relaxed"], ["enough for your peak of 100", "dead = \"skip\"", "30 days"]),
     ] {
         let design = Project::new(options).read("DESIGN.md");

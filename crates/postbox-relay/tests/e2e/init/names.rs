@@ -19,17 +19,18 @@ fn names_are_kept_and_identifiers_adapt() {
         ),
         ("transação.concluída", "transação", "transacaos", "TRANSACAO_CONCLUIDA", "TransacaoConcluida"),
     ] {
+        let type_name = &*format!("{pascal}Event");
         for (language, file, identifier) in [
-            ("go", "events.go", pascal),
-            ("java", "src/main/java/EventType.java", constant),
-            ("python", "events.py", constant),
+            ("go", "events.go", type_name),
+            ("java", "src/main/java/app/Events.java", type_name),
+            ("python", "events.py", type_name),
             ("rust", "src/events.rs", constant),
-            ("typescript", "events.ts", constant),
+            ("typescript", "events.ts", type_name),
         ] {
             let project = Project::new(&["--events", name, "--language", language]);
             let code = project.read(file);
-            let line = code.lines().find(|line| line.contains(identifier)).unwrap();
-            assert!(line.contains(&format!("\"{aggregate}\"")) && line.contains(&format!("\"{name}\"")), "{line}");
+            let expected = [identifier, &format!("\"{aggregate}\""), &format!("\"{name}\"")];
+            assert!(expected.iter().all(|text| code.contains(text)), "{code}");
             assert!(project.listing("Publish events", language).contains(identifier));
             assert!(project.read("service.sql").contains(&format!("CREATE TABLE \"{table}\"")));
         }

@@ -11,12 +11,13 @@ const RUNBOOK: &str = include_str!("../../../../../docs/guide/runbook.md");
 
 #[test]
 fn every_sink_has_a_configuration_that_loads() {
-    for sink in SinkType::all().filter(|sink| *sink != SinkType::QUEUE).map(SinkType::name) {
+    for sink in SinkType::all().map(SinkType::name) {
         for events in ["order.placed", AWKWARD] {
             let project = Project::new(&["--broker", sink, "--events", events, "--domain", "24/7 \"Café\""]);
             assert!(project.shell("postbox config print").contains(&format!("sink = \"{sink}\"")));
             check_operations_files(&project);
         }
+        Project::new(&["--broker", sink, "--database", "sqlite"]).shell("postbox config print");
     }
 }
 
@@ -47,9 +48,7 @@ fn alerts_are_the_published_rules_that_apply() {
     let own = rules(&["--order", "relaxed"]);
     let wal = rules(&["--order", "relaxed", "--existing", "debezium", "--broker", "sqs"]);
     let mut generated = [&own[..], &wal[..]].concat();
-    // A generated project has no receiver.
-    let (for_streams, _) = ALERTS.split_once("\n\n  # Consumers of `postbox receive`").unwrap();
-    let mut published: Vec<&str> = for_streams.split("\n\n").collect();
+    let mut published: Vec<&str> = ALERTS.trim_end().split("\n\n").collect();
     generated.sort();
     generated.dedup();
     published.sort_unstable();
@@ -62,12 +61,9 @@ fn alerts_are_the_published_rules_that_apply() {
 
 #[test]
 fn a_missing_consumer_is_reported() {
-    for sink in SinkType::all().filter(|sink| *sink != SinkType::QUEUE).map(SinkType::name) {
+    for sink in SinkType::all().map(SinkType::name) {
         for language in ["go", "java", "python", "rust", "typescript"] {
-            let is_generated = matches!(
-                (sink, language),
-                ("kafka" | "webhook", _) | ("rabbitmq" | "sqs", "go" | "python" | "typescript")
-            );
+            let is_generated = !["postgres", "stdout"].contains(&sink);
             let folder = Folder::new();
             let notices = folder.ok(&["init", "--broker", sink, "--language", language]).stderr;
             let readme = std::fs::read_to_string(folder.file("shop/README.md")).unwrap();

@@ -30,16 +30,16 @@ fn the_source_follows_the_database_and_the_existing_table() {
 
 /// Uses its own server, because creating a replication slot waits for all of a server's transactions.
 #[test]
-fn every_postgres_source_delivers_what_the_service_writes() {
+fn every_existing_source_delivers_what_the_service_writes() {
     let extra = [("max_slot_wal_keep_size".into(), "1GB".into())].into();
     let server = Postgres::start_with(PgVersion::V15, &PgOptions { extra, ..PgOptions::default() }).unwrap();
-    for existing in EXISTING {
+    for existing in EXISTING.into_iter().filter(|existing| *existing != "none") {
         let database = existing.replace('-', "_");
         let project =
-            Project::new(&["--existing", existing, "--domain", &database, "--broker", "stdout", "--language", "go"]);
+            Project::new(&["--existing", existing, "--domain", &database, "--broker", "stdout", "--language", "rust"]);
         project.set_up(&server.url(""), "");
-        let code = project.read("events.go");
-        let publish = code.split_once("const sql = \"").unwrap().1.split_once('"').unwrap().0;
+        let code = project.read("src/events.rs");
+        let publish = code.split_once("sqlx::query(\"").unwrap().1.split_once('"').unwrap().0;
         let home = project.home.env("DATABASE_URL", &server.url(&database));
         let relay = home.leading_relay();
         let transaction = format!(
