@@ -16,27 +16,20 @@ macro_rules! embed {
     };
 }
 
-/// In a language's folder, a template that is named after a sink is the consumer for that sink.
+/// In a language's folder, `worker` and `webhook` are the two forms of the consumer.
 const TEMPLATES: &[(&str, &str)] = embed! {
     "": ["README.md", "DESIGN.md", "RUNBOOK.md", "alerts.yml", "postbox.toml", "routes", "gitignore"],
     "": ["schema.sql", "service.sql", "destination.sql"],
     "sources/": ["dynamodb", "event_store", "log", "table", "wal"],
-    "sinks/": ["eventbridge", "kafka", "nats", "postgres", "rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
-    "go/": ["readme", "service.go", "events.go", "go.mod"],
-    "go/": ["kafka", "rabbitmq", "sqs", "webhook"],
-    "java/": ["readme", "Service.java", "EventType.java", "pom.xml"],
-    "java/": ["kafka", "webhook"],
-    "python/": ["readme", "service.py", "events.py", "pyproject.toml", "requirements.txt", "requirements-dev.txt"],
-    "python/": ["kafka", "rabbitmq", "sqs", "webhook"],
-    "rust/": ["readme", "main.rs", "events.rs", "Cargo.toml"],
-    "rust/": ["kafka", "webhook"],
-    "typescript/": ["readme", "service.ts", "events.ts", "package.json", "tsconfig.json", "eslint.config.js", "retry"],
-    "typescript/": ["kafka", "rabbitmq", "sqs", "webhook"],
+    "sinks/": ["eventbridge", "kafka", "nats", "postgres", "queue", "rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
+    "go/": ["readme", "worker", "webhook", "test", "service.go", "events.go", "go.mod"],
+    "java/": ["readme", "worker", "webhook", "test", "Service.java", "Events.java", "application.properties", "pom.xml"],
+    "python/": ["readme", "worker", "webhook", "test", "service.py", "events.py", "database.py"],
+    "python/": ["pyproject.toml", "requirements.txt", "requirements-dev.txt"],
+    "rust/": ["readme", "worker", "webhook", "test", "main.rs", "events.rs", "Cargo.toml"],
+    "typescript/": ["readme", "worker", "webhook", "test", "main.ts", "service.ts", "events.ts", "database.ts"],
+    "typescript/": ["package.json", "tsconfig.json", "eslint.config.js"],
 };
-
-pub(super) fn exists(name: &str) -> bool {
-    TEMPLATES.iter().any(|(known, _)| *known == name)
-}
 
 pub(super) struct Renderer(Environment<'static>);
 
