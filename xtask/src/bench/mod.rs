@@ -11,6 +11,7 @@ mod latency;
 mod operations;
 mod peers;
 mod receive;
+mod reconcile;
 mod sinks;
 mod steady;
 mod sustained;
@@ -56,6 +57,8 @@ pub(crate) enum Scenario {
     Sinks,
     /// A consumer: the rate of receiving, compared with COPY, and of applying, compared with an unordered queue
     Receive,
+    /// Time and memory of `postbox reconcile`, compared with the drain of the same events
+    Reconcile,
     /// An existing outbox table: drain rate, latency and memory, compared with the textbook polling loop
     Table,
     /// postbox beside Debezium and the textbook loop: drain rate, latency, memory, writer rate and recovery from a kill
@@ -75,7 +78,7 @@ pub(crate) struct Scale {
     /// Payload size in bytes
     #[arg(long, default_value_t = 500)]
     size: usize,
-    /// s3, s4, s5, s7, s12, c2, sinks, receive, table, peers, operations: number of events [default: 2000000 for s5, operations and for s4 with one shard and
+    /// s3, s4, s5, s7, s12, c2, sinks, receive, reconcile, table, peers, operations: number of events [default: 2000000 for s5, operations and for s4 with one shard and
     /// relay, 100000 for receive and sinks (a hundredth on emulators), 200000 for table, 500000 for peers, otherwise 1000000]
     #[arg(long)]
     events: Option<u64>,
@@ -197,6 +200,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::S12 => due::run(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
         Scenario::Receive => receive::run(scale).await,
+        Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Table => table::run(scale).await,
         Scenario::Peers => peers::run(scale).await,
         Scenario::Operations => operations::run(scale).await,

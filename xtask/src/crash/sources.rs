@@ -133,14 +133,18 @@ fn kill_often(
 
 /// Waits for `count` more first deliveries. Polls often, so that a kill can fall between a send and its checkpoint.
 fn wait_for_deliveries(count: u64, relays: &mut [Relay; 2], listener: &Listener) -> Result<()> {
-    let (before, deadline) = (listener.delivered(), Instant::now() + STALL_TIMEOUT);
+    let before = listener.delivered();
+    let (mut delivered, mut moved) = (before, Instant::now());
     // `Listener::finish` reports the error of a consumer that has ended.
     while listener.delivered() < before + count && !listener.ended() {
         relays.iter_mut().try_for_each(Relay::alive)?;
+        if listener.delivered() > delivered {
+            (delivered, moved) = (listener.delivered(), Instant::now());
+        }
         ensure!(
-            Instant::now() < deadline,
-            "only {} of {count} new events arrived within {STALL_TIMEOUT:?}\n{}",
-            listener.delivered() - before,
+            moved.elapsed() < STALL_TIMEOUT,
+            "{} of {count} new events arrived, then nothing for {STALL_TIMEOUT:?}\n{}",
+            delivered - before,
             log_tails(relays)
         );
         std::thread::sleep(Duration::from_millis(1));

@@ -23,6 +23,7 @@ const COMMON_RUNS: &[&str] = &[
     "crash --matrix",
     "bench sinks --small",
     "bench receive --small",
+    "bench reconcile --small",
     "bench table --small",
     "bench peers --small",
     "bench operations --small",
