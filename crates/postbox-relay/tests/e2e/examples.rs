@@ -326,7 +326,7 @@ impl Example {
         // Go's `replace` names the library's source. The others install a package file.
         let library = if folder == "spring" { "java" } else { folder };
         let packages = (!["..", "psql", "go"].contains(&library)).then(|| crate::libraries::packages(library));
-        environment.extend(packages.iter().map(|(path, _kept)| ("PACKAGES", path.display().to_string())));
+        environment.extend(packages.iter().map(|path| ("PACKAGES", path.display().to_string())));
         (relay, database, Service::new((folder, start), environment, door))
     }
 

@@ -28,7 +28,7 @@ struct Recipe {
     folder: Folder,
     database: String,
     /// The folder with the library's package files.
-    packages: (PathBuf, Folder),
+    packages: PathBuf,
 }
 
 impl Recipe {
@@ -63,7 +63,7 @@ impl Recipe {
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));
         let mut shell = toolchains::shell(&format!("PATH=\"$PWD/.bin:$PATH\"\n{commands}"));
-        shell.current_dir(self.folder.path()).env("PACKAGES", &self.packages.0);
+        shell.current_dir(self.folder.path()).env("PACKAGES", &self.packages);
         shell
     }
 

@@ -226,9 +226,11 @@ fn the_examples_tables_and_relay_are_made_as_their_page_says() {
     let (folder, database) = fresh();
     let topic = crate::kafka::topic_name();
     Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
-    let commands = listings(page, "sh")[0]
-        .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::V15).url(&database))
-        .replace("localhost:9092", &Kafka::shared().bootstrap());
+    let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
+    std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
+    let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
+    let commands =
+        listings(page, "sh")[0].replace("postgres://localhost/shop", &Postgres::shared(PgVersion::V15).url(&database));
     run_until_interrupted(&folder, &commands);
 }
 

@@ -55,15 +55,25 @@ fn prepare(library: &str) {
 }
 
 /// A folder with the library's package files. The third tier names those of `cargo x dist` in `TEST_PACKAGES`.
-pub(crate) fn packages(library: &str) -> (PathBuf, Folder) {
-    let folder = Folder::new();
+///
+/// They are built once per run. Maven would install a new jar over the one that another test's JVM is reading.
+pub(crate) fn packages(library: &str) -> PathBuf {
     if let Some(built) = std::env::var_os("TEST_PACKAGES") {
-        return (built.into(), folder);
+        return built.into();
     }
-    prepare(library);
-    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
-    toolchains::run(&mut tasks(library, &format!("package '{}'", folder.path().display())));
-    (folder.path().into(), folder)
+    let _turn = postbox_testkit::lock(&format!("packages-{library}"));
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages").join(library);
+    let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    if !folder.join(&run).exists() {
+        if folder.exists() {
+            std::fs::remove_dir_all(&folder).unwrap();
+        }
+        prepare(library);
+        let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+        toolchains::run(&mut tasks(library, &format!("package '{}'", folder.display())));
+        std::fs::write(folder.join(run), "").unwrap();
+    }
+    folder
 }
 
 /// The suite creates many databases and connections, so it has a server of its own.
@@ -119,7 +129,7 @@ fn the_readmes_code_is_that_of_the_quick_start() {
 
 /// Installs a library's quick start outside the checkout.
 fn install(library: &str) -> Folder {
-    let ((packages, _kept), folder) = (packages(library), Folder::new());
+    let (packages, folder) = (packages(library), Folder::new());
     let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
     toolchains::run(&mut tasks(library, &format!("install '{}' '{}'", packages.display(), folder.path().display())));
     folder

@@ -9,7 +9,8 @@ public final class Databases {
 
     public static HikariDataSource pool(String url, boolean isPooler) {
         HikariDataSource pool = new HikariDataSource();
-        pool.setMinimumIdle(0);
+        // When requests arrive together, HikariCP can open one connection too few. A minimum makes up for that.
+        pool.setMinimumIdle(url.startsWith("sqlite:") ? 0 : 5);
         if (url.startsWith("sqlite:")) {
             pool.setJdbcUrl("jdbc:" + url + "?transaction_mode=IMMEDIATE&busy_timeout=60000");
             return pool;
