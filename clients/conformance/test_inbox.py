@@ -128,6 +128,16 @@ def test_a_webhooks_id_is_the_one_that_is_signed(driver):
 
 
 @pytest.mark.messages
+def test_a_webhooks_headers_keep_their_text(driver, request):
+    """Go's HTTP server passes header bytes on. The other languages' servers read them as Latin-1."""
+    name = "transação.concluída"
+    misread = [] if request.config.getoption("library") == "go" else [name.encode().decode("latin-1")]
+    for received in [name, *misread]:
+        found = driver.ok("decode", headers={"webhook-id": ID, "event-type": received}, body=b64(b"{}"))
+        assert found["event_type"] == name
+
+
+@pytest.mark.messages
 def test_binary_payloads_tombstones_and_bad_messages(driver):
     def decode(headers, body):
         return driver.ask("decode", headers=headers, body=b64(body))

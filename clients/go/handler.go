@@ -37,8 +37,8 @@ func (w *Worker[Tx]) HandleType(eventType string, schemaVersion int32, handler H
 	w.handlers[at] = handler
 }
 
-// HandleOther registers the handler for the events that have no other. Without it, such an event fails and becomes
-// dead. It panics if it is called twice.
+// HandleOther registers the handler for all other event types. Without it, such an event fails and becomes dead. An
+// unknown version of a type that has a handler always fails. HandleOther panics if it is called twice.
 func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 	if w.fallback != nil {
 		panic("postbox: the worker already has a handler for other events")
@@ -48,7 +48,7 @@ func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 
 func (w *Worker[Tx]) dispatch(ctx context.Context, tx Tx, message *Message) error {
 	handler := w.handlers[route{message.Type, message.SchemaVersion}]
-	if handler == nil {
+	if handler == nil && !w.handlesType(message.Type) {
 		handler = w.fallback
 	}
 	if handler == nil {
@@ -56,6 +56,15 @@ func (w *Worker[Tx]) dispatch(ctx context.Context, tx Tx, message *Message) erro
 		return fmt.Errorf(problem, message.Type, message.SchemaVersion)
 	}
 	return handler(handlerContext(ctx, w.client.config.Propagator, message.Headers), tx, message)
+}
+
+func (w *Worker[Tx]) handlesType(eventType string) bool {
+	for at := range w.handlers {
+		if at.eventType == eventType {
+			return true
+		}
+	}
+	return false
 }
 
 // dispatchSafely turns a panic into an error.

@@ -59,12 +59,7 @@ func add(ctx context.Context, tx pgx.Tx, p PaymentTaken, _ *postbox.Message) err
 	return err
 }
 
-func ignoreOtherTypes(_ context.Context, _ pgx.Tx, m *postbox.Message) error {
-	if m.Type == "payment.taken" {
-		return fmt.Errorf("unknown schema version %d", m.SchemaVersion)
-	}
-	return nil
-}
+func ignoreOtherTypes(context.Context, pgx.Tx, *postbox.Message) error { return nil }
 
 func main() {
 	ctx := context.Background()

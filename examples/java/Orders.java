@@ -72,11 +72,7 @@ public final class Orders extends HttpServlet {
         }
     }
 
-    static void ignoreOtherTypes(Connection tx, Message message) {
-        if (message.eventType().equals("order.placed")) {
-            throw new IllegalArgumentException("unknown schema version " + message.schemaVersion());
-        }
-    }
+    static void ignoreOtherTypes(Connection tx, Message message) {}
 
     public static void main(String... args) throws Exception {
         var pool = new HikariDataSource();

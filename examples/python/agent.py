@@ -72,8 +72,7 @@ async def work(tx: AsyncConnection, due: StepDue, event: postbox.ReceivedEvent) 
 
 @worker.fallback
 async def ignore_other_types(tx: AsyncConnection, event: postbox.ReceivedEvent) -> None:
-    if event.event_type == "step.due":
-        raise ValueError(f"unknown schema version {event.schema_version}")
+    """Without a fallback, they would fail and become dead."""
 
 
 async def main() -> None:

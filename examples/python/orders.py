@@ -60,8 +60,7 @@ async def bill(tx: AsyncConnection, order: OrderPlaced, event: postbox.ReceivedE
 
 @worker.fallback
 async def ignore_other_types(tx: AsyncConnection, event: postbox.ReceivedEvent) -> None:
-    if event.event_type == "order.placed":
-        raise ValueError(f"unknown schema version {event.schema_version}")
+    """Without a fallback, they would fail and become dead."""
 
 
 async def main() -> None:

@@ -74,8 +74,7 @@ def bill(session: Session, order: OrderPlaced, event: postbox.ReceivedEvent) -> 
 
 @worker.fallback
 def ignore_other_types(session: Session, event: postbox.ReceivedEvent) -> None:
-    if event.event_type == "order.placed":
-        raise ValueError(f"unknown schema version {event.schema_version}")
+    """Without a fallback, they would fail and become dead."""
 
 
 if __name__ == "__main__":

@@ -62,11 +62,7 @@ public class Orders {
     }
 
     @PostboxHandler(consumer = "billing", fallback = true)
-    public void ignoreOtherTypes(Message message) {
-        if (message.eventType().equals("order.placed")) {
-            throw new IllegalArgumentException("unknown schema version " + message.schemaVersion());
-        }
-    }
+    public void ignoreOtherTypes(Message message) {}
 
     public static void main(String... args) {
         SpringApplication.run(Orders.class, args);

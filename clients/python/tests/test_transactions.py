@@ -3,7 +3,7 @@
 import asyncio
 import subprocess
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import asyncpg
@@ -183,3 +183,15 @@ postbox.testing.handle(worker, tx, postbox.Event("a", 1, "b", headers={"tracepar
 assert tx.execute("SELECT headers FROM postbox_outbox").fetchall() == [('{"traceparent":"00-1"}',)]
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("ending", ["close", "commit", "rollback", "exception"])
+def test_a_session_that_is_closed_with_events_is_reported(url, db, caplog, ending):
+    with suppress(KeyError), Session(create_engine(with_driver(url, "psycopg"))) as session:
+        session.execute(text("SELECT 1"))  # as reading an attribute after a commit does
+        Outbox().publish(session, EVENT)
+        session.begin_nested().commit()
+        if ending == "exception":
+            raise KeyError
+        getattr(session, ending)()
+    assert ("closed without a commit" in caplog.text) == (ending == "close")

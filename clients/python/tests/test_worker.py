@@ -18,6 +18,7 @@ from sqlalchemy.orm import sessionmaker
 import postbox.asyncpg
 import postbox.psycopg
 import postbox.sqlalchemy
+import postbox.testing
 from conftest import DEADLINE_S, counts, until, with_driver
 from postbox import AsyncOutbox, AsyncWorker, Event, NotInstalled, Worker
 
@@ -117,6 +118,18 @@ def test_savepoints_are_allowed(queue, url):
     queue.send()
     with running(worker):
         until(lambda: counts(queue.db) == (1, 0))
+
+
+def test_an_unknown_version_does_not_reach_the_fallback(url):
+    engine, others = create_engine(with_driver(url, "psycopg")), []
+    worker = Worker(postbox.sqlalchemy.database(engine), "billing")
+    worker.on("known", schema_version=2)(lambda tx, event: None)
+    worker.fallback(lambda tx, event: others.append(event.event_type))
+    with engine.begin() as tx:
+        postbox.testing.handle(worker, tx, Event("order", 1, "other"))
+        with pytest.raises(LookupError, match="no handler"):
+            postbox.testing.handle(worker, tx, Event("order", 1, "known"))
+    assert others == ["other"]
 
 
 async def forgets_to_await(tx, event):

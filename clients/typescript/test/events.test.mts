@@ -39,8 +39,16 @@ test("small and large bigints survive with every validator", async () => {
   }
 });
 
+const time = z.union([z.date(), z.iso.datetime({ offset: true })]).pipe(z.coerce.date());
+
+test("a large number stays a number", async () => {
+  const definition = define(z.array(z.number()));
+  const numbers = [1e16, -(2 ** 60), 1e21];
+  assert.deepEqual(await definition.parse(await stored(definition.create(numbers))), numbers);
+});
+
 test("the validator's output is published", async () => {
-  const definition = define(z.object({ at: z.coerce.date(), note: z.string().default("none") }));
+  const definition = define(z.object({ at: time, note: z.string().default("none") }));
   const row = { at: new Date(0), password: "secret" };
   const message = await stored(definition.create(row));
   assert.deepEqual(parseJson(message.payload), { at: "1970-01-01T00:00:00.000Z", note: "none" });
@@ -52,7 +60,6 @@ test("data that no consumer could read back is refused", async () => {
     define(z.number().positive()).create(-1),
     define(z.date()).create(new Date()),
     define(z.number().transform((euros) => euros * 100)).create(1),
-    define(z.number()).create(2 ** 60),
   ]) {
     await assert.rejects(stored(outgoing), InvalidEventError);
   }
@@ -118,14 +125,15 @@ test("a transaction that swallows an error does not report success", async () =>
   assert.equal(await committed(lost.aggregateId), 0);
 });
 
-test("the fallback gets the rest, and passes the trace on without an OpenTelemetry SDK", async () => {
+test("the fallback gets other types, and passes the trace on without an OpenTelemetry SDK", async () => {
   const headers = { traceparent: `00-${"1".repeat(32)}-${"2".repeat(16)}-01`, tracestate: "a=b", correlation_id: "c" };
   const worker = postbox.worker("billing").on("order.placed", 2, () => Promise.reject(new Error("wrong version")));
   assert.throws(() => worker.on("order.placed", 2, () => Promise.resolve()), /already has a handler/);
   await transaction(pool, async (tx) => {
-    await assert.rejects(handle(worker, tx, event()), /has no handler/);
+    await assert.rejects(handle(worker, tx, event({ eventType: "other" })), /has no handler/);
     worker.fallback((tx) => postbox.publish(tx, event()));
-    await handle(worker, tx, event({ headers }));
+    await assert.rejects(handle(worker, tx, event()), /version 1, has no handler/);
+    await handle(worker, tx, event({ eventType: "other", headers }));
     assert.deepEqual((await published(postbox, tx))[0]?.headers, headers);
   });
 });

@@ -143,6 +143,17 @@ func TestATraceContinuesWithAndWithoutOpenTelemetry(t *testing.T) {
 	}
 }
 
+func TestAnUnknownVersionDoesNotReachTheHandlerForOtherTypes(t *testing.T) {
+	pool, pb := connect(t, nil)
+	tx, worker, event := begin(t, pool), pb.NewWorker("billing", nil), marked()
+	ignore := func(context.Context, pgx.Tx, *postbox.Message) error { return nil }
+	worker.HandleType(event.Type, 2, ignore)
+	worker.HandleOther(ignore)
+	equal(t, strings.Contains(fmt.Sprint(worker.Deliver(t.Context(), tx, event)), "no handler"), true)
+	event.Type = "other"
+	check(worker.Deliver(t.Context(), tx, event))
+}
+
 func TestThePageShowsTheQuickStart(t *testing.T) {
 	page := string(must(os.ReadFile("../../../../docs/libraries/go.md")))
 	equal(t, strings.Contains(page, "```go\n"+string(must(os.ReadFile("../../quickstart/main.go")))+"```"), true)

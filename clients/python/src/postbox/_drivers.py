@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Any
 
+from postbox import _unfinished
 from postbox._errors import NotInTransaction
 from postbox._executor import Dialect, Executor, Placeholder, Rows
 
@@ -188,6 +189,10 @@ class SQLAlchemySession(SQLAlchemy):
         if not session._flushing:
             session.flush()
         super().__init__(session.connection())
+        self.session = session
+
+    def after_publish(self) -> None:
+        _unfinished.watch(self.session)
 
 
 class AsyncSQLAlchemy(SQLAlchemy, AsyncExecutor):

@@ -29,6 +29,9 @@ class Executor(ABC):
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
         """Returns the rows, and on MySQL and SQLite the number of changed rows."""
 
+    def after_publish(self) -> None:  # noqa: B027 (most drivers need nothing)
+        """Called once the transaction has events."""
+
     async def run(
         self, schema: str, part: str, template: str, values: Sequence[object] = (), checks_sequence: bool = False
     ) -> tuple[Rows, int]:

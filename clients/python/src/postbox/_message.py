@@ -26,9 +26,22 @@ def decode(headers: Headers, body: bytes | str | None, key: bytes | str | None =
     field. Raises `BadMessage` if the message has no event id, or a malformed envelope.
     """
     try:
-        return _decode(list(pairs_of(headers)), body.encode() if isinstance(body, str) else body, key)
+        return _decode(_as_sent(list(pairs_of(headers))), body.encode() if isinstance(body, str) else body, key)
     except (ValueError, RecursionError) as error:
         raise BadMessage(f"cannot decode the message: {error}") from error
+
+
+def _as_sent(pairs: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """A webhook's headers are UTF-8, but WSGI and Starlette read them as Latin-1."""
+
+    def repaired(value: str) -> str:
+        try:
+            return value.encode("latin-1").decode()
+        except UnicodeError:
+            return value
+
+    is_webhook = any(name.lower() == "webhook-id" for name, _ in pairs)
+    return [(name, repaired(value)) for name, value in pairs] if is_webhook else pairs
 
 
 def _decode(pairs: list[tuple[str, str]], body: bytes | None, key: bytes | str | None) -> ReceivedEvent:

@@ -24,14 +24,15 @@ class _Outbox:
         self._payload_bytes_max = payload_bytes_max
 
     async def _publish(self, db: Executor, event: Event | TypedEvent) -> str:
-        events = [arguments_of(event)]
-        return (await STATEMENTS[db.dialect].publish(db, self._schema, events, self._payload_bytes_max))[0]
+        return (await self._publish_all(db, [event]))[0]
 
     async def _publish_all(self, db: Executor, events: Iterable[Event | TypedEvent]) -> list[str]:
         checked: list[Arguments] = [arguments_of(event) for event in events]
         if not checked:
             return []
-        return await STATEMENTS[db.dialect].publish(db, self._schema, checked, self._payload_bytes_max)
+        event_ids = await STATEMENTS[db.dialect].publish(db, self._schema, checked, self._payload_bytes_max)
+        db.after_publish()
+        return event_ids
 
     async def _next_seq(self, db: Executor, aggregate_type: str, aggregate_id: Id) -> int:
         aggregate = (id_text(aggregate_type, "aggregate type"), id_text(aggregate_id, "aggregate id"))

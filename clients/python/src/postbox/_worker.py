@@ -77,7 +77,10 @@ class _Worker(Generic[Tx, Result]):
         return lambda handler: self._register((declared.event_type, declared.schema_version), handler, event)
 
     def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
-        """A decorator that registers the handler of all other events. Without one, they fail and become dead."""
+        """A decorator that registers the handler of all other event types. Without one, they fail and become dead.
+
+        An unknown version of a type that has a handler always fails.
+        """
         self._register(None, handler, None)
         return handler
 
@@ -94,11 +97,13 @@ class _Worker(Generic[Tx, Result]):
         return handler
 
     async def _handle(self, tx: Any, event: ReceivedEvent) -> None:
-        found = self._handlers.get((event.event_type, event.schema_version)) or self._handlers.get(None)
+        found = self._handlers.get((event.event_type, event.schema_version))
+        if found is None and not any(key and key[0] == event.event_type for key in self._handlers):
+            found = self._handlers.get(None)
         if found is None:
             raise LookupError(
-                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, or "
-                "a fallback, and retry the event"
+                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, and "
+                "retry the event"
             )
         handler, cls = found
         with continuing(event.headers):

@@ -1,5 +1,7 @@
 // Reads postbox's four envelopes, for services with their own consumer loop or a webhook.
 
+import { isUtf8 } from "node:buffer";
+
 import { BadMessageError } from "../core/errors.js";
 import type { Message } from "../core/event.js";
 import { jsonMembers } from "../core/json.js";
@@ -22,7 +24,7 @@ export function decodeMessage(message: {
   body: string | Uint8Array | null;
   key?: string | Uint8Array | null | undefined;
 }): Message {
-  const received = headerEntries(message.headers ?? {});
+  const received = asSent(headerEntries(message.headers ?? {}));
   const headers = normalized(received);
   const key = message.key === undefined || message.key === null ? undefined : bytesOf(message.key).toString();
   let payload = message.body === null ? null : bytesOf(message.body);
@@ -51,6 +53,15 @@ export function decodeMessage(message: {
     headers: Object.fromEntries([...headers].filter(([name, value]) => !isField(name, value))),
     payload,
   };
+}
+
+/** A webhook's headers are UTF-8, but Node.js reads them as Latin-1. */
+function asSent(received: [string, string][]): [string, string][] {
+  if (webhookHeader(received, "id") === undefined) return received;
+  return received.map(([name, value]) => {
+    const bytes = Buffer.from(value, "latin1");
+    return [name, bytes.toString("latin1") === value && isUtf8(bytes) ? bytes.toString() : value];
+  });
 }
 
 /** Gives postbox's own headers one spelling. The dashed `ce-*` and `aggregate-id` are percent-encoded. */

@@ -5,7 +5,7 @@ import { randomUUID } from "node:crypto";
 
 /** Random, so that no payload contains it. */
 const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+const MARKED = new RegExp(`"${MARK}([-+.\\de]+)"`, "g");
 /** The strings, numbers and punctuation of a valid document. */
 const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*|[{}[\],:]/g;
 const UTF8 = new TextDecoder("utf-8", { fatal: true });
@@ -43,6 +43,8 @@ function replacer(this: Record<string, unknown>, key: string, value: unknown): u
   if (typeof original === "bigint") return `${MARK}${original}`;
   if (typeof value === "bigint") return `${MARK}${value}`;
   if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
+  // With all of its digits, such a number would be read back as a `bigint`.
+  if (typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER) return `${MARK}${value.toExponential()}`;
   if (value === null && original instanceof Date) throw new TypeError("JSON cannot hold an invalid Date");
   if (value instanceof Map || value instanceof Set) throw new TypeError("JSON cannot hold a Map or a Set");
   return value;

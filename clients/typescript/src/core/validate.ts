@@ -36,7 +36,7 @@ export function encodeData<Data>(
       const where = received.issues ? ` at ${pathsText(received.issues)}` : "";
       throw new InvalidEventError(
         `a consumer could not read ${eventType} back from its JSON${where}; hint: the schema must accept its own ` +
-          "output as JSON and leave it unchanged, as z.coerce.date() does and z.date() does not",
+          "output as JSON and leave it unchanged, which z.date() does not; see docs/libraries/typescript.md",
         { cause: received.issues },
       );
     });

@@ -37,6 +37,7 @@ export type Handler<Tx, Event = QueuedEvent> = (tx: Tx, event: Event) => Promise
 export class Worker<Tx> {
   readonly #settings: Settings<Tx>;
   readonly #handlers = new Map<string, Handler<Tx>>();
+  readonly #eventTypes = new Set<string>();
   #fallback: Handler<Tx> | undefined;
 
   /** @internal */
@@ -77,10 +78,14 @@ export class Worker<Tx> {
     const key = keyOf({ eventType, schemaVersion });
     if (this.#handlers.has(key)) throw new TypeError(`${key} already has a handler`);
     this.#handlers.set(key, handler);
+    this.#eventTypes.add(eventType);
     return this;
   }
 
-  /** Registers the handler of all other events. Without one, they fail and become dead. */
+  /**
+   * Registers the handler of all other event types. Without one, they fail and become dead. An unknown version of a type
+   * that has a handler always fails.
+   */
   fallback(handler: Handler<Tx>): this {
     if (this.#fallback) throw new TypeError("the worker already has a fallback handler");
     this.#fallback = handler;
@@ -102,7 +107,7 @@ export class Worker<Tx> {
   /** @internal */
   handle(tx: Tx, event: QueuedEvent): Promise<void> {
     return continueContext(event, async () => {
-      const handler = this.#handlers.get(keyOf(event)) ?? this.#fallback;
+      const handler = this.#eventTypes.has(event.eventType) ? this.#handlers.get(keyOf(event)) : this.#fallback;
       if (!handler) throw new PostboxError(`${keyOf(event)} has no handler; hint: add one, and retry the event`);
       await handler(tx, event);
     });

@@ -7,9 +7,11 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
+import com.fasterxml.jackson.annotation.JsonFormat;
 import com.zaxxer.hikari.HikariDataSource;
 import conformance.Databases;
 import java.io.File;
+import java.math.BigDecimal;
 import java.net.URL;
 import java.net.URLClassLoader;
 import java.nio.charset.StandardCharsets;
@@ -19,6 +21,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.time.Duration;
 import java.time.Instant;
+import java.time.OffsetDateTime;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -63,6 +66,22 @@ class JdbcTest {
             .containsExactly("2030-01-02T03:04:05Z");
     }
 
+    @EventType(name = "priced", aggregate = "order")
+    record Priced(@AggregateId long id, BigDecimal amount, OffsetDateTime at,
+            @JsonFormat(shape = JsonFormat.Shape.NUMBER) Instant epoch) {}
+
+    @Test
+    void decimalsAndOffsetsSurviveOtherLanguages() throws SQLException {
+        OffsetDateTime at = OffsetDateTime.parse("2026-03-01T00:30+02:00");
+        Priced priced = new Priced(1, new BigDecimal("12345678901234567.10"), at, Instant.EPOCH);
+        Message read = Transactions.of(POOL).run(tx -> {
+            postbox.publish(tx, priced);
+            return new PostboxTester(postbox).published(tx).get(0);
+        });
+        assertThat(read.json(Priced.class)).isEqualTo(priced);
+        assertThat(read.json(Map.class).get("amount")).isEqualTo("12345678901234567.10");
+    }
+
     @Test
     void anEventThatIsPublishedTwiceGetsTwoIds() throws SQLException {
         Event event = Event.of("order", "1", "order.viewed");
@@ -84,11 +103,24 @@ class JdbcTest {
     @Test
     void aPayloadThatDoesNotFitFailsWithoutBeingQuoted() {
         for (String payload : List.of(
-                "{\"id\": 1}", "{\"id\": 1, \"total\": 1.5}", "{\"id\": 1, \"total\": \"secret\"}", "null", "secret")) {
+                "{\"id\": 1}", "{\"id\": 1, \"total\": 1.5}", "{\"id\": 1, \"total\": \"secret\"}", "null", "secret",
+                "{\"id\": 1, \"total\": 1, \"at\": 1772359200000}")) {
             Map<String, String> headers = Map.of("event_id", "1", "event_type", "order.paid");
             Message message = postbox.decode(headers, payload.getBytes(StandardCharsets.UTF_8), "1");
             assertThatThrownBy(() -> message.json(OrderPaid.class), payload)
                 .isInstanceOf(BadMessageException.class).hasNoCause().hasMessageNotContaining("secret");
+        }
+    }
+
+    @Test
+    void anUnknownVersionDoesNotReachTheFallback() throws Exception {
+        Handlers handlers = Handlers.create().on("known", 2, (tx, message) -> {}).fallback((tx, message) -> {});
+        PostboxTester tester = new PostboxTester(postbox);
+        try (Connection tx = POOL.getConnection()) {
+            tx.setAutoCommit(false);
+            tester.handle(tx, handlers, Event.of("order", "1", "other"));
+            assertThatThrownBy(() -> tester.handle(tx, handlers, Event.of("order", "1", "known")))
+                .hasMessageContaining("no handler");
         }
     }
 

@@ -1,5 +1,6 @@
 package postbox;
 
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.net.URLDecoder;
@@ -25,7 +26,8 @@ final class Envelope {
     Envelope(Map<String, String> received, byte[] body, String key) {
         this.key = key;
         this.body = body == null ? null : body.clone();
-        received.forEach(this::add);
+        boolean isWebhook = received.keySet().stream().anyMatch("webhook-id"::equalsIgnoreCase);
+        received.forEach((name, value) -> add(name, isWebhook && value != null ? asSent(value) : value));
         // Where messages have keys, postbox packs nothing, and these headers would be the application's.
         if (key == null) {
             unpack();
@@ -33,6 +35,12 @@ final class Envelope {
         if (isStructured()) {
             openCloudEvent();
         }
+    }
+
+    /** A webhook's headers are UTF-8, but servlet containers read them as Latin-1. */
+    private static String asSent(String value) {
+        String repaired = new String(value.getBytes(ISO_8859_1), UTF_8);
+        return new String(repaired.getBytes(UTF_8), ISO_8859_1).equals(value) ? repaired : value;
     }
 
     /** HTTP spells postbox's headers with dashes and in any case, and percent-encodes some of their values. */

@@ -53,7 +53,8 @@ public final class Handlers {
     }
 
     /**
-     * Adds the handler of all other events. If it returns, the event counts as applied.
+     * Adds the handler of all other event types. If it returns, the event counts as applied. An unknown version of a
+     * type that has a handler still fails.
      *
      * @throws IllegalArgumentException if there already is one
      */
@@ -67,7 +68,7 @@ public final class Handlers {
     /** Runs the event's handler in the event's trace, and with its correlation id. */
     void dispatch(Connection tx, Message message) throws Exception {
         Key key = new Key(message.eventType(), message.schemaVersion());
-        MessageHandler handler = byKey.getOrDefault(key, fallback);
+        MessageHandler handler = byKey.containsKey(key) || handlesType(key.eventType()) ? byKey.get(key) : fallback;
         if (handler == null) {
             throw new IllegalStateException("there is no handler for " + key + "; hint: add one, and retry the event");
         }
@@ -80,6 +81,10 @@ public final class Handlers {
         } finally {
             leaveTrace.run();
         }
+    }
+
+    private boolean handlesType(String eventType) {
+        return byKey.keySet().stream().anyMatch(key -> key.eventType().equals(eventType));
     }
 
     private record Key(String eventType, int schemaVersion) {

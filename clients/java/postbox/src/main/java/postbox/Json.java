@@ -47,7 +47,8 @@ final class Json {
     private final ObjectWriter writer;
     private final ObjectReader reader;
 
-    Json(ObjectMapper mapper) {
+    Json(ObjectMapper application) {
+        ObjectMapper mapper = new PayloadMapper(application);
         // Jackson would write NaN as a string. Without the quotes, it fails the syntax check.
         JsonGenerator.Feature quoteNan = JsonWriteFeature.WRITE_NAN_AS_STRINGS.mappedFeature();
         writer = mapper.writer().without(quoteNan);
@@ -62,7 +63,9 @@ final class Json {
         try {
             text = writer.writeValueAsString(value);
         } catch (IOException error) {
-            throw new InvalidEventException("cannot write " + value.getClass().getName() + " as JSON", "22P02", error);
+            String reason = error instanceof InvalidDefinitionException known ? ": " + known.getOriginalMessage() : "";
+            String problem = "cannot write " + value.getClass().getName() + " as JSON" + reason;
+            throw new InvalidEventException(problem, "22P02", error);
         }
         check(text);
         return text;

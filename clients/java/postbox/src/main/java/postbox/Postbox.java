@@ -54,7 +54,8 @@ public final class Postbox {
 
     /**
      * Returns a copy that converts payloads with this mapper. Whatever its settings, reading ignores unknown fields,
-     * and fails on a missing primitive or on a fraction in place of an integer.
+     * and fails on a missing primitive or on a fraction in place of an integer. A {@code BigDecimal} is written as a
+     * string, and a time keeps its offset.
      */
     public Postbox withObjectMapper(ObjectMapper mapper) {
         return new Postbox(schema, new Json(mapper), payloadBytesMax);

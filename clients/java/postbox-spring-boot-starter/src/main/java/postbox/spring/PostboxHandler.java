@@ -35,6 +35,6 @@ public @interface PostboxHandler {
     /** The schema version that goes with {@link #type}. */
     int version() default 1;
 
-    /** Whether the method takes all events that have no other handler. If it returns, the event counts as applied. */
+    /** Whether the method takes the event types that have no handler. If it returns, the event counts as applied. */
     boolean fallback() default false;
 }
