@@ -108,10 +108,10 @@ fn kubernetes(binary: &Path, image: &Image) -> Result<()> {
     trial.relay(&words(&relay["args"])?, deployment["replicas"].as_u64().context("no replicas")?, &paths)
 }
 
-fn text(value: &Value) -> Result<&str> {
+pub(super) fn text(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("expected a string, found {value}"))
 }
 
-fn words(value: &Value) -> Result<Vec<&str>> {
+pub(super) fn words(value: &Value) -> Result<Vec<&str>> {
     value.as_array().with_context(|| format!("expected a list, found {value}"))?.iter().map(text).collect()
 }

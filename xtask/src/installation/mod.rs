@@ -3,6 +3,7 @@
 
 mod crates;
 mod deploy;
+mod helm;
 mod package;
 mod trial;
 mod wrappers;
@@ -39,6 +40,8 @@ pub(crate) enum Check {
     Wrappers,
     /// The Dockerfile, the Compose file and the Kubernetes manifests are valid, and their settings relay an event
     Deploy,
+    /// The Helm chart installs on a Kubernetes API server, and its pods' commands relay and receive an event
+    Helm,
     /// `cargo install --git` builds the last commit, and the result relays an event. Ignores --binary
     Git,
 }
@@ -60,6 +63,7 @@ impl Check {
             Check::Package => package::check(&dist::build(options)?),
             Check::Wrappers => wrappers::check(&dist::build(options)?),
             Check::Deploy => deploy::check(&options.binary()?),
+            Check::Helm => helm::check(&options.binary()?),
             Check::Git => from_git(),
         }
     }

@@ -75,11 +75,11 @@ impl Trial {
     }
 }
 
-fn wait_for(what: &str, relay: &mut Relay, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+pub(super) fn wait_for(what: &str, relay: &mut Relay, is_done: impl Fn() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + DEADLINE;
     while !is_done()? {
         relay.alive()?;
-        ensure!(Instant::now() < deadline, "waited {DEADLINE:?} for {what}; the relay logged:\n{}", relay.log_tail());
+        ensure!(Instant::now() < deadline, "waited {DEADLINE:?} for {what}; the process logged:\n{}", relay.log_tail());
         std::thread::sleep(Duration::from_millis(200));
     }
     Ok(())
