@@ -48,6 +48,11 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
                 feature: "--features mysql",
             },
             Unsupported {
+                config: "[stream.main.registry]\nurl = \"http://127.0.0.1:8081\"\n",
+                lacks: "this build has no schema registry",
+                feature: "--features registry",
+            },
+            Unsupported {
                 config: "otlp.url = \"http://collector:4318\"\n",
                 lacks: "this build lacks OTLP support",
                 feature: "--features otlp",
@@ -77,7 +82,7 @@ pub(crate) fn check_full() -> Result<()> {
     let (binary, folder) = (shell::build_for_users()?, tempfile::tempdir()?);
     let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
     let sinks = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
-    let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && *table != "retry"));
+    let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));
     ensure!(sinks.contains(&"sqs"), "cannot find the sinks in the default configuration:\n{default}");
     for sink in sinks {
         // Only a build that contains the sink reads its table, and so notices an unknown key.

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use tokio_postgres::Client;
 
 /// With `queue`, the relay fills the consumer's queue itself.
-pub(crate) const BROKERS: [&str; 6] = ["kafka", "rabbitmq", "sqs", "nats", "redis", "queue"];
+pub(crate) const BROKERS: [&str; 8] = ["kafka", "rabbitmq", "amqp", "pubsub", "sqs", "nats", "redis", "queue"];
 
 /// The table that a worker writes to.
 pub(crate) const EFFECTS: &str = "CREATE TABLE effect (id bigserial, aggregate bigint, seq bigint, event_id uuid)";

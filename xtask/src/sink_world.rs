@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 /// Kafka has its own, larger environment.
-pub(crate) const SINKS: [&str; 7] = ["rabbitmq", "sqs", "sns", "eventbridge", "nats", "redis", "postgres"];
+pub(crate) const SINKS: [&str; 9] =
+    ["rabbitmq", "amqp", "pubsub", "sqs", "sns", "eventbridge", "nats", "redis", "postgres"];
 /// Long enough for a backlog to drain into an emulator on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 

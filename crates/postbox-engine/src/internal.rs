@@ -1,6 +1,7 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
+pub use crate::route::encoder::{Encoder, Encoding, with_encoder};
 use crate::{Event, PageBuilder};
 
 /// What precedes the name of a row's header, if postbox or the sink needs that name.

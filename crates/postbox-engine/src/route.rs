@@ -1,8 +1,9 @@
 //! Routing: turns an event into a message with a topic, headers and an envelope, between the lanes and the sink.
 //!
 //! Routing does no I/O, and an invalid event fails only itself. This is the hot path, so rules are compiled in advance.
-//! Only a configured check and the structured CloudEvents envelope may parse a payload.
+//! Only a configured check or encoder, and the structured CloudEvents envelope, may parse a payload.
 
+pub(crate) mod encoder;
 mod envelope;
 mod row_headers;
 
@@ -25,6 +26,7 @@ pub struct Route {
     rules: Vec<CompiledRule>,
     names: Arc<Mutex<NameCache>>,
     check: Option<Check>,
+    encoder: Option<encoder::Installed>,
 }
 
 /// See [`Route::checked`].
@@ -141,7 +143,7 @@ impl Route {
     /// ```
     pub fn new(rules: Vec<Rule>) -> Result<Route, RouteError> {
         let rules = rules.into_iter().map(CompiledRule::new).collect::<Result<_, _>>()?;
-        Ok(Route { rules, names: Arc::default(), check: None })
+        Ok(Route { rules, names: Arc::default(), check: None, encoder: None })
     }
 
     /// Builds the message for an event, or returns `None` if a rule ignores the event. `replay` marks the message as a

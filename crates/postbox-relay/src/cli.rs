@@ -2,7 +2,7 @@
 
 use crate::commands::{
     check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, receive,
-    reconcile, recover, relay, repair, reshard, retire, schema, status, trace, verify,
+    reconcile, recover, register, relay, repair, reshard, retire, schema, status, trace, verify,
 };
 use crate::config::{LogFormat, log_format};
 use crate::console;
@@ -19,11 +19,12 @@ Variables of the form POSTBOX__SECTION__KEY override it. DATABASE_URL applies if
 `postbox config default` lists all keys.
 
 Exit codes:
-  0    Success. For `relay`: stopped by a signal.
+  0    Success. For `relay`: stopped by a signal or, with --once, nothing is left to deliver.
   1    The command failed, or its result could not be printed. See stderr.
   2    The command line or the configuration is invalid. Nothing was changed.
   3    `check` found a problem outside the configuration, `trace` or `events` found no matching event,
-       `schema check` found an incompatible change, a check of `verify` failed, or `reconcile` found missing events.
+       `schema check` found an incompatible change, a check of `verify` failed, `reconcile` found missing events,
+       or `relay --once` left events undelivered.
   4    `verify` could not verify a check, or `reconcile` some events.
   128+ Ended immediately by a second Ctrl-C (130), a second SIGTERM (143), or a closed terminal (129).
        The next relay resends the events that were in flight.
@@ -66,7 +67,7 @@ enum Command {
     Check(check::Args),
     /// Show when an event was written, published, received and applied
     Trace(trace::Args),
-    /// List, inspect, retry, discard or replay events
+    /// List, inspect, retry, discard, replay or erase events
     #[command(subcommand)]
     Events(events::Command),
     /// Stop a stream's deliveries, or a consumer's workers, until it is resumed
@@ -91,7 +92,7 @@ enum Command {
     Repair(repair::Args),
     /// Delete the progress of a removed stream, so that retention no longer waits for it
     Retire(retire::Args),
-    /// Check JSON Schemas of events for compatibility
+    /// Check JSON Schemas of events for compatibility, or register schemas
     #[command(subcommand)]
     Schema(schema::Command),
     /// Print the default or the effective configuration
@@ -141,6 +142,7 @@ impl Cli {
             Command::Config(config::Command::Default) => config::print_default(),
             Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),
             Command::Schema(schema::Command::Check(args)) => schema::check(&args),
+            Command::Schema(schema::Command::Register(args)) => block_on(register::run(&service()?, args)),
             Command::Import(import::Command::Debezium(args)) => import::debezium(&args, &environment()?),
             Command::Completions(args) => completions::run(Cli::command(), &args),
             Command::Man(args) => man::run(Cli::command(), &args),

@@ -6,8 +6,10 @@ use crate::identity;
 use crate::receive::QueueSink;
 use crate::telemetry::{Tally, Telemetry};
 use crate::validation::Validator;
+use postbox_engine::internal::with_encoder;
 use postbox_engine::{DynSink, RelayOptions, Route, Stream, Throttle};
 use postbox_sinks::connector::Connector;
+use postbox_sinks::internal::schemas::{RegistryOptions, StreamSchemas};
 use postbox_sinks::registry::SinkType;
 use postbox_sources::{BoxGroup, Databases, SourceConfig, Told};
 use std::sync::Arc;
@@ -58,7 +60,10 @@ fn build(
     }
     let mut throttle = Throttle::default();
     (throttle.concurrency, throttle.rate_max) = (stream.concurrency, stream.rate_max);
-    let route = validator.guard(route);
+    let route = match schemas(settings, name)? {
+        Some(schemas) => with_encoder(validator.guard(route), schemas),
+        None => validator.guard(route),
+    };
     let RelaySection { events_max, bytes_max, send_timeout, drain_timeout, .. } = settings.relay;
     let options = RelayOptions {
         stream: name.into(),
@@ -77,11 +82,21 @@ fn build(
     Ok(Stream::new(group, Arc::new(wrap(sink)), route, options).with_throttle(throttle))
 }
 
+pub(crate) fn route(name: &str, stream: &StreamSettings) -> Result<Route, Failure> {
+    Route::new(stream.routes.clone()).map_err(|error| Failure::usage(format!("stream.{name}.routes: {error}")))
+}
+
+/// Reads the stream's schema files, if it has a registry.
+pub(crate) fn schemas(settings: &Settings, name: &str) -> Result<Option<Arc<dyn StreamSchemas>>, Failure> {
+    let schemas = settings.stream[name].registry.as_ref().map(RegistryOptions::stream_schemas).transpose();
+    schemas.map_err(|problem| Failure::usage(format!("stream.{name}.registry: {problem}")))
+}
+
 /// Builds the sink and the routes, and checks every configured destination against the sink's rules.
 pub(crate) fn sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Connector>, Route), Failure> {
     let stream = &settings.stream[name];
     let invalid = |key: &str, problem: &str| Failure::usage(format!("stream.{name}{key}: {problem}"));
-    let route = Route::new(stream.routes.clone()).map_err(|error| invalid(".routes", &error.to_string()))?;
+    let route = route(name, stream)?;
     let sink: Box<dyn Connector> = match stream.sink {
         SinkType::QUEUE => Box::new(QueueSink::new(settings, name)?),
         _ => stream.sink_options(name)?.build().map_err(|error| invalid("", &with_causes(&error)))?,

@@ -19,3 +19,9 @@ impl BuildError {
         BuildError { sink, message: message.into(), source: None }
     }
 }
+
+/// The innermost cause, on one line. The outer errors of an HTTP client say little, and may quote the URL.
+#[cfg(any(feature = "pubsub", feature = "registry"))]
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string().replace('\n', " "), root_cause)
+}

@@ -5,6 +5,8 @@
 //!
 //! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
+#[cfg(feature = "amqp")]
+pub mod amqp;
 #[cfg(feature = "eventbridge")]
 pub mod eventbridge;
 #[cfg(feature = "kafka")]
@@ -13,6 +15,8 @@ pub mod kafka;
 pub mod nats;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+#[cfg(feature = "pubsub")]
+pub mod pubsub;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 #[cfg(feature = "redis")]
@@ -45,6 +49,8 @@ mod outcome;
 mod portable;
 mod queue;
 pub mod registry;
+#[allow(missing_docs, reason = "only `internal` exports it")]
+mod schemas;
 pub mod scratch;
 pub mod secret;
 #[allow(dead_code, reason = "a build may contain no sink that has a secret")]

@@ -6,7 +6,7 @@
 use crate::outcome::rejected;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_engine::internal::ROW_HEADER_PREFIX;
-use postbox_engine::{Message, SendError};
+use postbox_engine::{Message, SendError, key_of};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -24,6 +24,17 @@ pub(crate) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
 /// replay, a dead letter and a copy for another destination have their own, or the broker would acknowledge and drop them.
 pub(crate) fn deduplication_id(message: &Message) -> String {
     format!("{}:{}:{:016x}", message.id_text(), message.event.replay(), xxh3_64(message.destination.as_bytes()))
+}
+
+/// The name of the group within which a broker keeps order: `TYPE/ID`, or a hash of both if SQS or Service Bus would refuse
+/// that.
+pub(crate) fn group_id(message: &Message) -> String {
+    let (kind, id) = (message.event.aggregate_type(), message.event.aggregate_id());
+    let plain = format!("{kind}/{id}");
+    if plain.len() <= 128 && plain.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return plain;
+    }
+    format!("{:016x}", key_of(kind, id))
 }
 
 /// The event's identity, followed by the message's other headers. Each name occurs once: a header whose name is taken or

@@ -29,10 +29,12 @@ macro_rules! sinks {
 }
 
 sinks! {
+    "amqp" => crate::amqp::AmqpConfig,
     "eventbridge" => crate::eventbridge::EventBridgeConfig,
     "kafka" => crate::kafka::KafkaSettings,
     "nats" => crate::nats::NatsConfig,
     "postgres" => crate::postgres::PostgresConfig,
+    "pubsub" => crate::pubsub::PubSubConfig,
     "rabbitmq" => crate::rabbitmq::RabbitMqConfig,
     "redis" => crate::redis::RedisConfig,
     "sns" => crate::sns::SnsConfig,
@@ -41,7 +43,7 @@ sinks! {
 }
 
 /// The sinks whose options also build a receiver.
-const RECEIVERS: &[&str] = &["kafka", "nats", "rabbitmq", "redis", "sqs"];
+const RECEIVERS: &[&str] = &["amqp", "kafka", "nats", "pubsub", "rabbitmq", "redis", "sqs"];
 
 /// A registered sink, which this build may or may not contain. Deserializes from its name.
 ///

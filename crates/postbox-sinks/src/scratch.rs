@@ -1,5 +1,6 @@
 //! A temporary destination that `postbox verify` creates, reads back and removes.
 
+use crate::internal::receive::Fetched;
 use async_trait::async_trait;
 
 /// A topic, queue or stream that receives only test events. Errors are messages for the operator.
@@ -8,7 +9,7 @@ pub trait Scratch: Send + Sync {
     /// What the broker calls such a destination, such as "Kafka topic".
     fn kind(&self) -> &'static str;
 
-    /// The route topic that leads here.
+    /// The route topic that leads here. If the broker chooses the name, it changes with [`Scratch::create`].
     fn topic(&self) -> &str;
 
     /// Creates the destination.
@@ -39,5 +40,15 @@ impl ReadBack {
     /// Creates the message from the value of [`ReadBack::ID_HEADER`] and the body.
     pub fn new(event_id: Option<&[u8]>, body: &[u8]) -> ReadBack {
         ReadBack { event_id: String::from_utf8_lossy(event_id.unwrap_or_default()).into_owned(), body: body.into() }
+    }
+
+    /// For a scratch destination that reads with the sink's receiver.
+    #[allow(dead_code, reason = "a build may contain no sink that needs it")]
+    pub(crate) fn all(batch: Vec<Fetched>) -> Vec<ReadBack> {
+        let messages = batch.into_iter().filter_map(|fetched| match fetched {
+            Fetched::Message(message) => Some(message),
+            Fetched::Gap(_) => None,
+        });
+        messages.map(|it| ReadBack::new(it.headers.get(ReadBack::ID_HEADER), &it.body.unwrap_or_default())).collect()
     }
 }

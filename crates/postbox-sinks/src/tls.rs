@@ -1,9 +1,10 @@
 //! The options `ca_file`, `certificate_file` and `key_file`, which several sinks share.
 
 use postbox_input::text::read_bytes;
+use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,10 +38,7 @@ impl TlsFiles<'_> {
         if roots.is_empty() {
             return Err("found no CA certificate; hint: set `ca_file` to a PEM file of certificates".into());
         }
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("cannot set up TLS: {error}"))?
-            .with_root_certificates(roots);
+        let builder = trusting(roots)?;
         match (self.certificate, self.key) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(certificate), Some(key)) => {
@@ -55,6 +53,26 @@ impl TlsFiles<'_> {
             _ => Err("only one of `certificate_file` and `key_file` is set; hint: set both".into()),
         }
     }
+}
+
+fn trusting(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder =
+        builder.with_safe_default_protocol_versions().map_err(|error| format!("cannot set up TLS: {error}"))?;
+    Ok(builder.with_root_certificates(roots))
+}
+
+/// For an HTTP client that uses no TLS, and would otherwise need the system's certificates.
+pub(crate) fn trusting_nobody() -> Result<ClientConfig, String> {
+    Ok(trusting(RootCertStore::empty())?.with_no_client_auth())
+}
+
+/// For a library that uses the process's provider, and panics without one.
+pub(crate) fn require_provider() -> Result<(), String> {
+    let hint = "call `rustls::crypto::ring::default_provider().install_default()` in main";
+    rustls::crypto::CryptoProvider::get_default()
+        .map(drop)
+        .ok_or_else(|| format!("no TLS provider is installed; hint: {hint}"))
 }
 
 fn certificates(key: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

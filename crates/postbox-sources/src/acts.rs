@@ -253,7 +253,7 @@ pub struct Record {
     pub id: i64,
     /// When the operation ran, in RFC 3339 format.
     pub at: String,
-    /// `retry`, `discard`, `replay`, `pause` or `resume`.
+    /// `retry`, `discard`, `replay`, `pause` or `resume`. The relay's commands also show `erase`.
     pub verb: String,
     /// The affected stream. If the operation changed several, their names are separated by commas.
     pub stream: String,

@@ -1,7 +1,9 @@
 //! Reads and writes the archive of expired events: gzip-compressed JSON Lines files in one directory per month.
 //!
-//! Retention deletes events only after their file is durable: written under a temporary name, synced and renamed. A
-//! finished file never changes.
+//! Retention deletes events only after their file is durable: written under a temporary name, synced and renamed. Only an
+//! erasure changes a finished file.
+
+pub(crate) mod erase;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -13,6 +15,9 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// 'pbar' in ASCII: the namespace of the advisory lock that an archiving relay holds on PostgreSQL.
+#[cfg(feature = "postgres")]
+pub(crate) const LOCK_CLASS: i32 = 0x7062_6172;
 /// The limit on open files. The application chooses `created_at`, so one batch can span a thousand months.
 const OPEN_MAX: usize = 8;
 /// A temporary file that has not changed for this long is considered abandoned.

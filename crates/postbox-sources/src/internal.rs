@@ -1,6 +1,7 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
+pub mod erasure;
 #[cfg(feature = "postgres")]
 pub mod queue;
 

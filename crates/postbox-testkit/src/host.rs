@@ -23,6 +23,14 @@ static SERVERS: &[&Shared] = &[
     #[cfg(feature = "brokers")]
     &crate::brokers::emulators::MOTO,
     #[cfg(feature = "brokers")]
+    &crate::brokers::apicurio::SHARED,
+    #[cfg(feature = "brokers")]
+    &crate::brokers::artemis::SHARED,
+    #[cfg(feature = "brokers")]
+    &crate::brokers::pubsub::SHARED,
+    #[cfg(feature = "brokers")]
+    &crate::brokers::rabbitmq::VERSION_4,
+    #[cfg(feature = "brokers")]
     &crate::brokers::rabbitmq::SHARED,
 ];
 

@@ -11,6 +11,7 @@ mod operations;
 mod peers;
 mod receive;
 mod reconcile;
+mod registry;
 mod sinks;
 
 pub(crate) use cost::{spent, tables};
@@ -44,6 +45,8 @@ pub(crate) enum Scenario {
     Consumer,
     /// Drain rate into each broker other than Kafka, compared with its bare client
     Sinks,
+    /// Drain rate into Kafka as Avro, Protobuf and JSON Schema, compared with plain JSON
+    Registry,
     /// The rate of receiving, compared with COPY, and of applying, compared with an unordered queue
     Receive,
     /// Time and memory of `postbox reconcile`, compared with the drain of the same events
@@ -138,6 +141,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Inbox => consumer::inbox(scale).await,
         Scenario::Consumer => consumer::from_kafka(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
+        Scenario::Registry => registry::run(scale).await,
         Scenario::Receive => receive::run(scale).await,
         Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Operations => operations::run(scale).await,

@@ -48,6 +48,8 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("webhook", &["webhook"], &[]).matrix("/postgres/webhook"),
     Part::new("stdout", &["stdout"], &[]).matrix("/postgres/stdout"),
     Part::new("rabbitmq", &["rabbitmq"], &["crash --kills 5 --sink rabbitmq"]),
+    Part::new("amqp", &["amqp"], &["crash --kills 5 --sink amqp"]),
+    Part::new("pubsub", &["pubsub"], &["crash --kills 5 --sink pubsub"]),
     Part::new("sqs", &["sqs", "aws"], &["crash --kills 5 --sink sqs"]),
     Part::new("sns", &["sns", "aws"], &["crash --kills 5 --sink sns"]),
     Part::new("eventbridge", &["eventbridge", "aws"], &["crash --kills 5 --sink eventbridge"]),
@@ -55,6 +57,7 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("redis", &["redis"], &["crash --kills 5 --sink redis"]),
     Part::new("postgres-sink", &["postgres_sink", "brokers::postgres"], &["crash --kills 5 --sink postgres"])
         .and("package(=postbox-sinks) & test(postgres)"),
+    Part::new("registry", &["registry"], &[]).and("package(=postbox-sinks) & test(schemas::)"),
     // Consumers.
     Part { runs_on_mysql: true, ..Part::new("receive", &["receive"], &["crash --kills 3 --receive all"]) },
     // Libraries.

@@ -3,23 +3,21 @@
 //! All claimed events belong to the term and are dropped when it ends. The next term reads them from the source again.
 
 mod results;
+mod routing;
 
 use super::send_window::SendWindow;
 use super::stall::{Stall, TermErrors};
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
-use crate::dead_reason::poison_error;
 use crate::failpoint::{self, Failpoint};
 use crate::planted::{self, Bug};
-use crate::poison::POISON_CRASHES;
 use crate::sink::summary;
 use crate::telemetry::Counters;
 use crate::{
-    Batch, Claim, ClaimLimit, Claimed, Lanes, Limits, Message, Outcome, Rng, SendError, SendErrorKind, Settlement,
-    Sink, Source, SourceError, SourceErrorKind, Verdict,
+    Batch, Claim, ClaimLimit, Lanes, Limits, Message, Rng, SendError, SendErrorKind, Settlement, Sink, Source,
+    SourceError, SourceErrorKind, Verdict,
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeSet;
 use std::future::{Future, pending, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,8 +28,6 @@ use tokio::time::{Instant, sleep_until};
 
 /// Backoff after a failed renewal. Several tries fit into the shortest lease.
 const RENEW_BACKOFF: Duration = Duration::from_millis(250);
-/// How often the source is asked again whether an event is still blocked.
-const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
 /// How often the relay looks for slow keys. They hold up other keys for at most twice this time.
 const SLOW_KEY_ROUND: Duration = Duration::from_secs(1);
 /// The longest wait of a small batch for the send before it. After that, a stuck send holds up no other key.
@@ -94,6 +90,8 @@ pub(super) struct LeaseTerm<'a, S, K> {
     paused_until: Option<Instant>,
     /// The rate limit allows no send before this time.
     next_send: Option<Instant>,
+    /// When to ask an encoder that was loading again.
+    encoder_due: Option<Instant>,
     /// Start time of the newest send.
     started: Instant,
     /// When to wake up because the rate limit or a send in flight holds back events.
@@ -153,6 +151,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             send_timeout: AdaptiveTimeout::new(relay.options.send_timeout),
             paused_until: None,
             next_send: None,
+            encoder_due: None,
             started: now,
             throttled_until: None,
             round_ends: None,
@@ -244,7 +243,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         let in_flight_max = if self.outages > 0 { 1 } else { limits.in_flight_max };
         while self.may_send() && self.sends.len() < in_flight_max {
             let now = Instant::now();
-            self.throttled_until = self.next_send.max(self.combine_until(limits)).filter(|due| *due > now);
+            let due = self.next_send.max(self.encoder_due).max(self.combine_until(limits));
+            self.throttled_until = due.filter(|due| *due > now);
             if self.throttled_until.is_some() {
                 break;
             }
@@ -386,67 +386,6 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             Poll::Ready(sent) => self.complete(sent),
             Poll::Pending => self.sends.push(send),
         }
-    }
-
-    /// Builds the messages. Blocked, unroutable and ignored events leave the batch, and get their outcome immediately.
-    fn route(&mut self, batch: &mut Batch) -> Vec<Message> {
-        let mut messages = Vec::with_capacity(batch.events.len());
-        let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
-        let (mut dead, mut behind) = (BTreeSet::new(), BTreeSet::new());
-        for (n, claimed) in batch.events.iter().enumerate() {
-            let key = claimed.event.key();
-            let outcome = if self.halted || behind.contains(&key) {
-                Outcome::Again
-            } else if let Some(reason) = claimed.event.blocked() {
-                behind.insert(key);
-                let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
-                Outcome::Verdict(self.judge(claimed, &SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }))
-            } else {
-                match self.message(claimed) {
-                    Ok(_) if dead.contains(&key) => {
-                        behind.insert(key); // the source's dead policy decides whether this key must wait
-                        Outcome::Again
-                    }
-                    Ok(Some(message)) => {
-                        messages.push(message);
-                        continue;
-                    }
-                    Ok(None) => {
-                        Counters::add(&self.relay.counters.ignored, 1);
-                        Outcome::Published
-                    }
-                    Err(error) => {
-                        self.relay.counters.failed(&error);
-                        let verdict = Verdict::Dead { attempts: claimed.attempts, error: error.into() };
-                        self.report_failure(claimed, &verdict);
-                        dead.insert(key);
-                        Outcome::Verdict(verdict)
-                    }
-                }
-            };
-            unsent.push(n);
-            outcomes.push(outcome);
-        }
-        if !unsent.is_empty() {
-            let unsent = batch.split_off(&unsent);
-            self.observe(Duration::ZERO, &unsent, &[], &outcomes);
-            self.lanes.complete(&unsent, outcomes);
-        }
-        messages
-    }
-
-    /// Builds the message for a claimed event. Returns `None` if there is nothing to send, or the reason why the event
-    /// is dead.
-    fn message(&self, claimed: &Claimed) -> Result<Option<Message>, String> {
-        if claimed.crashes >= POISON_CRASHES {
-            return Err(poison_error(claimed.crashes));
-        }
-        if let Some(letter) = &claimed.letter {
-            let topic = self.relay.options.dead_topic.clone(); // the letter is dropped if the topic was unset
-            let bare = claimed.attempts >= self.relay.options.retry.bare_after();
-            return Ok(topic.map(|topic| self.relay.route.dead_letter(&claimed.event, letter, topic, bare)));
-        }
-        self.relay.route.message(&claimed.event, claimed.replay).map_err(|error| error.to_string())
     }
 
     /// Returns the queues of slow keys to the source, if it parks them. During an outage every key is slow.

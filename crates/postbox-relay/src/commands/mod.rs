@@ -16,6 +16,7 @@ pub(crate) mod rebase;
 pub(crate) mod receive;
 pub(crate) mod reconcile;
 pub(crate) mod recover;
+pub(crate) mod register;
 pub(crate) mod relay;
 pub(crate) mod repair;
 pub(crate) mod reshard;
@@ -26,4 +27,5 @@ pub(crate) mod trace;
 pub(crate) mod verify;
 
 mod confirm;
+mod once;
 mod output;

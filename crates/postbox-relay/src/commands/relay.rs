@@ -1,6 +1,6 @@
 //! `postbox relay`: runs the streams until a signal arrives, and reports progress on stderr.
 
-use crate::config::{DEFAULT_URL, DashboardSection, Database, Settings};
+use crate::config::{DEFAULT_URL, DashboardSection, Database, Listen, Settings};
 use crate::console::Console;
 use crate::dashboard::Dashboard;
 use crate::failure::Failure;
@@ -10,6 +10,7 @@ use crate::service::{ErrorKind, Service};
 use crate::signals::{Signals, stdout_closed};
 use crate::{demo, http, live};
 use postbox_engine::Stopped;
+use postbox_input::units;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -26,13 +27,28 @@ in the working directory. The log goes to stderr; set RUST_LOG=debug for more de
 
 The relay also runs the receivers of its configuration, as `postbox receive` does.
 
+With --once, it delivers the events that are due and exits: with 0 if none is left, and with 3 otherwise. It then runs no
+receivers, heartbeats or HTTP server.
+
 Examples:
   postbox relay --demo
+  postbox relay --once --timeout 50s
   DATABASE_URL=postgres://me@db/shop postbox relay --config /etc/postbox.toml")]
 pub(crate) struct Args {
     /// Also generate sample orders and their events, and serve the dashboard (SQLite only)
     #[arg(long)]
     demo: bool,
+    /// Deliver the events that are due, and exit
+    #[arg(long, conflicts_with = "demo")]
+    once: bool,
+    /// With --once: stop after this time, even if events are left
+    #[arg(long, requires = "once", value_name = "DURATION", value_parser = timeout)]
+    timeout: Option<Duration>,
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let timeout = units::duration(text).map_err(|error| error.to_string())?;
+    (timeout >= Duration::from_secs(1)).then_some(timeout).ok_or_else(|| "the least value is 1s".into())
 }
 
 pub(crate) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
@@ -48,15 +64,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let console = Console::new(settings)?;
     let mut stop = pin!(Signals::new()?.stop());
     let unnamed = settings.databases().into_iter().find(|database| database.name.is_none());
-    let shop = match (args.demo, unnamed.and_then(|database| database.location().sqlite_path())) {
-        (true, None) => {
-            return Err(Failure::usage(
-                "--demo writes orders into SQLite, but the configuration names another database",
-            )
-            .remedy("unset source.url and DATABASE_URL, or omit --demo"));
-        }
-        (demo, path) => path.filter(|_| demo),
-    };
+    let shop = args.demo.then(|| shop_path(unnamed)).transpose()?;
     // This validates everything before a file is created.
     let runner = if args.demo { demo::runner(settings) } else { Runner::from_settings(settings) }?;
     let to_stdout = !settings.stream.is_empty() && settings.stream.values().all(|stream| stream.prints());
@@ -66,7 +74,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         )
         .remedy("run it in an empty folder, or omit --demo"));
     }
-    let listener = http::bind(settings.http.listen).await?;
+    let listener = http::bind(if args.once { Some(Listen::Off) } else { settings.http.listen }).await?;
     if let Some(database) = unnamed.filter(|database| database.is_default() || args.demo) {
         tokio::select! {
             biased; // a stop signal interrupts the wait for a lock
@@ -76,6 +84,11 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
             }
             created = create_tables(service, database, &console) => created?,
         }
+    }
+    if args.once {
+        warn_of_implicit_sinks(settings, &console);
+        let stop = async { drop(tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), stop).await) };
+        return Box::pin(super::once::run(service, runner, &console, stop)).await;
     }
     let (counters, monitors) = (runner.counters(), Monitor::all(service, &runner.streams, &runner.receivers));
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
@@ -112,6 +125,14 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The file in which the demo keeps its orders.
+fn shop_path(database: Option<Database<'_>>) -> Result<std::path::PathBuf, Failure> {
+    database.and_then(|database| database.location().sqlite_path()).ok_or_else(|| {
+        Failure::usage("--demo writes orders into SQLite, but the configuration names another database")
+            .remedy("unset source.url and DATABASE_URL, or omit --demo")
+    })
+}
+
 fn farewell(stopped: Stopped, has_held_lease: bool) -> String {
     match stopped {
         Stopped::Clean if has_held_lease => "stopped: no events are in flight, and the lease is released".into(),
@@ -146,16 +167,24 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
     Ok(())
 }
 
-fn announce(settings: &Settings, console: &Console, demo: bool) {
+fn warn_of_implicit_sinks(settings: &Settings, console: &Console) {
     for (name, stream) in &settings.stream {
-        let url = settings.database_of(stream).section.url();
-        console.notice(&format!("relay: stream {name}, from {url} to {}; Ctrl-C stops it", stream.sink.name()));
-        if stream.sink_is_implicit && !demo && !settings.database_of(stream).is_default() {
+        if stream.sink_is_implicit && !settings.database_of(stream).is_default() {
             console.notice(&format!(
                 "warning: stream {name} has no sink, so its events are printed and recorded as published; hint: set \
                  stream.{name}.sink, and send them again with `postbox events replay`"
             ));
         }
+    }
+}
+
+fn announce(settings: &Settings, console: &Console, demo: bool) {
+    for (name, stream) in &settings.stream {
+        let url = settings.database_of(stream).section.url();
+        console.notice(&format!("relay: stream {name}, from {url} to {}; Ctrl-C stops it", stream.sink.name()));
+    }
+    if !demo {
+        warn_of_implicit_sinks(settings, console);
     }
     for (name, consumer) in settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
         let url = settings.queue_of(consumer).section.url();

@@ -9,10 +9,13 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 Examples:
-  postbox schema check order.placed.1.json order.placed.2.json")]
+  postbox schema check order.placed.1.json order.placed.2.json
+  postbox schema register")]
 pub(crate) enum Command {
     /// Check that consumers of either schema version can read events of both
     Check(Args),
+    /// Register the streams' schema files in their schema registry
+    Register(super::register::Args),
 }
 
 #[derive(Debug, clap::Args)]

@@ -21,8 +21,8 @@ enum ReportFormat {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Creates a scratch schema in the stream's database and a scratch destination on its broker, runs six checks there, and
-removes both. It neither reads nor changes live events. Kafka, RabbitMQ, SQS, Redis and NATS can be read back. With any
-other sink, the checks use a destination in memory and are reported as not verified.
+removes both. It neither reads nor changes live events. Kafka, RabbitMQ, SQS, Redis, NATS, Pub/Sub and AMQP 1.0 can be
+read back. With any other sink, the checks use a destination in memory and are reported as not verified.
 
 Exit codes: 0 if all checks passed, 3 if one failed, 4 if one was not verified, 1 if the checks could not run.
 

@@ -6,6 +6,7 @@ use super::sink_tables::{SinkTables, Splitter};
 use super::units::{self, show_duration, show_size};
 use super::validate::{check_name, check_source_name};
 use postbox_sinks::connector::{RelayContext, SinkOptions, check_range};
+use postbox_sinks::internal::schemas::RegistryOptions;
 use postbox_sinks::registry::{SinkTable, SinkType};
 use postbox_sources::admin::ErrorMatch;
 use postbox_sources::internal::queue::Policy;
@@ -36,6 +37,7 @@ pub(crate) struct ReceiveSettings {
     pub(crate) batch_max: usize,
     retry: Retry,
     pub(crate) fields: Fields,
+    pub(crate) registry: Option<RegistryOptions>,
     #[serde(skip)]
     tables: SinkTables,
 }
@@ -56,6 +58,7 @@ impl Default for ReceiveSettings {
             batch_max: 4096,
             retry: Retry::default(),
             fields: Fields::default(),
+            registry: None,
             tables: SinkTables::new(),
         }
     }
@@ -225,6 +228,9 @@ impl ReceiveSettings {
         check_source_name(settings, &key("source"), self.source.as_deref())?;
         self.validate_origin(settings, name)?;
         self.require_own_messages(settings, name)?;
+        if let Some(Err(error)) = self.registry.as_ref().map(RegistryOptions::validate_for_consumer) {
+            return Err(invalid(format!("{}.{error}", key("registry")), error.hint));
+        }
         if self.fields.event_id == Some(Field::Topic) {
             let problem = format!("{} is \"topic\", so every message would be a duplicate", key("fields.event_id"));
             return Err(invalid(problem, "name a field that differs for each event, or use \"position\""));
@@ -256,9 +262,9 @@ impl ReceiveSettings {
         Ok(())
     }
 
-    /// Otherwise a topic is a queue.
+    /// Otherwise a topic is a queue or a subscription.
     fn reads_groups(&self) -> bool {
-        !["rabbitmq", "sqs"].contains(&self.origin())
+        ["kafka", "nats", "queue", "redis"].contains(&self.origin())
     }
 
     fn validate_origin(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {

@@ -106,6 +106,7 @@ pub struct StreamSection {
     /// The most events per second. `None`: no limit.
     pub rate_max: Option<f64>,
     consumer_groups: Vec<String>,
+    registry: Option<postbox_sinks::internal::schemas::RegistryOptions>,
     sink_is_implicit: bool,
     sink_tables: SinkTables,
 }
@@ -228,7 +229,7 @@ macro_rules! convert_stream {
 
 convert_stream! {
     source dead dead_topic dead_webhook routes begin shards retry event_bytes_max concurrency rate_max sink_is_implicit
-    sink_tables consumer_groups
+    sink_tables consumer_groups registry
 }
 
 impl Default for Config {

@@ -12,8 +12,17 @@ use std::path::Path;
 use toml::{Table, Value};
 
 /// Suffixes of secret keys. A test checks that they cover every value whose type hides it from `Debug`.
-const SECRET: [&str; 8] =
-    ["password", "secret", "token", "api_key", "access_key", "private_key", "pagerduty_key", "_webhook"];
+const SECRET: [&str; 9] = [
+    "password",
+    "secret",
+    "token",
+    "api_key",
+    "access_key",
+    "private_key",
+    "pagerduty_key",
+    "_webhook",
+    "connection_string",
+];
 /// A sink's tables with free-form keys, any of which may have a secret value.
 const FREE_FORM: [&str; 2] = ["options", "headers"];
 
@@ -126,6 +135,8 @@ mod tests {
         for (path, text, shown) in [
             ("stream.main.nats.url", "nats://TOKEN@host:4222", "nats://***@host:4222"),
             ("stream.main.nats.url", "TOKEN@host:4222", "***"),
+            ("stream.main.amqp.connection_string", "Endpoint=sb://a/;SharedAccessKey=TOKEN", "***"),
+            ("stream.main.amqp.url", "Endpoint=sb://a/;SharedAccessKey=TOKEN", "***"),
             ("stream.main.nats.token", "TOKEN", "***"),
             ("stream.main.redis.url", "redis://host/0?pass=TOKEN", "redis://host/0?***"),
             ("stream.main.postgres.url", "host=h password=TOKEN", "***"),

@@ -7,6 +7,7 @@ use super::sink_tables::{SinkTables, Splitter};
 use super::units;
 use postbox_engine::{Event, EventParts, Route, Rule};
 use postbox_sinks::connector::SinkOptions;
+use postbox_sinks::internal::schemas::RegistryOptions;
 use postbox_sinks::registry::{SinkTable, SinkType};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -35,6 +36,7 @@ pub(crate) struct StreamSettings {
     #[serde(deserialize_with = "units::some_size")]
     pub(crate) event_bytes_max: Option<usize>,
     pub(crate) consumer_groups: Vec<String>,
+    pub(crate) registry: Option<RegistryOptions>,
     /// The loaded configuration has no `sink` key, so stdout is only the fallback.
     #[serde(skip)]
     pub(crate) sink_is_implicit: bool,
@@ -58,6 +60,7 @@ impl Default for StreamSettings {
             retry: RetrySection::default(),
             event_bytes_max: None,
             consumer_groups: Vec::new(),
+            registry: None,
             sink_is_implicit: false,
             sink_tables: SinkTables::new(),
         }

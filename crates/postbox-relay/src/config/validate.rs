@@ -7,8 +7,10 @@ use super::settings::Settings;
 use super::stream::{Routing, StreamSettings};
 use super::table::{SourceType, WalSection};
 use super::units::{show_duration, show_size};
+use postbox_engine::Envelope;
 use postbox_sinks::connector::{RelayContext, check_range};
 use postbox_sinks::notify;
+use postbox_sinks::registry::SinkType;
 use postbox_sources::table::TableOptions;
 use std::time::Duration;
 
@@ -81,6 +83,7 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
             return Err(invalid(problem, "remove the key; only Kafka has consumer groups"));
         }
     }
+    check_registry(name, stream)?;
     let relay = RelayContext::new(settings.relay.send_timeout);
     for (sink, table) in &stream.sink_tables {
         if let Some(Err(error)) = table.options().map(|options| options.validate(&relay)) {
@@ -88,6 +91,20 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
         }
     }
     Ok(())
+}
+
+fn check_registry(name: &str, stream: &StreamSettings) -> Result<(), ConfigError> {
+    let Some(registry) = &stream.registry else { return Ok(()) };
+    if stream.routes.iter().any(|rule| rule.envelope == Envelope::CloudEventsStructured) {
+        let problem =
+            format!("stream.{name}.registry cannot encode the envelope cloudevents-structured, which is JSON");
+        return Err(invalid(problem, "use envelope = \"cloudevents-binary\""));
+    }
+    if stream.sink == SinkType::QUEUE {
+        let problem = format!("stream.{name}.registry is set, but the sink queue has no broker to encode for");
+        return Err(invalid(problem, "remove the table"));
+    }
+    registry.validate_for_stream().map_err(|error| invalid(format!("stream.{name}.registry.{error}"), error.hint))
 }
 
 /// Checks the value of a key that names a source.

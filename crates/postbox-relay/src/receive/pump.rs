@@ -1,5 +1,5 @@
-//! Moves one topic's messages into the queue: fetch, store, acknowledge. While the database is unavailable, the pump keeps
-//! its batch and fetches no other, so the broker counts no further delivery.
+//! Moves one topic's messages into the queue: fetch, store, acknowledge. While the database or the schema registry is
+//! unavailable, the pump keeps its batch and fetches no other, so the broker counts no further delivery.
 
 use super::decode;
 use super::receiver::{LeaseLost, RETRY_INTERVAL, Receiver, Term};
@@ -51,21 +51,25 @@ impl<'a> Pump<'a> {
     pub(super) async fn run(mut self) -> Result<(), LeaseLost> {
         loop {
             let Err(end) = self.read().await;
-            let error = match end {
+            match end {
                 End::Stopped => return Ok(()),
                 End::LeaseLost => return Err(LeaseLost),
-                End::Broker(error) => format!("topic {}: {error}", self.topic),
-            };
-            if self.receiver.topic_health(self.topic, |health| health.error.replace(error.clone())).as_ref()
-                != Some(&error)
-            {
-                tracing::warn!(consumer = %self.receiver.name, %error, "cannot receive");
+                End::Broker(error) => self.report(&error),
             }
             let pause = if self.must_not_reopen { Duration::MAX } else { self.backoff };
             if self.unless_stopped(sleep(pause)).await.is_err() {
                 return Ok(());
             }
             self.backoff = BACKOFF_MAX.min(self.backoff * 2);
+        }
+    }
+
+    /// Keeps the error for the health reports, and logs it once.
+    fn report(&self, error: &str) {
+        let error = format!("topic {}: {error}", self.topic);
+        if self.receiver.topic_health(self.topic, |health| health.error.replace(error.clone())).as_ref() != Some(&error)
+        {
+            tracing::warn!(consumer = %self.receiver.name, %error, "cannot receive");
         }
     }
 
@@ -111,7 +115,16 @@ impl<'a> Pump<'a> {
 
     async fn store(&mut self, batch: Vec<Fetched>) -> Result<(), End> {
         let Pump { receiver, term, topic, .. } = *self;
-        let events = Vec::from_iter(batch.into_iter().map(|fetched| decode::event(topic, fetched, &receiver.settings)));
+        let bodies = loop {
+            match self.unless_stopped(receiver.decode_bodies(&batch)).await? {
+                Ok(bodies) => break bodies,
+                Err(error) => self.report(&error),
+            }
+            self.unless_stopped(sleep(RETRY_INTERVAL)).await?;
+        };
+        let events = batch.into_iter().zip(bodies);
+        let events =
+            Vec::from_iter(events.map(|(fetched, body)| decode::event_with(topic, fetched, body, &receiver.settings)));
         loop {
             match receiver.note(topic, receiver.store.add(Some(term.id), &events).await) {
                 Some(true) => break,

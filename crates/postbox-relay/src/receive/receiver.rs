@@ -10,7 +10,8 @@ use crate::identity;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceError;
 use postbox_sinks::connector::Diagnosis;
-use postbox_sinks::internal::receive::{self as broker, Start, Subscription};
+use postbox_sinks::internal::receive::{self as broker, Fetched, Start, Subscription};
+use postbox_sinks::internal::schemas::{Decoded, Decoder, RegistryOptions};
 use postbox_sources::internal::queue::Fate;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,6 +30,7 @@ pub(crate) struct Receiver {
     pub(crate) name: String,
     pub(super) settings: ReceiveSettings,
     pub(super) broker: Box<dyn broker::Receiver>,
+    registry: Option<Box<dyn Decoder>>,
     pub(super) store: Store,
     owner: String,
     lease: Duration,
@@ -67,10 +69,12 @@ impl Receiver {
                 format!("{} delivers whatever the queue holds, so `group` and `begin` do not apply", section.origin());
             return Err(invalid("", &problem).remedy("remove the keys, and give each consumer a queue of its own"));
         }
+        let registry = section.registry.as_ref().map(RegistryOptions::decoder).transpose();
         Ok(Receiver {
             name: name.into(),
             settings: section.clone(),
             broker,
+            registry: registry.map_err(|problem| invalid(".registry", &problem))?,
             store: Store::new(settings, name)?,
             owner: settings.relay.name.clone().unwrap_or_else(identity::relay_name),
             lease: settings.relay.lease,
@@ -95,7 +99,24 @@ impl Receiver {
                 results.push(line);
             }
         }
+        if let Some(registry) = &self.registry {
+            results.push(
+                registry.check().await.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")),
+            );
+        }
         results
+    }
+
+    /// What the schema registry makes of each message. The error says why the registry is unavailable.
+    pub(super) async fn decode_bodies(&self, batch: &[Fetched]) -> Result<Vec<Decoded>, String> {
+        let mut bodies = vec![Decoded::Unchanged; batch.len()];
+        let Some(registry) = &self.registry else { return Ok(bodies) };
+        for (fetched, decoded) in batch.iter().zip(&mut bodies) {
+            if let Some((body, header)) = decode::encoded_parts(fetched) {
+                *decoded = registry.decode(&body, header).await?;
+            }
+        }
+        Ok(bodies)
     }
 
     /// Runs until the stop signal. Every error is reported and retried.
@@ -181,7 +202,13 @@ impl Receiver {
             if messages.is_empty() {
                 break;
             }
-            let events = Vec::from_iter(messages.iter().map(|message| decode::again(&message.event, &self.settings)));
+            let originals = Vec::from_iter(messages.iter().map(|message| decode::original(&message.event)));
+            // While the registry is unavailable, the messages wait for a later renewal.
+            let Ok(Ok(bodies)) = timeout(self.lease / 6, self.decode_bodies(&originals)).await else { break };
+            let events =
+                Vec::from_iter(messages.iter().zip(originals).zip(bodies).map(|((stored, original), body)| {
+                    decode::event_with(&stored.event.topic, original, body, &self.settings)
+                }));
             let error = |n: usize| if let Fate::Undecodable(error) = &events[n].fate { Some(&**error) } else { None };
             let outcomes = &Vec::from_iter(messages.iter().enumerate().map(|(n, message)| (message, error(n))));
             let decoded = Vec::from_iter((0..events.len()).filter(|n| error(*n).is_none()).map(|n| events[n].clone()));

@@ -55,7 +55,15 @@ impl Service {
         }
         for (name, stream) in &self.settings.stream {
             report.add(check_unused_sink_table(name, stream));
-            report.add(self.check_sink(name, stream, healthy.contains(&stream.source.as_deref())).await);
+            let has_source = healthy.contains(&stream.source.as_deref());
+            report.add(self.check_sink(name, stream, has_source).await);
+            let finding = |Diagnosis { ok, message, .. }| Finding {
+                ok,
+                what: format!("stream {name}: registry: {message}"),
+                remedy: None,
+            };
+            report
+                .add(self.check_schemas(name, has_source).await.map(|lines| lines.into_iter().map(finding).collect()));
         }
         for database in self.settings.databases().into_iter().filter(|database| healthy.contains(&database.name)) {
             report.add(self.check_progress(database).await);

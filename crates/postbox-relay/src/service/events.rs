@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use postbox::Event;
 use postbox_sources::acts::{Listed, Payload, Record, Selection, Shown};
 use postbox_sources::admin::{Admin, Attempt, Filter, Trace};
+use postbox_sources::internal::erasure::as_logged;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -96,7 +97,7 @@ impl Service {
     pub(crate) async fn operation_log(&self, limit: usize) -> Partial<Vec<Record>> {
         let databases = self.settings.stores();
         let results = self.query_each(databases, |admin| async move { Ok(admin.records(limit).await?) }).await;
-        results.map(|results| merge_newest(results, limit, |record| &record.at))
+        results.map(|results| merge_newest(results, limit, |record| &record.at).into_iter().map(as_logged).collect())
     }
 
     /// An event's state in each stream, and then for each consumer.

@@ -6,13 +6,16 @@
 
 mod check;
 mod consumers;
+mod erase;
 mod error;
 mod events;
+mod leftovers;
 mod maintenance;
 mod operations;
 mod pause;
 mod preview;
 mod reconcile;
+mod schemas;
 mod search;
 mod sources;
 mod status;
@@ -21,10 +24,13 @@ mod takeover;
 mod tests;
 
 pub(crate) use consumers::Consumer;
+pub(crate) use erase::EraseRequest;
 pub(crate) use error::{Error, ErrorKind};
 pub(crate) use events::EventDetail;
+pub(crate) use leftovers::{Leftovers, Run};
 pub(crate) use operations::{OperationPlan, OperationRequest};
 pub(crate) use reconcile::{ReconcileProgress, ReconcileRequest, Reconciliation};
+pub(crate) use schemas::RegisterRequest;
 pub(crate) use search::{STATES, parse_header, parse_header_name, parse_moment, parse_rate};
 pub(crate) use sources::{Partial, Service};
 pub(crate) use status::{ShardStatus, Status};

@@ -137,7 +137,7 @@ impl Plan {
         (report, cleanup)
     }
 
-    async fn create(&self, created: &mut Created) -> Result<(), Failure> {
+    async fn create(&mut self, created: &mut Created) -> Result<(), Failure> {
         if !self.keeps_destination {
             self.trial.destination.create().await.map_err(|error| {
                 Failure::failed(format!("could not create the {}: {error}", self.destination())).remedy(
@@ -145,6 +145,7 @@ impl Plan {
                 )
             })?;
             created.destination = true;
+            self.trial.aim_at_destination();
         }
         created.schema = true; // a failure can leave a part of it
         self.sandbox.create().await.map_err(|error| {

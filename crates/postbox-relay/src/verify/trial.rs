@@ -130,6 +130,16 @@ impl Trial {
         }
     }
 
+    /// A broker may have chosen the destination's name when it was created.
+    pub(super) fn aim_at_destination(&mut self) {
+        let mut settings = Settings::clone(&self.service.settings);
+        for rule in settings.stream.values_mut().flat_map(|stream| &mut stream.routes).filter(|_| !self.uses_stand_in())
+        {
+            rule.topic = self.destination.topic().into();
+        }
+        self.service = Service::new(&settings);
+    }
+
     pub(super) fn uses_stand_in(&self) -> bool {
         self.stand_in.is_some()
     }

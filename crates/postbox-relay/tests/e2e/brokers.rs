@@ -60,6 +60,12 @@ macro_rules! sinks {
 
 sinks!(rabbitmq sqs sns eventbridge nats redis postgres);
 
+mod full_tier {
+    use super::delivers_and_replays;
+
+    sinks!(amqp pubsub);
+}
+
 #[test]
 fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
     let moto = brokers::emulators::Emulator::moto_with_tls().unwrap();

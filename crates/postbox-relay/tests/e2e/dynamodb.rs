@@ -227,3 +227,16 @@ fn check_warns_about_a_global_table() {
     let check = shop.folder.env("POSTBOX__SOURCE__DYNAMODB__ENDPOINT", &endpoint).ok(&["check"]).stdout;
     assert!(check.contains("has replicas") && check.contains("item_per_event"), "{check}");
 }
+
+#[test]
+fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
+    let shop = Shop::migrated(&format!("{ONLY_ORDERS}dead = 'block'"));
+    for (aggregate, kind) in [("1", "unroutable"), ("1", "order.placed"), ("2", "order.placed")] {
+        shop.publish(aggregate, kind);
+    }
+    crate::once::once(&shop.folder, 3, 1);
+    crate::erase::erase_unpublished(&shop.folder, "order/1");
+    assert_eq!(shop.folder.json(&["events", "list", "--json"]), serde_json::json!([]));
+    shop.publish("1", "order.paid");
+    crate::once::once(&shop.folder, 0, 1);
+}

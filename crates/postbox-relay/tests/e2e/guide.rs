@@ -101,7 +101,10 @@ fn the_guides_configurations_are_read() {
         include_str!("../../../../docs/guide/failures.md"),
         include_str!("../../../../docs/guide/monitoring.md"),
         include_str!("../../../../docs/guide/receive.md"),
+        include_str!("../../../../docs/guide/registry.md"),
+        include_str!("../../../../docs/sinks/amqp.md"),
         include_str!("../../../../docs/sinks/eventbridge.md"),
+        include_str!("../../../../docs/sinks/pubsub.md"),
         include_str!("../../../../docs/sinks/kafka.md"),
         include_str!("../../../../docs/sinks/nats.md"),
         include_str!("../../../../docs/sinks/postgres.md"),
@@ -129,7 +132,11 @@ fn documented_limits_match_the_default_configuration() {
     assert!(!rows.is_empty());
     for row in rows {
         let cells: Vec<&str> = row.split(" | ").collect();
-        let key = cells[2].trim_matches('`').rsplit('.').next().unwrap();
+        let mut path = cells[2].trim_matches('`').rsplit('.');
+        let key = path.next().unwrap();
+        // Several sinks have keys of the same name.
+        let table = path.next().and_then(|table| defaults.find(&format!("[stream.main.{table}]\n")));
+        let defaults = &defaults[table.unwrap_or(0)..];
         let assignment = format!("{key} = ");
         let line = defaults.lines().find(|line| line.trim_start_matches("# ").starts_with(&assignment)).expect(row);
         if cells[1] == "none" {

@@ -21,6 +21,7 @@ mod dropped;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
 mod embedded_default;
+mod erase;
 mod events;
 #[cfg(feature = "full")]
 mod examples;
@@ -53,6 +54,7 @@ mod moves;
 mod observability;
 #[cfg(feature = "webhook")]
 mod on_call;
+mod once;
 mod ordinary_input;
 mod outages;
 mod outbox;
@@ -69,6 +71,8 @@ mod receive;
 mod reconcile;
 #[cfg(feature = "webhook")]
 mod recovery;
+#[cfg(feature = "full")]
+mod registry;
 #[cfg(feature = "webhook")]
 mod relay_failures;
 #[cfg(feature = "kafka")]

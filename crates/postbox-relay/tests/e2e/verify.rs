@@ -60,8 +60,8 @@ mod passes_on {
             target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
         let scratch = passes(&outbox);
         assert!(runtime.block_on(target.received()).unwrap().is_empty(), "the live destination got a message");
-        // Redis creates a stream with its first message, so its absence cannot be seen this way.
-        if sink != "redis" {
+        // Redis creates a stream with its first message, and an AMQP broker names a temporary queue itself.
+        if !["redis", "amqp"].contains(&sink) {
             let removed = outbox.folder.run(&["verify", "--yes", "--destination", &scratch, "--timeout", "5s"]);
             removed.failed_with(1, &["the checks cannot run"]);
         }
@@ -85,6 +85,25 @@ mod passes_on {
     #[test]
     fn redis() {
         broker("redis");
+    }
+
+    #[test]
+    fn amqp_full_tier() {
+        broker("amqp");
+    }
+
+    #[test]
+    fn pubsub_full_tier() {
+        broker("pubsub");
+    }
+
+    #[test]
+    fn amqp_of_rabbitmq_4_full_tier() {
+        use postbox_testkit::brokers::rabbitmq::{RabbitMq, url};
+        let (outbox, server) = (Outbox::sqlite(), RabbitMq::shared_version_4().unwrap());
+        outbox.configure(&format!("[stream.main]\nsink = 'amqp'\namqp.url = '{}'", url(server.port)));
+        let report = outbox.folder.json(&["verify", "--yes", "--json", "--timeout", "3m"]);
+        assert_eq!(outcomes(&report), ["passed"; 6], "{report}");
     }
 }
 

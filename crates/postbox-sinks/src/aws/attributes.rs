@@ -5,7 +5,7 @@
 use super::fault::Fault;
 use super::service::{Entry, Results, is_name};
 use crate::portable;
-use postbox_engine::{Message, SendError, key_of};
+use postbox_engine::{Message, SendError};
 
 const ATTRIBUTES_MAX: usize = 10;
 /// The data type of every attribute. Its name counts towards the message's size.
@@ -21,19 +21,12 @@ pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
         bytes: bytes + body.len(),
         body: body.into_owned(),
         attributes: attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
-        fifo: message.destination.ends_with(".fifo").then(|| (group_id(message), portable::deduplication_id(message))),
+        fifo: message
+            .destination
+            .ends_with(".fifo")
+            .then(|| (portable::group_id(message), portable::deduplication_id(message))),
         ..Entry::default()
     })
-}
-
-/// `TYPE/ID`, or a hash of both if that is not a legal group id.
-fn group_id(message: &Message) -> String {
-    let (kind, id) = (message.event.aggregate_type(), message.event.aggregate_id());
-    let plain = format!("{kind}/{id}");
-    if plain.len() <= 128 && plain.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return plain;
-    }
-    format!("{:016x}", key_of(kind, id))
 }
 
 fn is_xml_char(c: char) -> bool {

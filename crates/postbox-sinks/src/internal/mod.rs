@@ -4,4 +4,9 @@
 pub mod receive;
 mod search;
 
+/// The schema registry.
+pub mod schemas {
+    pub use crate::schemas::{Decoded, Decoder, ID_HEADER, RegistryOptions, StreamSchemas, Topics};
+}
+
 pub use search::{Expiry, Search, Sought};

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
 
 #[cfg(all(feature = "rabbitmq", feature = "sqs", feature = "sns", feature = "eventbridge"))]
-#[cfg(all(feature = "nats", feature = "redis", feature = "postgres"))]
+#[cfg(all(feature = "nats", feature = "redis", feature = "postgres", feature = "amqp", feature = "pubsub"))]
 mod brokers;
 mod consumer;
 mod kafka;

@@ -6,6 +6,7 @@ use super::types::{
 use super::{Attempt, Filter, Pause, PauseChange, SearchIndex};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
 use crate::internal::{HeldLease, LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox::schema::Part;
@@ -87,6 +88,18 @@ pub trait Admin: Send + Sync {
     #[doc(hidden)]
     async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.name())))
+    }
+
+    /// For a source that cannot count its unread events: the stream's stored position in the log, and the log's end.
+    #[doc(hidden)]
+    async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
+        Ok(None)
+    }
+
+    /// Deletes what postbox stores of one aggregate, or only counts it. Safe to repeat.
+    #[doc(hidden)]
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        Err(unsupported("erase", self.name()))
     }
 
     /// The first problem that keeps every relay from working, if there is one.

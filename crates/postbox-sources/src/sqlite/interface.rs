@@ -7,6 +7,7 @@ use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, RoutingSample, SearchIndex,
     StreamStatus, Trace, find_part, progress,
 };
+use crate::internal::erasure::{Erased, Erasure};
 use crate::internal::{LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
@@ -113,6 +114,10 @@ impl Admin for SqliteAdmin {
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
         events::show(&self.path, &self.schema, event_id).await
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        super::erase::erase(&self.path, &self.schema, erasure).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {

@@ -12,6 +12,7 @@ pub mod admin;
 mod archive;
 mod archive_replay;
 mod connection;
+mod erase;
 mod error;
 pub mod events;
 mod expiry;

@@ -1,10 +1,13 @@
 //! One module per broker: its test server, and a [`Target`] on it for end-to-end tests, crash runs and benchmarks.
 
+pub mod apicurio;
+pub mod artemis;
 pub mod aws;
 pub mod dynamodb;
 pub mod emulators;
 pub mod nats;
 pub mod postgres;
+pub mod pubsub;
 pub mod rabbitmq;
 pub mod redis;
 mod target;
@@ -29,9 +32,11 @@ pub fn ensure_all() -> Result<()> {
 /// Creates an empty destination for the sink with this name, on a server that tests share.
 pub async fn target(sink: &str) -> Result<Box<dyn Target>> {
     Ok(match sink {
+        "amqp" => Box::new(Box::pin(artemis::Queue::shared()).await?),
         "eventbridge" => Box::new(Box::pin(AwsTarget::bus(json!({ "source": ["postbox"] }))).await?),
         "nats" => Box::new(Box::pin(nats::Stream::shared(Default::default())).await?),
         "postgres" => Box::new(postgres::Table::shared().await?),
+        "pubsub" => Box::new(pubsub::Topic::shared().await?),
         "rabbitmq" => Box::new(rabbitmq::Queue::shared().await?),
         "redis" => Box::new(redis::Stream::shared().await?),
         "sns" => Box::new(Box::pin(AwsTarget::topic(true)).await?),

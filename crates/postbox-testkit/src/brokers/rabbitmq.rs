@@ -3,7 +3,7 @@
 //! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
 
 use super::target::{Target, bare_headers, decode, in_flight};
-use crate::services::shared::{Shared, keep_running};
+use crate::services::shared::{Address, Shared, keep_running};
 use crate::services::supervisor::{ServerSpec, Supervisor, listens};
 use crate::services::{Certificates, cache, free_port, free_ports};
 use crate::sink_suite::Received;
@@ -30,11 +30,9 @@ const INSTALL: &str = "run `apt-get install rabbitmq-server`";
 /// Keeps Erlang's own listener on loopback, and its idle schedulers from spinning on a busy machine.
 const ERLANG_ARGUMENTS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none";
 
-pub(crate) static SHARED: Shared = Shared::new("RabbitMQ", || {
-    let node = RabbitMq::start()?;
-    let address = node.server.address(&[node.port, node.tls_port]);
-    keep_running(node);
-    Ok(address)
+pub(crate) static SHARED: Shared = Shared::new("RabbitMQ", || RabbitMq::start().map(RabbitMq::share));
+pub(crate) static VERSION_4: Shared = Shared::new("RabbitMQ 4", || {
+    RabbitMq::start_node(&Cluster::of_version_4(String::new())?, free_port()?).map(RabbitMq::share)
 });
 
 type Environment = Vec<(&'static str, String)>;
@@ -70,12 +68,29 @@ pub fn url(port: u16) -> String {
 impl RabbitMq {
     /// The node that all tests of the run share.
     pub fn shared() -> Result<&'static RabbitMq> {
-        static ATTACHED: LazyLock<Result<RabbitMq>> = LazyLock::new(|| {
-            let address = SHARED.address()?;
-            let server = Supervisor::attach(&address);
-            Ok(RabbitMq { server, control: None, port: address.ports[0], tls_port: address.ports[1] })
-        });
+        static ATTACHED: LazyLock<Result<RabbitMq>> = LazyLock::new(|| RabbitMq::attach(&SHARED));
         ATTACHED.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    /// The shared node of version 4, which also speaks AMQP 1.0.
+    pub fn shared_version_4() -> Result<RabbitMq> {
+        RabbitMq::attach(&VERSION_4)
+    }
+
+    fn share(self) -> Address {
+        let address = self.server.address(&[self.port, self.tls_port]);
+        keep_running(self);
+        address
+    }
+
+    fn attach(shared: &Shared) -> Result<RabbitMq> {
+        let address = shared.address()?;
+        Ok(RabbitMq {
+            server: Supervisor::attach(&address),
+            control: None,
+            port: address.ports[0],
+            tls_port: address.ports[1],
+        })
     }
 
     /// Starts a separate node, for a test that affects all clients.
@@ -87,20 +102,12 @@ impl RabbitMq {
 
     /// Starts three nodes of version 4, from conda-forge.
     pub fn cluster() -> Result<[RabbitMq; 3]> {
-        // The packages have their location built in, so they are installed beside the cache entry.
-        let home = cache::once("rabbitmq-4", |folder| {
-            let mut install = Command::new("micromamba");
-            install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "rabbitmq-server=4", "-p"]);
-            cache::run(install.arg(folder.with_extension("env")), "install micromamba")
-        })?
-        .with_extension("env");
         let ports: [u16; 3] = free_ports()?;
         let mut settings = "cluster_formation.peer_discovery_backend = classic_config\n".to_owned();
         for (n, port) in ports.iter().enumerate() {
             settings += &format!("cluster_formation.classic_config.nodes.{n} = test{port}@localhost\n");
         }
-        let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH")?);
-        let cluster = Cluster::new(home.join("lib/rabbitmq/sbin/rabbitmq-server"), vec![("PATH", path)], settings)?;
+        let cluster = Cluster::of_version_4(settings)?;
         std::thread::scope(|scope| {
             let nodes = ports.map(|port| {
                 let cluster = &cluster;
@@ -173,6 +180,18 @@ impl RabbitMq {
 }
 
 impl Cluster {
+    fn of_version_4(settings: String) -> Result<Cluster> {
+        // The packages have their location built in, so they are installed beside the cache entry.
+        let home = cache::once("rabbitmq-4", |folder| {
+            let mut install = Command::new("micromamba");
+            install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "rabbitmq-server=4", "-p"]);
+            cache::run(install.arg(folder.with_extension("env")), "install micromamba")
+        })?
+        .with_extension("env");
+        let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH")?);
+        Cluster::new(home.join("lib/rabbitmq/sbin/rabbitmq-server"), vec![("PATH", path)], settings)
+    }
+
     fn new(script: PathBuf, mut env: Environment, settings: String) -> Result<Cluster> {
         let port = free_port()?;
         env.extend([("ERL_EPMD_ADDRESS", "127.0.0.1".into()), ("ERL_EPMD_PORT", port.to_string())]);

@@ -88,3 +88,12 @@ pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     command.arg(format!("-DoutputDirectory={}", folder.display()));
     run(&mut command, "if Maven is not installed, run `apt-get install maven`")
 }
+
+/// Downloads a `.tar.gz` artifact, such as `GROUP:NAME:VERSION:tar.gz:bin`, and unpacks it into `folder`.
+#[cfg(feature = "brokers")]
+pub(crate) fn maven_archive(artifact: &str, folder: &Path) -> Result<()> {
+    let _lock = lock("maven")?;
+    let script =
+        r#"mvn -q -B dependency:copy -Dartifact="$0" -DoutputDirectory=. && tar xzf ./*.tar.gz && rm ./*.tar.gz"#;
+    run(Command::new("sh").args(["-c", script, artifact]).current_dir(folder), "run `apt-get install maven`")
+}

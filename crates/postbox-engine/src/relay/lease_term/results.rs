@@ -139,7 +139,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     }
 
     /// Pauses the stream because the sink is unavailable. Batches that were in flight together count as one outage.
-    fn pause(&mut self, error: &SendError) {
+    pub(super) fn pause(&mut self, error: &SendError) {
         let (retry_after, error) = (error.retry_after, summary(&error.message));
         self.relay.counters.failed(&error);
         if self.paused_until.is_some() {

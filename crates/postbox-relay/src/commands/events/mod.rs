@@ -1,7 +1,8 @@
 //! `postbox events`: the subcommands and their help. `query` reads events, `change` retries, discards or replays them,
-//! and `index` manages the search indexes.
+//! `erase` deletes an aggregate, and `index` manages the search indexes.
 
 mod change;
+mod erase;
 mod index;
 mod query;
 pub(super) mod selection;
@@ -13,8 +14,8 @@ use postbox_sources::acts::Verb;
 
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
-These commands work whether or not a relay is running. `retry`, `discard` and `replay` count the matching events and ask
-for confirmation first.
+These commands work whether or not a relay is running. `retry`, `discard`, `replay` and `erase` count the matching events
+and ask for confirmation first.
 
 Examples:
   postbox events list --state dead
@@ -76,7 +77,19 @@ Examples:
         #[command(flatten)]
         options: ReplayOptions,
     },
-    /// List past retries, discards, replays and pauses, with their operator and reason
+    /// Delete one aggregate's events wherever postbox keeps them
+    #[command(after_help = "\
+Deletes the events from every configured outbox, archive and receive queue, with their held copies and errors. An erased
+event cannot be replayed. Brokers, backups, the audit trail and tables that postbox does not own are not changed.
+
+On PostgreSQL, connect as the role that runs `postbox migrate`. The command is safe to repeat.
+
+Examples:
+  postbox events erase --aggregate customer/42 --dry-run
+  postbox events erase --aggregate customer/42 --why 'erasure request 1187'
+  postbox events erase --aggregate customer/42 --discard --yes")]
+    Erase(erase::Args),
+    /// List past retries, discards, replays, erasures and pauses, with their operator and reason
     #[command(after_help = "\
 Examples:
   postbox events log
@@ -100,6 +113,7 @@ pub(crate) async fn run(service: &Service, command: Command) -> Result<(), Failu
         Command::Show(args) => query::show(service, &args).await,
         Command::Log(args) => query::log(service, &args).await,
         Command::Index(args) => index::run(service, &args).await,
+        Command::Erase(args) => erase::run(service, args).await,
         Command::Retry(args) => change::run(service, Verb::Retry, args, ReplayOptions::default()).await,
         Command::Discard(args) => change::run(service, Verb::Discard, args, ReplayOptions::default()).await,
         Command::Replay { args, options } => change::run(service, Verb::Replay, args, options).await,

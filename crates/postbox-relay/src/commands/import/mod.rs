@@ -3,6 +3,7 @@
 //! `file` reads each format into `Options`. `source`, `records` and `kafka` each take the options that they
 //! translate, and `remaining` judges the rest. Any option that is not understood fails the import.
 
+mod avro;
 mod file;
 mod kafka;
 mod options;
@@ -62,6 +63,7 @@ fn translate(files: Vec<(String, Options)>, environment: &BTreeMap<String, Strin
     let source = source::translate(&mut import, records.decodes_messages);
     let kafka = kafka::translate(&mut import);
     let unused = remaining::judge(&mut import);
-    let tables = [source.connection, source.wal, records.table, source.stream, kafka];
+    let mut tables = vec![source.connection, source.wal, records.table, source.stream, kafka];
+    tables.extend(records.registry);
     import.finish().map(|()| output::render(&tables, &unused))
 }

@@ -1,5 +1,6 @@
 //! Translates the options that shape the records: the transforms and the converters.
 
+use super::avro;
 use super::options::{Import, Owner};
 use super::output::Table;
 use postbox_sources::debezium::DebeziumOptions;
@@ -32,13 +33,16 @@ const SWITCHES: [(&str, [&str; 2], &str); 5] = [
 pub(super) struct Records {
     /// `[source.wal.debezium]`.
     pub(super) table: Table,
+    /// `[stream.main.registry]`, if the values are Avro.
+    pub(super) registry: Option<Table>,
     /// Whether the connector routes logical messages.
     pub(super) decodes_messages: bool,
 }
 
 pub(super) fn translate(import: &mut Import<'_>) -> Records {
     let mut table = Table::new("source.wal.debezium");
-    let found = ["key", "value", "header"].map(|part| converter(import, part, &mut table));
+    let mut registry = None;
+    let found = ["key", "value", "header"].map(|part| converter(import, part, &mut table, &mut registry));
     let (mut router, mut decodes_messages) = (None, false);
     for alias in list(&import.take("transforms").unwrap_or_default()) {
         let prefix = format!("transforms.{alias}.");
@@ -66,7 +70,10 @@ pub(super) fn translate(import: &mut Import<'_>) -> Records {
              data capture"
         )),
     }
-    Records { table, decodes_messages }
+    if registry.is_some() {
+        avro::require_plain_values(import, &table, decodes_messages);
+    }
+    Records { table, registry, decodes_messages }
 }
 
 fn list(text: &str) -> Vec<String> {
@@ -111,7 +118,7 @@ fn validate(import: &mut Import<'_>, prefix: &str, table: &Table) {
 }
 
 /// Translates the converter of `part`, and returns whether that succeeded.
-fn converter(import: &mut Import<'_>, part: &str, table: &mut Table) -> bool {
+fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &mut Option<Table>) -> bool {
     let option = format!("{part}.converter");
     // Kafka Connect reads a converter's settings only from the configuration that names its class.
     let named = |owner| Some((owner, import.take_from(owner, &option)?));
@@ -127,6 +134,11 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table) -> bool {
     if part == "header" && is_class(&class, "org.apache.kafka.connect.storage.SimpleHeaderConverter") {
         return true;
     }
+    if part == "value" && is_class(&class, avro::CONVERTER) {
+        *registry = Some(avro::translate(import, owner));
+        table.set("value_converter", "string");
+        return true;
+    }
     let Some(name) = converter_name(import, owner, &option, &class) else { return false };
     table.set(&format!("{part}_converter"), name);
     let delegate = format!("{option}.delegate.converter.type");
@@ -136,7 +148,11 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table) -> bool {
         && !class.contains("ByteArray")
         && let Some(class) = import.take_from(owner, &delegate)
     {
-        table.set_some(&format!("{part}_delegate"), converter_name(import, owner, &delegate, &class));
+        if is_class(&class, avro::CONVERTER) {
+            table.comment(&format!("The {part}'s column must be bytea, which passes the Avro delegate unchanged."));
+        } else {
+            table.set_some(&format!("{part}_delegate"), converter_name(import, owner, &delegate, &class));
+        }
     }
     true
 }
@@ -160,9 +176,12 @@ fn converter_name(import: &mut Import<'_>, owner: Owner, option: &str, class: &s
         Some(if schemas { "json_with_schemas" } else { "json" })
     } else if BINARY.iter().any(|binary| is_class(class, binary)) {
         Some("binary")
+    } else if let Some(hint) = avro::objection(class) {
+        import.refuse(option, class, hint);
+        None
     } else {
-        let hint =
-            "postbox reproduces StringConverter, JsonConverter, BinaryDataConverter and Kafka's ByteArrayConverter";
+        let hint = "postbox reproduces StringConverter, JsonConverter, BinaryDataConverter, Kafka's ByteArrayConverter \
+             and, for values, Confluent's AvroConverter";
         import.refuse(option, class, hint);
         None
     }

@@ -253,7 +253,7 @@ fn unsupported_options_are_refused_by_name() {
         "time.precision.mode=connect",
         "skipped.operations=u,c",
         "column.mask.with.8.chars=public.outbox.payload",
-        "value.converter=io.confluent.connect.avro.AvroConverter",
+        "key.converter=io.confluent.connect.avro.AvroConverter",
         "producer.override.partitioner.class=Custom",
         "transforms.outbox.predicate=isOutbox",
         "transforms.outbox.tracing.span.context.field=span",
@@ -270,6 +270,31 @@ fn unsupported_options_are_refused_by_name() {
         assert!(problem.contains(&format!("`{name}`")) && problem.contains("; hint: "), "{line}: {problem}");
         assert_eq!(problem.lines().count(), 1, "{line}: {problem}");
     }
+}
+
+#[test]
+fn avro_is_taken_only_where_its_bytes_can_be_matched() {
+    let avro = "value.converter=io.confluent.connect.avro.AvroConverter
+value.converter.schema.registry.url=https://a:8081,https://b:8081
+value.converter.basic.auth.credentials.source=USER_INFO
+value.converter.basic.auth.user.info=relay:hunter2
+";
+    let text = import(avro, "").unwrap();
+    assert_lines(&text, &[r#"value_converter = "string""#, r#"url = "https://a:8081""#, r#"username = "relay""#]);
+    assert!(text.contains("as_text = true"), "{text}");
+    #[cfg(feature = "kafka")]
+    assert_loads(&text, &[("POSTBOX__STREAM__MAIN__REGISTRY__PASSWORD", "x")]);
+    for (line, reason) in [
+        ("transforms.outbox.table.expand.json.payload=true", "derives a schema from each payload"),
+        ("transforms.outbox.table.fields.additional.placement=type:envelope", "builds a schema of its own"),
+        ("key.converter=io.confluent.connect.avro.AvroConverter", "another partition"),
+        ("value.converter.use.schema.id=7", "use.schema.id"),
+    ] {
+        assert!(import(&format!("{avro}{line}"), "").unwrap_err().contains(reason), "{line}");
+    }
+    let delegated = "value.converter=io.debezium.converters.BinaryDataConverter
+value.converter.delegate.converter.type=io.confluent.connect.avro.AvroConverter";
+    assert!(!import(delegated, "").unwrap().contains("registry"));
 }
 
 #[test]

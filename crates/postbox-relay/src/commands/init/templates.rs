@@ -21,7 +21,7 @@ const TEMPLATES: &[(&str, &str)] = embed! {
     "": ["README.md", "DESIGN.md", "RUNBOOK.md", "alerts.yml", "postbox.toml", "routes", "gitignore"],
     "": ["schema.sql", "service.sql", "destination.sql"],
     "sources/": ["dynamodb", "event_store", "log", "table", "wal"],
-    "sinks/": ["eventbridge", "kafka", "nats", "postgres", "queue", "rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
+    "sinks/": ["amqp", "eventbridge", "kafka", "nats", "postgres", "pubsub", "queue", "rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
     "go/": ["readme", "worker", "webhook", "test", "service.go", "events.go", "go.mod"],
     "java/": ["readme", "worker", "webhook", "test", "Service.java", "Events.java", "application.properties", "pom.xml"],
     "python/": ["readme", "worker", "webhook", "test", "service.py", "events.py", "database.py"],

@@ -9,6 +9,7 @@ use crate::config::{Field, ReceiveSettings};
 use envelope::{Opened, text};
 use postbox_engine::Headers;
 use postbox_sinks::internal::receive::{Fetched, Incoming};
+use postbox_sinks::internal::schemas::{Decoded, ID_HEADER};
 use postbox_sources::internal::queue::{Fate, QueueEvent};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -20,36 +21,55 @@ const GAP: &str = "postbox.gap";
 /// The headers in which an undecodable message keeps its key and its position.
 const KEY: &str = "postbox_key";
 const POSITION: &str = "postbox_position";
+const FIELDS_HINT: &str = "name its fields in [receive.NAME.fields]";
+const REGISTRY_HINT: &str = "check that [receive.NAME.registry] names the producer's registry";
 const JSON: &str = "application/json";
 const ID_HEADERS: [&str; 5] = ["event_id", "ce_id", "id", "message_id", "Nats-Msg-Id"];
 /// These headers have become columns, or only served the transport.
 const CONSUMED_HEADERS: [&str; 6] =
     ["event_type", "aggregate_type", "aggregate_seq", "schema_version", "content_type", "content-type"];
 
+/// What a schema registry needs to decode a message: the body inside its wrapping, and the header that may name the schema.
+type EncodedParts<'a> = (Cow<'a, [u8]>, Option<&'a [u8]>);
+
+pub(super) fn encoded_parts(fetched: &Fetched) -> Option<EncodedParts<'_>> {
+    let Fetched::Message(message) = fetched else { return None };
+    Some((envelope::open(message).ok()?.body?, message.headers.get(ID_HEADER)))
+}
+
 pub(super) fn event(topic: &str, fetched: Fetched, settings: &ReceiveSettings) -> QueueEvent {
+    event_with(topic, fetched, Decoded::Unchanged, settings)
+}
+
+/// `body` is what the schema registry has made of the message.
+pub(super) fn event_with(topic: &str, fetched: Fetched, body: Decoded, settings: &ReceiveSettings) -> QueueEvent {
     let mut message = match fetched {
         Fetched::Message(message) => message,
         Fetched::Gap(gap) => return gap_event(topic, &gap),
     };
     let topic = message.topic.take().unwrap_or_else(|| topic.into());
-    match decode(&topic, &message, settings) {
+    let json = match body {
+        Decoded::Unchanged => None,
+        Decoded::Json(json) => Some(json),
+        Decoded::Invalid(problem) => return undecodable(topic, message, &problem, REGISTRY_HINT),
+    };
+    match decode(&topic, &message, json, settings) {
         Ok((event, false)) => event,
         Ok((event, true)) => QueueEvent { payload: message.body, ..event },
-        Err(problem) => undecodable(topic, message, &problem),
+        Err(problem) => undecodable(topic, message, &problem, FIELDS_HINT),
     }
 }
 
-/// Decodes a message that was stored as undecodable.
-pub(super) fn again(stored: &QueueEvent, settings: &ReceiveSettings) -> QueueEvent {
+/// The message behind an event that was stored as undecodable.
+pub(super) fn original(stored: &QueueEvent) -> Fetched {
     let mut named: BTreeMap<String, String> = serde_json::from_str(&stored.headers).unwrap_or_default();
     let (key, position) = (named.remove(KEY).map(String::into_bytes), named.remove(POSITION));
     let mut headers = Headers::default();
     named.iter().for_each(|(name, value)| headers.push(name, value.as_bytes()));
-    let fetched = match position {
+    match position {
         Some(gap) if stored.event_type == GAP => Fetched::Gap(gap),
         position => Fetched::Message(Incoming { topic: None, key, headers, body: stored.payload.clone(), position }),
-    };
-    event(&stored.topic, fetched, settings)
+    }
 }
 
 /// The relay's heartbeat tests the path to the broker, and no handler expects it.
@@ -58,8 +78,19 @@ pub(super) fn is_heartbeat(aggregate_type: &str, event_type: &str) -> bool {
 }
 
 /// Also returns whether the payload is the message's body, which is then left for the caller to move.
-fn decode(topic: &str, message: &Incoming, settings: &ReceiveSettings) -> Result<(QueueEvent, bool), String> {
-    let (opened, fields) = (envelope::open(message)?, &settings.fields);
+fn decode(
+    topic: &str,
+    message: &Incoming,
+    json: Option<Vec<u8>>,
+    settings: &ReceiveSettings,
+) -> Result<(QueueEvent, bool), String> {
+    let (mut opened, fields) = (envelope::open(message)?, &settings.fields);
+    if let Some(json) = json {
+        opened.body = Some(json.into());
+        opened
+            .headers
+            .retain(|name, _| !["content_type", "content-type", "ce_datacontenttype", ID_HEADER].contains(&&**name));
+    }
     let parts = Parts { topic, position: message.position.as_deref(), opened: &opened };
     let id = parts.find("event_id", fields.event_id.as_ref(), &ID_HEADERS)?.filter(|id| !id.trim().is_empty());
     let id = id.ok_or("it has no event id")?;
@@ -180,7 +211,7 @@ fn derived_id(scope: &str, id: &str) -> Uuid {
 }
 
 /// The id is not the event's, which must stay free for the decoded event. Without a position, a redelivery is stored again.
-fn undecodable(topic: String, message: Incoming, problem: &str) -> QueueEvent {
+fn undecodable(topic: String, message: Incoming, problem: &str, hint: &str) -> QueueEvent {
     let Incoming { key, headers, position, .. } = &message;
     let mut named = BTreeMap::new();
     headers.iter().for_each(|(name, value)| _ = named.entry(name).or_insert_with(|| text(value)));
@@ -194,8 +225,7 @@ fn undecodable(topic: String, message: Incoming, problem: &str) -> QueueEvent {
         content_type: "application/octet-stream".into(),
         headers: serde_json::to_string(&named).expect("a map of strings is valid JSON"),
         fate: Fate::Undecodable(format!(
-            "cannot decode the message: {problem}; hint: name its fields in [receive.NAME.fields], restart the receiver, and \
-             retry the event"
+            "cannot decode the message: {problem}; hint: {hint}, restart the receiver, and retry the event"
         )),
         payload: message.body,
         ..QueueEvent::default()
@@ -203,7 +233,7 @@ fn undecodable(topic: String, message: Incoming, problem: &str) -> QueueEvent {
 }
 
 fn gap_event(topic: &str, gap: &str) -> QueueEvent {
-    let marker = undecodable(topic.into(), Incoming { position: Some(gap.into()), ..Incoming::default() }, "");
+    let marker = undecodable(topic.into(), Incoming { position: Some(gap.into()), ..Incoming::default() }, "", "");
     let error = format!(
         "messages of topic {topic} may be lost: {gap}; hint: resend them with `postbox reconcile`, using \
          --consumer and --resend, then discard this event"

@@ -114,7 +114,7 @@ fn an_undecodable_message_is_kept_and_decoded_after_a_fix() {
     assert!(matches!(&dead.fate, Fate::Undecodable(error) if error.contains("no event id")), "{dead:?}");
     assert_eq!(payload(&dead), body);
     let fields = "fields = { event_id = 'json:meta.id', event_type = 'json:$.meta.kind', schema_version = 'header:v', payload = 'json:data' }";
-    let event = again(&dead, &settings(fields));
+    let event = super::event(&dead.topic, original(&dead), &settings(fields));
     assert_eq!(event, decoded(message(Some("42"), &[("v", "3")], body), fields));
     assert_eq!((&*event.event_type, event.schema_version, payload(&event)), ("paid", 3, r#"{"sum": 1.10}"#));
     assert_ne!(event.event_id, decoded(message(None, &[("v", "3")], &body.replace("234,", "235,")), fields).event_id);
@@ -132,5 +132,5 @@ fn damaged_messages_do_not_take_their_event_id() {
 #[test]
 fn a_gap_stays_dead() {
     let gap = event("order", Fetched::Gap("offsets 1 to 5".into()), &settings(""));
-    assert_eq!(again(&gap, &settings("fields.event_id = 'position'")), gap);
+    assert_eq!(event(&gap.topic, original(&gap), &settings("fields.event_id = 'position'")), gap);
 }

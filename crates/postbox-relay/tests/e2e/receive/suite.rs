@@ -29,6 +29,12 @@ macro_rules! suite {
 
 suite!(kafka nats rabbitmq redis sqs);
 
+mod full_tier {
+    use super::*;
+
+    suite!(amqp pubsub);
+}
+
 /// A new topic, and a shop whose stream writes to it and whose consumer reads it.
 struct Scene {
     shop: Shop,

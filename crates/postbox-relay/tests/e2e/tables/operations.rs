@@ -226,3 +226,20 @@ fn what_a_table_cannot_do_is_refused() {
         Folder::with_config(&config).env("DATABASE_URL", &url).run_relay(&[]).failed_with(2, words);
     }
 }
+
+on_both_servers!(an_erasure_clears_errors_and_leaves_the_table);
+
+fn an_erasure_clears_errors_and_leaves_the_table(shop: &Shop) {
+    shop.install("", "routes = [{ event_type = 'other', topic = 'other' }]");
+    shop.insert("a1 b1");
+    crate::once::once(&shop.folder, 3, 0);
+    let preview = crate::erase::erase(&shop.folder, "order/a", &["--dry-run"]);
+    assert!(preview.stdout.contains("out of reach: the rows of outbox"), "{preview:?}");
+    crate::erase::erase_unpublished(&shop.folder, "order/a");
+    let listed = shop.folder.json(&["events", "list", "--json", "--aggregate", "order/a"]);
+    assert_eq!([&listed[0]["state"], &listed[0]["error"]], [&"discarded".into(), &serde_json::Value::Null]);
+    assert_eq!(
+        (shop.sql("SELECT count(*) FROM outbox"), &shop.folder.json(&["status", "--json"])[0]["dead"]),
+        ("2".into(), &1.into())
+    );
+}

@@ -123,3 +123,22 @@ impl Shop {
         assert_eq!(names(relay, count + 1), format!("{expected} z0").trim());
     }
 }
+
+#[test]
+fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
+    let shop = Shop::new();
+    shop.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
+    shop.sql(&insert("a1"));
+    crate::once::once(&shop.folder, 0, 1);
+    shop.sql(OTHER_WORK);
+    shop.publish("a2");
+    crate::once::once(&shop.folder, 0, 1);
+
+    shop.sql(&insert("b1").replace("order.placed", "unroutable"));
+    shop.publish("b2 c1");
+    crate::once::once(&shop.folder, 3, 1);
+    crate::erase::erase_unpublished(&shop.folder, "order/b");
+    assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
+    shop.publish("b3");
+    crate::once::once(&shop.folder, 0, 1);
+}

@@ -40,10 +40,14 @@ pub(crate) async fn send_one(sink: &impl Sink, to: &str) -> Outcome {
 /// Asserts the error's kind and a part of its text, and that it has a hint and no test server's password.
 #[track_caller]
 pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
-    use postbox_testkit::brokers::{nats, rabbitmq, redis};
+    use postbox_testkit::brokers::{artemis, nats, rabbitmq, redis};
     let error = outcome.as_ref().unwrap_err();
     assert!(error.kind == kind && error.message.contains(text) && error.message.contains("; hint: "), "{error:?}");
-    assert!([nats::PASSWORD, rabbitmq::PASSWORD, redis::PASSWORD].iter().all(|secret| !error.message.contains(secret)));
+    assert!(
+        [artemis::PASSWORD, nats::PASSWORD, rabbitmq::PASSWORD, redis::PASSWORD]
+            .iter()
+            .all(|secret| !error.message.contains(secret))
+    );
 }
 
 /// The failed lines of `postbox check` for a stream with this topic.

@@ -6,10 +6,11 @@ use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
 use crate::dynamodb::client::Aws;
 use crate::dynamodb::now;
 use crate::dynamodb::state::lease::{self, Stored};
-use crate::dynamodb::state::operation::state_name;
+use crate::dynamodb::state::operation::{state_name, unpublished};
 use crate::dynamodb::state::row::Described;
 use crate::dynamodb::state::store::Store;
 use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
 use postbox_engine::SourceError;
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -244,4 +245,21 @@ pub(super) async fn apply(aws: &Aws, act: &Act, filter: &Filter, progress: Progr
         total.record = if total.record == 0 { done.record } else { total.record };
     }
     Ok(total)
+}
+
+pub(super) async fn erase(aws: &Aws, erasure: &Erasure) -> Result<Erased, SourceError> {
+    let out_of_reach =
+        Some("the items of the outbox table, and the records of its stream, which can still be sent".into());
+    let (streams, mut found) = (streams(aws, None).await?, Erased { out_of_reach, ..Erased::default() });
+    for (store, _) in &streams {
+        let rows = store.erasable(erasure).await?;
+        found.events += rows.len() as u64;
+        found.unpublished += unpublished(&rows);
+    }
+    if erasure.proceeds(&found)? {
+        for (store, _) in &streams {
+            found.record = found.record.or(store.erase(erasure).await?);
+        }
+    }
+    Ok(found)
 }

@@ -16,6 +16,7 @@ use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
 };
 use crate::internal::LeaseReport;
+use crate::internal::erasure::{Erased, Erasure};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 
@@ -94,6 +95,10 @@ impl Admin for DynamodbAdmin {
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
         events::show(self.aws().await?, event_id).await.map(Some)
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        events::erase(self.aws().await?, erasure).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {

@@ -10,11 +10,14 @@ use crate::acts::{Act, Done, Moment, Record, Verb};
 use crate::admin::{Pause, PauseChange, rfc3339};
 use crate::dynamodb::item::Item;
 use crate::dynamodb::now;
+use crate::internal::erasure::{Erased, Erasure};
 use postbox_engine::{HeldId, HeldState, SourceError};
 use std::collections::HashSet;
 
 /// The lease and the log record take two of a transaction's actions.
 const BATCH_ROWS: usize = ITEMS_MAX - 2;
+/// A copy has up to four items.
+const ERASED_ROWS: usize = BATCH_ROWS / 4;
 /// An operation gives up after this many consecutive batches whose rows a relay changed first.
 const CONFLICTS_MAX: u32 = 20;
 
@@ -72,6 +75,10 @@ pub(in crate::dynamodb) struct Selected {
 /// The state under which an operation selects a row. Discarding `replay` never includes dead letters.
 pub(in crate::dynamodb) fn state_name(row: &Row) -> &'static str {
     if row.state == HeldState::Replay { "letter" } else { row.state.name() }
+}
+
+pub(in crate::dynamodb) fn unpublished(rows: &[Row]) -> u64 {
+    rows.iter().filter(|row| row.state != HeldState::Discarded).count() as u64
 }
 
 impl Store {
@@ -138,6 +145,49 @@ impl Store {
             return Ok(done);
         }
         Err(self.contended(act.verb.name()))
+    }
+
+    /// Deletes the rows with their copies, and returns the id of the log record. A new epoch makes the relay forget them.
+    pub(in crate::dynamodb) async fn erase(&self, erasure: &Erasure) -> Result<Option<i64>, SourceError> {
+        let (mut request, mut conflicts) = (None, 0);
+        while conflicts < CONFLICTS_MAX {
+            let stored = self.existing_lease().await?;
+            let mut rows = self.erasable(erasure).await?;
+            erasure.proceeds(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
+            rows.truncate(ERASED_ROWS);
+            if rows.is_empty() {
+                return Ok(request);
+            }
+            let id = stored.operation + 1;
+            let [lease, record] = self.log(&Batch {
+                number: id,
+                request: request.unwrap_or(id),
+                verb: "discard".into(),
+                at: now(),
+                rows: rows.iter().map(|row| row.id).collect(),
+                selection: erasure.words(),
+                who: erasure.who.clone(),
+                why: erasure.why.clone(),
+            });
+            let dead = rows.iter().map(Row::dead_count).sum::<i64>();
+            // The count of dead events changes if a relay has changed one of these rows since they were read.
+            let lease = lease.require("dead", number(stored.dead)).add("dead", -dead).add("epoch", 1);
+            let deletes = rows.iter().flat_map(|row| row.delete(self));
+            match self.transact([lease.into(), record.into()].into_iter().chain(deletes).collect()).await? {
+                true => (request, conflicts) = (request.or(Some(id)), 0),
+                false => conflicts += 1,
+            }
+        }
+        Err(self.contended("erase"))
+    }
+
+    pub(in crate::dynamodb) async fn erasable(&self, erasure: &Erasure) -> Result<Vec<Row>, SourceError> {
+        let mut rows = Vec::new();
+        self.each_row(|held| {
+            rows.extend(erasure.matches(&held.aggregate_type, &held.aggregate_id).then_some(held.row))
+        })
+        .await?;
+        Ok(rows)
     }
 
     /// The pause that is in force, given the operation number that the lease names for it.

@@ -5,6 +5,7 @@ use super::Queue;
 use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use crate::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
 use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
 use crate::sql::{Dialect, Row, error_filter, header_filter, name_filter};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
@@ -155,6 +156,10 @@ impl Admin for Queue {
             written_at: time(row, 8).unwrap_or_default(),
             payload: self.payload(row, 9).map(payload),
         }))
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        Box::pin(self.erase_aggregate(erasure)).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {

@@ -2,6 +2,7 @@
 //! `queue`. An [`Inlet`] adds events for a receiver or a stream, and [`Queue`] serves commands and monitoring.
 
 mod admin;
+mod erase;
 mod event;
 mod inlet;
 #[cfg(feature = "mysql")]

@@ -94,7 +94,7 @@ impl Queue {
     }
 
     /// Inserts a record with this verb, consumer, selection and operator, and selects its id.
-    fn record_sql(&self, texts: [&str; 4], why: Option<&str>, events: i64) -> String {
+    pub(super) fn record_sql(&self, texts: [&str; 4], why: Option<&str>, events: i64) -> String {
         let id = if self.dialect == Dialect::Postgres { " RETURNING id" } else { "; SELECT last_insert_id()" };
         format!(
             "INSERT INTO {}.queue_operation (verb, consumer, selection, who, why, events, at) VALUES ({}, {}, {events}, {}){id}",

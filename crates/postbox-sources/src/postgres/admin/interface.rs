@@ -9,6 +9,7 @@ use crate::admin::{
     SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
 };
 use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
 use crate::internal::{HeldLease, LeaseReport, Scanned, Visit};
 use crate::postgres::schema::{migrate, roles};
 use async_trait::async_trait;
@@ -105,6 +106,10 @@ impl Admin for PostgresAdmin {
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
         events::show(&self.pool, event_id).await
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        Box::pin(super::erase::erase(&self.pool, erasure)).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {

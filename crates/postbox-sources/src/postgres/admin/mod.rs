@@ -6,6 +6,7 @@ mod archive_replay;
 mod batch;
 mod check;
 mod commands;
+mod erase;
 mod events;
 mod indexes;
 mod interface;

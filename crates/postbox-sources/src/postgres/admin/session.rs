@@ -235,7 +235,7 @@ impl AdminSession {
 }
 
 /// Compares two texts in a way that can use a search index.
-fn equals(text: &str, value: &str) -> String {
+pub(super) fn equals(text: &str, value: &str) -> String {
     format!("{} = {} AND {text} = {value}", indexed(text), indexed(value))
 }
 

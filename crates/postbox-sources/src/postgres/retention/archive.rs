@@ -2,7 +2,7 @@
 //! advisory lock on a dedicated connection until the rows are removed. It reads in pages, because a long statement
 //! would hold back vacuum.
 
-use crate::archive::ArchiveBatch;
+use crate::archive::{ArchiveBatch, LOCK_CLASS};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{Role, Session, connect};
 use crate::postgres::connection::values::raw_columns;
@@ -13,8 +13,6 @@ use postbox_engine::SourceError;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// 'pbar' in ASCII: the namespace of the advisory lock.
-const LOCK_CLASS: i32 = 0x7062_6172;
 /// Events in one page.
 const PAGE: i64 = 1_000;
 /// Bytes compressed at once. The server cuts longer lines into pieces of this size, so no event is in memory whole.

@@ -2,6 +2,7 @@
 
 mod backlog;
 mod check;
+mod erase;
 mod events;
 mod filter;
 mod operations;
@@ -21,6 +22,7 @@ use crate::admin::{
     SlotStatus, StreamStatus, Trace, rfc3339,
 };
 use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
 use crate::internal::{HeldLease, LeaseReport, Scanned, Visit};
 use crate::sql::{Connection, Purpose};
 use async_trait::async_trait;
@@ -148,6 +150,13 @@ impl Admin for TableAdmin {
         in_session!(self.slots())
     }
 
+    async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
+        if self.table.wal.is_none() {
+            return Ok(None);
+        }
+        in_session!(self.log_positions(stream)).map(Some)
+    }
+
     async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
         in_session!(self.preview(stream))
     }
@@ -198,6 +207,10 @@ impl Admin for TableAdmin {
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
         in_session!(self.show(event_id))
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        in_session!(self.erase(erasure))
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {

@@ -51,6 +51,13 @@ impl Session {
         Ok(())
     }
 
+    /// A stream that has no slot yet, or is still copying the existing rows, is at position 0.
+    pub(super) async fn log_positions(&self, stream: &str) -> Result<(u64, u64), SourceError> {
+        let slot = Slot::read(&self.connection, &self.mapping, stream).await?;
+        let stored = slot.stored.as_ref().filter(|stored| stored.existing.is_none());
+        Ok((stored.map_or(0, |stored| stored.position.lsn.0), slot.server.current.0))
+    }
+
     /// A standby has other slots than its primary, so nothing is reported there.
     pub(super) async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
         let mut all = Vec::new();

@@ -1,0 +1,115 @@
+//! Turns a batch into messages. An event that gets no message has its outcome at once, before the sink sees the others.
+
+use super::LeaseTerm;
+use crate::dead_reason::poison_error;
+use crate::poison::POISON_CRASHES;
+use crate::telemetry::Counters;
+use crate::{Batch, Claimed, Message, Outcome, SendError, SendErrorKind, Sink, Source, Verdict};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often the source is asked again whether an event is still blocked.
+const BLOCKED_BACKOFF: Duration = Duration::from_secs(5);
+/// How often an encoder that is loading is asked again.
+const ENCODER_BACKOFF: Duration = Duration::from_millis(10);
+
+/// Why an event has no message.
+enum Unsent {
+    Ignored,
+    Dead(String),
+    /// The event waits in the source, and uses no attempt.
+    Held(SendError),
+    /// The event stays in its lane: the encoder is loading, or has met this outage.
+    Later(Option<SendError>),
+}
+
+impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
+    /// Builds the messages, and removes the other events from the batch.
+    pub(super) fn route(&mut self, batch: &mut Batch) -> Vec<Message> {
+        let mut messages = Vec::with_capacity(batch.events.len());
+        let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
+        let (mut dead, mut behind) = (BTreeSet::new(), BTreeSet::new());
+        for (n, claimed) in batch.events.iter().enumerate() {
+            let key = claimed.event.key();
+            let routed = (!self.halted && !behind.contains(&key)).then(|| self.message(claimed));
+            let outcome = match routed {
+                None => Outcome::Again,
+                Some(Ok(_) | Err(Unsent::Ignored)) if dead.contains(&key) => {
+                    behind.insert(key); // the source's dead policy decides whether this key must wait
+                    Outcome::Again
+                }
+                Some(Ok(message)) => {
+                    messages.push(message);
+                    continue;
+                }
+                Some(Err(reason)) => {
+                    match reason {
+                        Unsent::Ignored => {}
+                        Unsent::Dead(_) => _ = dead.insert(key),
+                        Unsent::Held(_) | Unsent::Later(_) => _ = behind.insert(key),
+                    }
+                    self.outcome_of(claimed, reason)
+                }
+            };
+            unsent.push(n);
+            outcomes.push(outcome);
+        }
+        if !unsent.is_empty() {
+            let unsent = batch.split_off(&unsent);
+            self.observe(Duration::ZERO, &unsent, &[], &outcomes);
+            self.lanes.complete(&unsent, outcomes);
+        }
+        messages
+    }
+
+    fn message(&self, claimed: &Claimed) -> Result<Message, Unsent> {
+        let (route, options) = (&self.relay.route, &self.relay.options);
+        if let Some(reason) = claimed.event.blocked() {
+            let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
+            return Err(Unsent::Held(SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }));
+        }
+        if claimed.crashes >= POISON_CRASHES {
+            return Err(Unsent::Dead(poison_error(claimed.crashes)));
+        }
+        if let Some(letter) = &claimed.letter {
+            let topic = options.dead_topic.clone().ok_or(Unsent::Ignored)?; // the letter is dropped if the topic was unset
+            return Ok(route.dead_letter(
+                &claimed.event,
+                letter,
+                topic,
+                claimed.attempts >= options.retry.bare_after(),
+            ));
+        }
+        let message = route.message(&claimed.event, claimed.replay).map_err(|error| Unsent::Dead(error.to_string()))?;
+        route.encode(message.ok_or(Unsent::Ignored)?).map_err(|error| match error {
+            Some(error) if error.kind == SendErrorKind::Rejected => Unsent::Dead(error.message),
+            Some(error) if error.kind == SendErrorKind::PlaceUnavailable => Unsent::Held(error),
+            outage => Unsent::Later(outage),
+        })
+    }
+
+    fn outcome_of(&mut self, claimed: &Claimed, reason: Unsent) -> Outcome {
+        match reason {
+            Unsent::Ignored => {
+                Counters::add(&self.relay.counters.ignored, 1);
+                Outcome::Published
+            }
+            Unsent::Dead(error) => {
+                self.relay.counters.failed(&error);
+                let verdict = Verdict::Dead { attempts: claimed.attempts, error: error.into() };
+                self.report_failure(claimed, &verdict);
+                Outcome::Verdict(verdict)
+            }
+            Unsent::Held(error) => Outcome::Verdict(self.judge(claimed, &error)),
+            Unsent::Later(Some(outage)) => {
+                self.pause(&outage);
+                Outcome::Again
+            }
+            Unsent::Later(None) => {
+                self.encoder_due = Some(Instant::now() + ENCODER_BACKOFF);
+                Outcome::Again
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! `postbox events erase`: shows where an aggregate is stored, asks for confirmation, and erases it.
+
+use crate::commands::confirm::Confirm;
+use crate::commands::output::{Format, print, print_json};
+use crate::config::Database;
+use crate::failure::Failure;
+use crate::service::{EraseRequest, Service};
+use crate::{console, escape, identity};
+use postbox_sources::internal::erasure::Erased;
+use serde_json::{Value, json};
+
+const OUT_OF_REACH: &str = "not erased: brokers, consumers' own data, backups, logs and the audit trail";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The aggregate, exactly as its events name it
+    #[arg(long, value_name = "TYPE/ID")]
+    aggregate: String,
+    /// Also erase the events that are not published or applied yet. They are never sent
+    #[arg(long)]
+    discard: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+    /// Count the events and change nothing
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// The reason to record in `postbox events log`
+    #[arg(long, value_name = "TEXT")]
+    why: Option<String>,
+    #[command(flatten)]
+    format: Format,
+}
+
+pub(super) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
+    let Args { aggregate, discard, confirm, dry_run, why, format } = args;
+    let name = escape::line(&aggregate).to_string();
+    let request = EraseRequest { aggregate, discards: discard, operator: identity::operator(), reason: why };
+    let plan = service.plan_erasure(request).await?;
+    let executes = !dry_run && plan.total() > 0;
+    let erased = match executes {
+        true => {
+            plan.require_consent()?;
+            confirm.ask(&format!("erase {name} for good:\n{}", describe(&plan.found).trim_end()))?;
+            plan.execute().await?
+        }
+        false => plan.found.clone(),
+    };
+    if format.json {
+        let place = |(database, found): &(Database<'_>, Erased)| {
+            let mut place = json!(found);
+            place["source"] = json!(database.name);
+            place["kind"] = json!(kind(*database));
+            place
+        };
+        print_json(&json!({ "erased": executes, "places": erased.iter().map(place).collect::<Value>() }))?;
+    } else {
+        print(&format!("{} {name}:\n{}", if executes { "erased" } else { "found of" }, describe(&erased)))?;
+        console::notice(OUT_OF_REACH);
+    }
+    if plan.total() == 0 {
+        return Err(Failure::unwell("postbox stores no event of this aggregate")
+            .remedy("check the spelling and the case; retention or an earlier erasure may have removed the events"));
+    }
+    Ok(())
+}
+
+fn kind(database: Database<'_>) -> &'static str {
+    if database.is_queue { "queue" } else { "outbox" }
+}
+
+/// One line per database, and one for what it cannot reach.
+fn describe(places: &[(Database<'_>, Erased)]) -> String {
+    let mut text = String::new();
+    for (database, Erased { events, unpublished, archived, record, out_of_reach }) in places {
+        let mut line = format!("{}: {events} {}", kind(*database), if *events == 1 { "event" } else { "events" });
+        line.extend(
+            (*unpublished > 0)
+                .then(|| format!(" ({unpublished} not {})", if database.is_queue { "applied" } else { "published" })),
+        );
+        line.extend((*archived > 0).then(|| format!(", and {archived} in the archive")));
+        line.extend(record.map(|record| format!("; record {record} in postbox events log")));
+        text += &format!("  {}\n", database.label(&line));
+        text.extend(out_of_reach.as_ref().map(|place| format!("  out of reach: {}\n", escape::line(place))));
+    }
+    text
+}

@@ -1,0 +1,101 @@
+//! Translates Confluent's AvroConverter. postbox can match it where the value is the payload's text: the schema is then one
+//! string, and the connector has already registered it. Other values get schemas that Kafka Connect derives from each row.
+
+use super::options::{Import, Owner};
+use super::output::Table;
+
+pub(super) const CONVERTER: &str = "io.confluent.connect.avro.AvroConverter";
+const PREFIX: &str = "value.converter.";
+const TOPIC_STRATEGY: &str = "io.confluent.kafka.serializers.subject.TopicNameStrategy";
+
+/// Settings that do not change the bytes of a string whose schema is registered.
+const HARMLESS: [&str; 11] = [
+    "auto.register.schemas",
+    "connect.meta.data",
+    "enhanced.avro.schema.support",
+    "latest.compatibility.strict",
+    "max.schemas.per.subject",
+    "normalize.schemas",
+    "plugin.version",
+    "schemas.cache.config",
+    "schemas.enable",
+    "scrub.invalid.names",
+    "use.latest.version",
+];
+
+/// Why a converter with a schema registry is refused, where it is not the Avro converter of the values.
+pub(super) fn objection(class: &str) -> Option<&'static str> {
+    match class {
+        CONVERTER | "AvroConverter" | "Avro" => Some(
+            "postbox encodes only values: it sends keys and headers as text, so an Avro key would move to another partition",
+        ),
+        _ if class.starts_with("io.apicurio.") => {
+            Some("postbox writes Confluent's wire format, and Apicurio's converters do not")
+        }
+        _ if class.starts_with("io.confluent.") => Some(
+            "this converter derives its own schemas; import a copy with StringConverter, and add [stream.main.registry]",
+        ),
+        _ => None,
+    }
+}
+
+pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
+    let mut table = Table::new("stream.main.registry");
+    let mut take = |name: &str| import.take_from(owner, &format!("{PREFIX}{name}"));
+    let url = take("schema.registry.url");
+    let login = take("basic.auth.user.info").or(take("schema.registry.basic.auth.user.info"));
+    let source = take("basic.auth.credentials.source").filter(|source| !["USER_INFO", "URL"].contains(&&**source));
+    let strategy = take("value.subject.name.strategy").filter(|strategy| strategy != TOPIC_STRATEGY);
+    HARMLESS.into_iter().for_each(|name| _ = take(name));
+    match url {
+        Some(urls) => table.set("url", urls.split(',').next().unwrap_or_default().trim()),
+        None => {
+            import.problem(format!("`{PREFIX}schema.registry.url` is missing; hint: pass the complete configuration"))
+        }
+    }
+    if let Some((user, _)) = login.as_deref().and_then(|login| login.split_once(':')) {
+        table.set("username", user);
+        table.comment("Set the password with `password_file`, or with POSTBOX__STREAM__MAIN__REGISTRY__PASSWORD.");
+    }
+    if let Some(source) = source {
+        import.refuse(&format!("{PREFIX}basic.auth.credentials.source"), &source, "import a copy with USER_INFO");
+    }
+    if let Some(strategy) = strategy {
+        import.refuse(&format!("{PREFIX}value.subject.name.strategy"), &strategy, "a string has no record name");
+    }
+    let unknown = Vec::from_iter(import.options(owner).keys().filter(|name| name.starts_with(PREFIX)).cloned());
+    for name in unknown {
+        import.problem(format!(
+            "`{name}` is not supported; hint: if it does not affect the records, import a copy without it, and set TLS or a \
+             token in [stream.main.registry]"
+        ));
+    }
+    table.comment("If a subject TOPIC-value has several versions, name the one that the connector writes today.");
+    let entry = toml::toml! { event_type = "*"
+        version = 1
+        as_text = true
+    };
+    table.set("schemas", vec![entry]);
+    table
+}
+
+/// `records` is the translated `[source.wal.debezium]`.
+pub(super) fn require_plain_values(import: &mut Import<'_>, records: &Table, decodes_messages: bool) {
+    let options: toml::Table = records.body().parse().unwrap_or_default();
+    let mut fields = options.get("additional_fields").and_then(toml::Value::as_array).into_iter().flatten();
+    let has_envelope = fields.any(|field| field.as_str().and_then(|field| field.split(':').nth(1)) == Some("envelope"));
+    let reason = match () {
+        () if options.contains_key("expand_json_payload") => {
+            "`table.expand.json.payload` derives a schema from each payload"
+        }
+        () if has_envelope || options.contains_key("schema_version_column") => {
+            "the router builds a schema of its own for the value"
+        }
+        () if decodes_messages => "the payload of a logical message has a derived schema",
+        () => return,
+    };
+    import.problem(format!(
+        "`value.converter` is Avro, and postbox cannot match its bytes, because {reason}; hint: import a copy with \
+         StringConverter, and list fixed schemas in [stream.main.registry]"
+    ));
+}

@@ -1,0 +1,118 @@
+//! `postbox relay --once`: runs the streams until they have delivered what was due, and reports what is left.
+//!
+//! The stored status decides the exit code. So a run that gives up early can only report too much, never too little.
+
+use crate::console::Console;
+use crate::failure::Failure;
+use crate::run::Runner;
+use crate::service::{Leftovers, Run, Service};
+use crate::signals::stdout_closed;
+use postbox_engine::StreamCounters;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The run's least length, and its wait for a failed event's next attempt. Retention also does its work in this time.
+const SETTLING: Duration = Duration::from_secs(1);
+/// How long the run waits for progress with unread events, beyond the lease that a crashed run may have left.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+type Counters = [(Arc<str>, Arc<StreamCounters>)];
+
+/// `stop` is a signal, or the end of the run's time.
+pub(super) async fn run(
+    service: &Service,
+    mut runner: Runner,
+    console: &Console,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<(), Failure> {
+    if runner.streams.is_empty() {
+        return Err(
+            Failure::usage("--once runs streams, and the configuration has none").remedy("run `postbox receive`")
+        );
+    }
+    if !std::mem::take(&mut runner.receivers).is_empty() {
+        console.notice("--once runs no receivers; hint: run `postbox receive` for them");
+    }
+    let (run, counters) = (service.begin_run().await?, runner.counters());
+    let prints = service.settings.stream.values().all(|stream| stream.prints());
+    let stop = async {
+        tokio::select! {
+            biased; // a signal ends the run at once
+            () = stop => {}
+            () = stdout_closed(), if prints => {}
+            () = Box::pin(finished(service, &run, &counters)) => {}
+        }
+    };
+    runner.run(stop).await?;
+    let leftovers = service.leftovers(&run).await?;
+    let mut problems = Vec::new();
+    for (left, (_, counters)) in leftovers.iter().zip(&counters) {
+        let counters = counters.snapshot();
+        console.notice(&format!("stream {}: {} delivered; {}", left.stream, counters.published, describe(left)));
+        if !left.is_empty() {
+            let cause =
+                counters.last_error.as_ref().or(left.last_error.as_ref()).and_then(|error| error.lines().next());
+            problems.push(format!(
+                "stream {} has undelivered events{}",
+                left.stream,
+                cause.map(|cause| format!(": {cause}")).unwrap_or_default()
+            ));
+        }
+    }
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::unwell(problems.join("; "))
+            .remedy("the next run continues; dead events need `postbox events retry` or `postbox events discard`")),
+    }
+}
+
+/// Resolves when nothing is left, or nothing has changed for as long as the remaining events deserve.
+async fn finished(service: &Service, run: &Run, counters: &Counters) {
+    let (started, mut changed) = (Instant::now(), Instant::now());
+    let (mut delivered_before, mut pending_before) = (0, u64::MAX);
+    loop {
+        let polled = Instant::now();
+        let leftovers = service.leftovers(run).await.ok();
+        let active = Vec::from_iter(leftovers.iter().flatten().filter(|left| !left.is_paused));
+        let snapshots = Vec::from_iter(counters.iter().map(|(_, counters)| counters.snapshot()));
+        let delivered = snapshots.iter().map(|counters| counters.published + counters.dead).sum();
+        // This also shows the progress of another relay that has the lease.
+        let pending = active.iter().map(|left| left.pending).sum();
+        if std::mem::replace(&mut delivered_before, delivered) < delivered
+            || std::mem::replace(&mut pending_before, pending) > pending
+        {
+            changed = Instant::now();
+        }
+        let is_trying = snapshots.iter().any(|counters| counters.tenures == 0 || counters.in_hand > 0);
+        let patience = match leftovers.is_some() && active.iter().all(|left| !left.is_behind) {
+            true if active.iter().all(|left| !left.has_work()) => Duration::ZERO,
+            true if !is_trying => SETTLING,
+            _ => service.settings.relay.lease + PATIENCE,
+        };
+        if changed.elapsed() >= patience && started.elapsed() >= SETTLING {
+            return;
+        }
+        // Counting a large backlog is costly, and must not slow its delivery down.
+        tokio::time::sleep(POLL_INTERVAL.max(4 * polled.elapsed())).await;
+    }
+}
+
+/// Such as "left: 2 retry, 1 dead; 5 delayed are not due".
+fn describe(left: &Leftovers) -> String {
+    let pending = if left.is_behind { left.pending } else { 0 };
+    let counts = [
+        (pending, "pending"),
+        (left.retry, "retry"),
+        (left.waiting, "waiting"),
+        (left.replay, "replay"),
+        (left.dead, "dead"),
+    ];
+    let mut parts =
+        Vec::from_iter(counts.iter().filter(|(count, _)| *count > 0).map(|(count, state)| format!("{count} {state}")));
+    parts.extend((left.is_behind && pending == 0).then(|| "events that are not read yet".into()));
+    let mut text = if parts.is_empty() { "nothing is left".into() } else { format!("left: {}", parts.join(", ")) };
+    text.extend((left.delayed > 0).then(|| format!("; {} delayed, not due yet", left.delayed)));
+    text.extend(left.is_paused.then_some("; the stream is paused"));
+    text
+}

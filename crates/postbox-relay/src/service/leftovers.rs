@@ -1,0 +1,85 @@
+//! What the streams have left to deliver, for `postbox relay --once`. Events that were written after the run began do not
+//! count, so that a run ends although writers continue.
+
+use super::error::Error;
+use super::sources::Service;
+use postbox_sources::admin::StreamStatus;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The beginning of a run.
+pub(crate) struct Run {
+    began: Instant,
+    /// For each stream that reads a log with no count of its events, where that log ended.
+    log_ends: BTreeMap<String, u64>,
+}
+
+/// One stream's undelivered events, over all its shards.
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+pub(crate) struct Leftovers {
+    pub(crate) stream: String,
+    /// Whether events from before the run may be unread. The count of pending events can be 0 even so.
+    pub(crate) is_behind: bool,
+    pub(crate) is_paused: bool,
+    pub(crate) pending: u64,
+    pub(crate) retry: u64,
+    pub(crate) waiting: u64,
+    pub(crate) replay: u64,
+    pub(crate) dead: u64,
+    /// These are not due, so they are not left.
+    pub(crate) delayed: u64,
+    pub(crate) last_error: Option<String>,
+}
+
+impl Leftovers {
+    /// Whether a relay can still deliver something without an operator.
+    pub(crate) fn has_work(&self) -> bool {
+        self.is_behind || self.retry + self.waiting + self.replay > 0
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.has_work() && self.dead == 0
+    }
+}
+
+fn is_behind(status: &StreamStatus, running_for: Duration) -> bool {
+    status.oldest_pending.map_or(status.pending > 0, |age| age >= running_for)
+}
+
+impl Service {
+    pub(crate) async fn begin_run(&self) -> Result<Run, Error> {
+        let (began, mut log_ends) = (Instant::now(), BTreeMap::new());
+        for (name, stream) in &self.settings.stream {
+            let positions = self.admin(self.settings.database_of(stream))?.log_positions(name).await?;
+            log_ends.extend(positions.map(|(_, end)| (name.clone(), end)));
+        }
+        Ok(Run { began, log_ends })
+    }
+
+    /// One entry per configured stream.
+    pub(crate) async fn leftovers(&self, run: &Run) -> Result<Vec<Leftovers>, Error> {
+        let mut all = Vec::new();
+        for (name, stream) in &self.settings.stream {
+            let admin = self.admin(self.settings.database_of(stream))?;
+            // The position comes first. An event that it has passed is then published, or in the status.
+            let position = admin.log_positions(name).await?.map(|(position, _)| position);
+            let running_for = run.began.elapsed();
+            let shards = Vec::from_iter(admin.poll_status().await?.into_iter().filter(|shard| shard.stream == *name));
+            let has_unread = shards.is_empty() || shards.iter().any(|shard| is_behind(shard, running_for));
+            let status = shards.into_iter().reduce(StreamStatus::and).unwrap_or_default();
+            all.push(Leftovers {
+                stream: name.clone(),
+                is_behind: has_unread || position < run.log_ends.get(name).copied(),
+                is_paused: admin.pauses().await?.iter().any(|pause| pause.stream == *name),
+                pending: status.pending,
+                retry: status.retry,
+                waiting: status.waiting,
+                replay: status.replay,
+                dead: status.dead,
+                delayed: status.delayed,
+                last_error: status.last_error,
+            });
+        }
+        Ok(all)
+    }
+}

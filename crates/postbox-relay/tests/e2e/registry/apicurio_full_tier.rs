@@ -1,0 +1,165 @@
+//! JSON goes into the outbox, and Confluent's own deserializers read it from Kafka. The reverse goes through a receiver.
+
+use super::{Billing, fixture, publish};
+use crate::outbox::Outbox;
+use postbox_testkit::brokers::apicurio;
+use postbox_testkit::services::Kafka;
+use serde_json::{Value, json};
+
+/// The event types, whose names are also the stems of their schema files, with a payload each.
+const EVENTS: [(&str, &str); 3] = [
+    (
+        "avro",
+        r#"{"id": 9007199254740993, "total": 12345678901234567890.10, "at": "2026-01-31T09:30:00.123Z", "state": "PAID",
+            "lines": [{"sku": "Zoë", "count": 2}], "notes": {"b": "1", "a": null}, "mark": "AP8="}"#,
+    ),
+    ("json", r#"{"id": 9007199254740993}"#),
+    (
+        "protobuf",
+        r#"{"id": 9007199254740993, "at": "2026-01-31T09:30:00.123Z", "state": "PAID", "lines": [{"sku": "Zoë", "count": 2}],
+            "notes": {"b": "1", "a": ""}, "price": 19.5}"#,
+    ),
+];
+
+struct Scene {
+    outbox: Outbox,
+    topic: String,
+    url: String,
+}
+
+impl Scene {
+    fn new() -> Scene {
+        let topic = crate::kafka::topic_name();
+        Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
+        Scene { outbox: Outbox::sqlite(), topic, url: apicurio::url().unwrap() }
+    }
+
+    /// `registry` has the keys besides the URL.
+    fn stream(&self, registry: &str) -> String {
+        format!(
+            "source.url = 'sqlite:postbox.db'\n[stream.main]\nsink = 'kafka'\nroutes = [{{ topic = '{}' }}]\nkafka.brokers = '{}'\n\
+             [stream.main.registry]\nurl = '{}'\n{registry}\n",
+            self.topic,
+            Kafka::shared().bootstrap(),
+            self.url
+        )
+    }
+
+    fn consumer(&self, billing: &Billing) -> String {
+        let broker = format!(
+            "from = 'kafka'\ntopics = ['{0}']\ngroup = '{0}'\nkafka.brokers = '{1}'",
+            self.topic,
+            Kafka::shared().bootstrap()
+        );
+        billing.configuration(&broker, &format!("url = '{}'", self.url))
+    }
+
+    /// Runs `confluent.py`, and returns its lines of JSON.
+    fn python(&self, verb: &str, argument: &str) -> Vec<Value> {
+        let mut python = std::process::Command::new(apicurio::confluent_python().unwrap());
+        python.arg(fixture("confluent.py")).args([
+            verb,
+            &Kafka::shared().bootstrap(),
+            &self.url,
+            &self.topic,
+            argument,
+        ]);
+        let output = python.current_dir(self.outbox.folder.path()).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap().lines().map(|line| line.parse().unwrap()).collect()
+    }
+}
+
+fn all_formats(subjects: &str) -> String {
+    format!(
+        "subjects = '{subjects}'\nschemas = [{{ event_type = 'avro', file = {:?} }}, {{ event_type = 'json', file = {:?} }},\n\
+         {{ event_type = 'protobuf', file = {:?}, record = 'Order' }}]",
+        fixture("order.avsc"),
+        fixture("order.json"),
+        fixture("order.proto")
+    )
+}
+
+fn assert_received_as_published(billing: &Billing) {
+    for ([state, event_type, media_type, payload], (name, published)) in billing.wait_for(3).into_iter().zip(EVENTS) {
+        assert_eq!([state, event_type, media_type], ["pending", name, "application/json"]);
+        assert!(name != "avro" || payload.contains("12345678901234567890.10"), "{payload}");
+        let payload = payload.replace(r"\303\253", "ë");
+        assert_eq!(payload.parse::<Value>().unwrap(), published.parse::<Value>().unwrap());
+    }
+}
+
+#[test]
+fn an_independent_client_reads_what_was_published_as_json() {
+    let (scene, billing) = (Scene::new(), Billing::new());
+    let (outbox, folder) = (&scene.outbox, &scene.outbox.folder);
+    outbox.configure(&(scene.stream(&all_formats("topic-record")) + &scene.consumer(&billing)));
+    folder.ok(&["migrate"]);
+    EVENTS.into_iter().for_each(|(event_type, payload)| drop(publish(outbox, "1", event_type, payload)));
+    folder.run(&["relay", "--once"]).failed_with(3, &["postbox schema register"]);
+    assert!(
+        folder
+            .ok(&["schema", "register", "--dry-run"])
+            .stdout
+            .contains(&format!("subject {}-shop.v1.Order", scene.topic))
+    );
+    outbox.check_reports(&["is not registered"]);
+    assert_eq!(folder.ok(&["schema", "register"]).stdout.matches("registered as schema").count(), 3);
+    assert_eq!(folder.ok(&["schema", "register"]).stdout.matches("already has it").count(), 3);
+    assert!(folder.ok(&["check"]).stdout.contains("recent events that fit their schemas: 3"));
+    folder.ok(&["events", "retry", "--stream", "main", "--yes"]);
+    folder.ok(&["relay", "--once"]);
+    folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    folder.ok(&["relay", "--once"]);
+
+    let read = scene.python("read", "6");
+    assert_eq!(read[..3], read[3..], "a replay has the same bytes");
+    let lines = json!([{ "sku": "Zoë", "count": 2 }]);
+    let avro = json!({ "id": 9007199254740993u64, "total": "12345678901234567890.10", "at": "2026-01-31 09:30:00.123000+00:00",
+        "state": "PAID", "lines": lines, "notes": { "b": "1", "a": null }, "mark": r"b'\x00\xff'" });
+    let protobuf = json!({ "id": "9007199254740993", "at": "2026-01-31T09:30:00.123Z", "state": "PAID", "lines": lines,
+        "notes": { "b": "1", "a": "" }, "price": 19.5 });
+    assert_eq!([0, 1, 2].map(|n| &read[n]["value"]), [&avro, &json!({ "id": 9007199254740993u64 }), &protobuf]);
+    let _receiver = folder.start(&["receive"]);
+    assert_received_as_published(&billing);
+}
+
+#[test]
+fn a_receiver_decodes_what_an_independent_client_has_written() {
+    let (scene, billing) = (Scene::new(), Billing::new());
+    scene.python("write", &json!(EVENTS).to_string());
+    scene.outbox.configure(&scene.consumer(&billing));
+    scene.outbox.folder.ok(&["migrate"]);
+    let _receiver = scene.outbox.folder.start(&["receive"]);
+    assert_received_as_published(&billing);
+}
+
+#[test]
+fn a_version_or_a_reference_names_a_schema_of_another_team() {
+    let scene = Scene::new();
+    let (outbox, folder, topic) = (&scene.outbox, &scene.outbox.folder, &scene.topic);
+    std::fs::write(folder.file("text.avsc"), r#"["null", "string"]"#).unwrap();
+    std::fs::write(
+        folder.file("list.avsc"),
+        r#"{"type": "record", "name": "List", "fields": [{"name": "line", "type": "shop.Line"}]}"#,
+    )
+    .unwrap();
+    let reference = format!("{{ name = 'shop.Order', subject = '{topic}-order', version = 1 }}");
+    outbox.configure(&scene.stream(&format!(
+        "schemas = [{{ event_type = 'a', file = 'text.avsc' }}, {{ event_type = 'b', file = {:?}, subject = '{topic}-order' }},\n\
+         {{ event_type = 'c', file = 'list.avsc', subject = '{topic}-list', references = [{reference}] }}]",
+        fixture("order.avsc")
+    )));
+    folder.ok(&["schema", "register"]);
+    outbox.configure(&scene.stream(&format!(
+        "schemas = [{{ event_type = '*', version = 1, as_text = true }}, {{ event_type = 'avro.list', subject = '{topic}-list', version = 1 }}]"
+    )));
+    publish(outbox, "1", "avro.text", r#"{"total":  1.10}"#);
+    publish(outbox, "1", "avro.list", r#"{"line": {"sku": "a", "count": 1}}"#);
+    folder.ok(&["relay", "--once"]);
+    let read = scene.python("read", "2");
+    assert_eq!(
+        [&read[0]["value"], &read[1]["value"]],
+        [&json!(r#"{"total":  1.10}"#), &json!({ "line": { "sku": "a", "count": 1 } })]
+    );
+}

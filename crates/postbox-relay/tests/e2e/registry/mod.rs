@@ -1,0 +1,44 @@
+//! The schema registry through the command line: on Apicurio with Confluent's Python client, and on a scripted registry
+//! for outages and logins.
+
+mod apicurio_full_tier;
+mod scripted;
+
+use crate::outbox::Outbox;
+use postbox_testkit::services::{PgVersion, Postgres};
+use std::path::{Path, PathBuf};
+
+/// The schemas, and the Python program that reads and writes with Confluent's serializers.
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/registry").join(name)
+}
+
+/// A consumer's database.
+struct Billing(String);
+
+impl Billing {
+    fn new() -> Billing {
+        Billing(Postgres::shared(PgVersion::V15).create_database())
+    }
+
+    /// `broker` has the keys that name the broker and its topics.
+    fn configuration(&self, broker: &str, registry: &str) -> String {
+        format!(
+            "[sources.billing]\nurl = '{}'\n[receive.billing]\nsource = 'billing'\n{broker}\n[receive.billing.registry]\n{registry}\n",
+            self.0
+        )
+    }
+
+    /// Waits for this many events. Returns each one's state, type, media type and payload, ordered by type.
+    fn wait_for(&self, count: usize) -> Vec<[String; 4]> {
+        let sql =
+            "SELECT state, event_type, content_type, encode(payload, 'escape') FROM postbox.queue_event ORDER BY 2, id";
+        let rows = || crate::postgres::execute(self.0.rsplit('/').next().unwrap(), sql);
+        crate::harness::until("the events are received", || rows().len() >= count);
+        rows().into_iter().map(|row| [0, 1, 2, 3].map(|column| row[column].clone().unwrap_or_default())).collect()
+    }
+}
+
+fn publish(outbox: &Outbox, aggregate: &str, event_type: &str, payload: &str) -> String {
+    outbox.folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().into()
+}

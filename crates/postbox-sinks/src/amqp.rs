@@ -1,0 +1,98 @@
+//! The AMQP 1.0 sink, for Azure Service Bus, ActiveMQ Artemis, RabbitMQ 4 and other brokers.
+//!
+//! A message's destination is the address of a link. Only the outcome `accepted` counts as stored. A broker can refuse one
+//! message and accept the next, so the relay sends one message per aggregate at a time.
+
+mod config;
+mod connection;
+mod connector;
+mod errors;
+mod message;
+mod producer;
+mod receiver;
+mod scratch;
+mod service_bus;
+
+pub use config::AmqpConfig;
+
+use crate::blame::Blame;
+use crate::error::BuildError;
+use crate::link::Link;
+use crate::outcome::{Outcome, invalid_topic};
+use connection::{Broker, Connection};
+use futures_util::{StreamExt, stream};
+use postbox_engine::{Limits, Message, Sink};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The addresses of one batch that are served at once. With four batches and the idle links, the sessions stay below
+/// RabbitMQ's limit of 64 per connection.
+const ADDRESSES_MAX: usize = 8;
+
+/// Sends events to AMQP 1.0 addresses.
+pub struct AmqpSink {
+    link: Arc<Link<Broker>>,
+    blame: Blame,
+    message_bytes_max: usize,
+}
+
+impl AmqpSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    pub fn new(config: &AmqpConfig) -> Result<AmqpSink, BuildError> {
+        config.check().map_err(|error| error.building("amqp"))?;
+        let broker = config.broker().map_err(|message| BuildError::new("amqp", message))?;
+        Ok(AmqpSink { link: Link::new(broker), blame: Blame::default(), message_bytes_max: config.message_bytes_max })
+    }
+
+    async fn transfer(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
+        let mut addresses = BTreeMap::<&str, Vec<usize>>::new();
+        for (position, message) in batch.iter().enumerate() {
+            addresses.entry(&message.destination).or_default().push(position);
+        }
+        let sends = Vec::from_iter(addresses.into_iter().map(|(address, positions)| async move {
+            let messages = Vec::from_iter(positions.iter().map(|at| &batch[*at]));
+            let outcomes = match message::validate_address(address) {
+                Ok(()) => Box::pin(producer::send(connection, address, &messages, self.message_bytes_max)).await,
+                Err(problem) => vec![Err(invalid_topic(problem)); messages.len()],
+            };
+            positions.into_iter().zip(outcomes)
+        }));
+        let mut outcomes = Vec::with_capacity(batch.len());
+        let mut sends = stream::iter(sends).buffer_unordered(ADDRESSES_MAX);
+        while let Some(finished) = sends.next().await {
+            outcomes.extend(finished);
+        }
+        outcomes.sort_unstable_by_key(|(position, _)| *position);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+}
+
+impl Sink for AmqpSink {
+    fn limits(&self) -> Limits {
+        Limits { batch_max: 512, bytes_max: 1 << 20, in_flight_max: 4, keeps_key_order: false }
+    }
+
+    fn prepare(&self) {
+        self.link.prepare();
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        let connection = match self.link.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let outcomes = connection.closed_if_cancelled(self.transfer(&connection, batch)).await;
+        connection.finish(&outcomes);
+        self.blame.assign(batch, outcomes)
+    }
+
+    async fn check(&self) -> Outcome {
+        let connection = self.link.open().await?;
+        self.link.limited(connection.session()).await??;
+        connection.finish(&[]);
+        Ok(())
+    }
+}

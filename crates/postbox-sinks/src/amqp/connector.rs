@@ -1,0 +1,72 @@
+//! Builds, validates and diagnoses the AMQP sink for the relay.
+
+use super::message::{validate_address, validate_address_text};
+use super::producer::Producer;
+use super::scratch::ScratchQueue;
+use super::{AmqpConfig, AmqpSink};
+use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
+use crate::error::BuildError;
+use crate::internal::receive::Receiver;
+use crate::outcome::invalid_topic;
+use crate::scratch::Scratch;
+use async_trait::async_trait;
+
+impl SinkOptions for AmqpConfig {
+    fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        self.check()
+    }
+
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(AmqpSink::new(self)?))
+    }
+
+    fn message_bytes_max(&self) -> Option<usize> {
+        Some(self.message_bytes_max)
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        Ok(Box::new(self.broker().map_err(|message| BuildError::new("amqp", message))?))
+    }
+}
+
+#[async_trait]
+impl Connector for AmqpSink {
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        validate_address(destination)
+    }
+
+    fn validate_template_text(&self, text: &str) -> Result<(), String> {
+        validate_address_text(text)
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchQueue::new(self.link.endpoint.clone(), name)))
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let connection = match self.link.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Diagnosis::failed(error)],
+        };
+        let mut results = vec![Diagnosis::connection(Ok(()))];
+        results.extend(destinations.unchecked());
+        for address in &destinations.fixed {
+            let attached = async {
+                validate_address(address).map_err(invalid_topic)?;
+                self.link.limited(Box::pin(Producer::attach(&connection, address))).await?
+            };
+            results.push(match attached.await {
+                Ok(_) => Diagnosis::passed(format!("the address {address:?} accepts a sender")),
+                Err(error) => Diagnosis::failed(error.message.replace('\n', "; ")),
+            });
+        }
+        if self.link.endpoint.address_type == Some("topic") {
+            results.push(Diagnosis::passed(
+                "warning: a topic drops the messages that no subscription takes, which AMQP does not show; hint: create \
+                 durable subscriptions first",
+            ));
+        }
+        connection.finish(&[]);
+        results
+    }
+}

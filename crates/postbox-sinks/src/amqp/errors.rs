@@ -1,0 +1,131 @@
+//! Decides from a broker's outcome or error condition how the relay reacts.
+
+use crate::outcome::{Outcome, doubtful, held, rejected, unavailable, unknown};
+use fe2o3_amqp::link::{
+    self, DetachError, LinkStateError, ReceiverAttachError, RecvError, SenderAttachError, SessionStopReason,
+};
+use fe2o3_amqp::types::definitions::Error;
+use fe2o3_amqp::types::messaging::Outcome as Settlement;
+use postbox_engine::{SendError, SendErrorKind};
+
+/// On Service Bus, the error of any slow operation. Also the link property that limits the wait for a session.
+pub(super) const TIMEOUT: &str = "com.microsoft:timeout";
+const ADDRESS_HINT: &str = "create the address or correct it; RabbitMQ's are /queues/NAME and /exchanges/NAME/KEY";
+
+/// The symbol of an error, such as `amqp:not-found`.
+pub(super) fn condition(error: &Error) -> String {
+    serde_json::to_value(&error.condition).ok().and_then(|name| name.as_str().map(Into::into)).unwrap_or_default()
+}
+
+pub(super) fn outcome(address: &str, settled: Result<Settlement, link::SendError>) -> Outcome {
+    let text = |problem, hint| format!("the broker {problem} a message for {address:?}; hint: {hint}");
+    Err(match settled {
+        Ok(Settlement::Accepted(_)) => return Ok(()),
+        Ok(Settlement::Rejected(rejection)) => match rejection.error {
+            Some(error) => refusal(address, &error),
+            None => held(text("rejected", "check whether the queue is full")),
+        },
+        Ok(Settlement::Released(_)) => held(text("found no queue to store", "bind a queue to the address")),
+        Ok(_) => doubtful(text("returned", "see the broker's log")),
+        Err(link::SendError::MessageSizeExceeded(size)) => too_large(size.size as usize, size.max_size as usize),
+        Err(link::SendError::LinkStateError(error)) => lost_link(address, link_error(&error), &error),
+        Err(link::SendError::Detached(error)) => detached(address, &error),
+        Err(error) => lost_link(address, None, &error),
+    })
+}
+
+pub(super) fn too_large(bytes: usize, bytes_max: usize) -> SendError {
+    rejected(format!(
+        "the message has {bytes} bytes, and the limit is {bytes_max}; hint: raise the broker's limit and \
+         `message_bytes_max`, then retry the event"
+    ))
+}
+
+fn refusal(address: &str, error: &Error) -> SendError {
+    let (condition, description) = (condition(error), error.description.as_deref().unwrap_or_default());
+    // The description may quote the message, so it is kept out of the first line, which is logged.
+    let text = |hint| format!("the broker refused {address:?} with {condition}; hint: {hint}\n{description}");
+    match &*condition {
+        "amqp:link:message-size-exceeded" => rejected(text("raise the broker's limit, then retry the event")),
+        "amqp:not-found" | "amqp:resource-deleted" | "amqp:invalid-field" => held(text(ADDRESS_HINT)),
+        "amqp:unauthorized-access" => held(text("give the user the permission for this address")),
+        "amqp:resource-limit-exceeded" => held(text("check whether the queue or the broker's disk is full")),
+        "com.microsoft:entity-disabled" => held(text("enable the queue or topic")),
+        "com.microsoft:server-busy" => unavailable(text("scale the namespace, or set `rate_max`")),
+        TIMEOUT => unknown(text("check the namespace's health")),
+        _ => doubtful(text("see the broker's log")),
+    }
+}
+
+/// No message has been sent, so none is at fault.
+pub(super) fn refused_link(address: &str, error: &SenderAttachError) -> SendError {
+    match error {
+        SenderAttachError::RemoteClosedWithError(error)
+        | SenderAttachError::SessionStopped(SessionStopReason::RemoteEndedWithError(error)) => {
+            let refusal = refusal(address, error);
+            match refusal.kind {
+                SendErrorKind::Unavailable | SendErrorKind::Unknown => refusal,
+                _ => held(refusal.message),
+            }
+        }
+        SenderAttachError::IncomingTargetIsNone => {
+            held(format!("the broker refused {address:?}; hint: {ADDRESS_HINT}"))
+        }
+        error => unavailable(format!("cannot attach to {address:?}: {error}; hint: see the broker's log")),
+    }
+}
+
+pub(super) fn detached(address: &str, error: &DetachError) -> SendError {
+    let cause = match error {
+        DetachError::RemoteClosedWithError(cause)
+        | DetachError::RemoteDetachedWithError(cause)
+        | DetachError::SessionStopped(SessionStopReason::RemoteEndedWithError(cause)) => Some(cause),
+        _ => None,
+    };
+    lost_link(address, cause, error)
+}
+
+fn link_error(error: &LinkStateError) -> Option<&Error> {
+    match error {
+        LinkStateError::RemoteClosedWithError(cause)
+        | LinkStateError::RemoteDetachedWithError(cause)
+        | LinkStateError::SessionStopped(SessionStopReason::RemoteEndedWithError(cause)) => Some(cause),
+        _ => None,
+    }
+}
+
+/// The cause belongs to the link, so it cannot reject one of the messages on it.
+fn lost_link(address: &str, cause: Option<&Error>, error: &dyn std::fmt::Display) -> SendError {
+    match cause.map(|cause| refusal(address, cause)) {
+        Some(refusal) if refusal.kind == SendErrorKind::PlaceUnavailable => refusal,
+        Some(refusal) => unknown(refusal.message),
+        None => {
+            unknown(format!("the link to {address:?} was lost: {error}; hint: check the network and the broker's log"))
+        }
+    }
+}
+
+/// The broker's reason for refusing a receiver, if it gave one.
+pub(super) fn receiver_refusal(error: &ReceiverAttachError) -> Option<&Error> {
+    match error {
+        ReceiverAttachError::RemoteClosedWithError(cause)
+        | ReceiverAttachError::SessionStopped(SessionStopReason::RemoteEndedWithError(cause)) => Some(cause),
+        _ => None,
+    }
+}
+
+/// Whether the broker has ended a new link because no session has messages.
+pub(super) fn is_idle_session(error: &RecvError) -> bool {
+    matches!(error, RecvError::LinkStateError(error) if link_error(error).is_some_and(|cause| condition(cause) == TIMEOUT))
+}
+
+pub(super) fn explain_receiver(error: &ReceiverAttachError) -> String {
+    let Some(cause) = receiver_refusal(error) else { return format!("cannot attach: {error}; hint: {ADDRESS_HINT}") };
+    let condition = condition(cause);
+    let hint = match &*condition {
+        "amqp:unauthorized-access" => "give the user the permission to receive from this address",
+        "amqp:not-allowed" => "on Service Bus, `sessions` must match the queue's or subscription's setting",
+        _ => "create the queue, or correct `topics`; RabbitMQ's addresses are /queues/NAME",
+    };
+    format!("the broker refused with {condition}: {}; hint: {hint}", cause.description.as_deref().unwrap_or_default())
+}

@@ -1,0 +1,141 @@
+//! Converts between postbox's messages and AMQP's, in a way that keeps an event's headers from steering the broker.
+
+use super::errors::too_large;
+use crate::internal::receive::Incoming;
+use crate::portable;
+use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Body, Data, Header, MessageId, Properties};
+use fe2o3_amqp::types::primitives::{SimpleValue, Value};
+use postbox_engine::{Headers, Message, SendError};
+
+/// RabbitMQ's limit for the names and properties that it passes on to AMQP 0-9-1 consumers.
+const SHORT_BYTES_MAX: usize = 255;
+const ADDRESS_BYTES_MAX: usize = 1_024;
+
+pub(super) fn validate_address(address: &str) -> Result<(), String> {
+    // An empty address asks for the anonymous relay, and Service Bus and RabbitMQ have management nodes.
+    if address.is_empty() || address.ends_with("$management") || ["$cbs", "/management"].contains(&address) {
+        return Err(format!("the address {address:?} is not a queue or a topic"));
+    }
+    validate_address_text(address)
+}
+
+pub(super) fn validate_address_text(text: &str) -> Result<(), String> {
+    if text.len() > ADDRESS_BYTES_MAX || text.contains(char::is_control) {
+        return Err(format!("an address has at most {ADDRESS_BYTES_MAX} bytes, and no control character"));
+    }
+    Ok(())
+}
+
+/// Artemis schedules, groups or drops a message by properties such as `_AMQ_DUPL_ID` and `JMSXGroupID`. RabbitMQ gives
+/// `CC` and `BCC` a meaning when it dead-letters one.
+fn is_plain_property(name: &str, _value: &str) -> bool {
+    let steers = ["_", "AMQ", "JMS"].iter().any(|prefix| name.starts_with(prefix)) || matches!(name, "CC" | "BCC");
+    (1..=SHORT_BYTES_MAX).contains(&name.len()) && !name.contains('\0') && !steers
+}
+
+pub(super) fn encode(message: &Message, bytes_max: usize) -> Result<messaging::Message<Data>, SendError> {
+    let body = message.body().unwrap_or_default();
+    if body.len() > bytes_max {
+        return Err(too_large(body.len(), bytes_max));
+    }
+    let headers = portable::pack(portable::headers(message)?, usize::MAX, is_plain_property);
+    let is_short = |text: &&str| text.len() <= SHORT_BYTES_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    let wrapped_as = message.headers.get("content-type").and_then(|value| std::str::from_utf8(value).ok());
+    let content_type = wrapped_as.or(message.body.is_none().then(|| message.event.content_type()));
+    let properties = Properties {
+        message_id: Some(MessageId::String(portable::deduplication_id(message))),
+        group_id: Some(portable::group_id(message)),
+        content_type: content_type.filter(is_short).filter(|text| !text.is_empty()).map(Into::into),
+        ..Properties::default()
+    };
+    let headers = headers.into_iter().map(|(name, value)| (name.into_owned(), SimpleValue::String(value.into_owned())));
+    Ok(messaging::Message {
+        header: Some(Header { durable: true, ..Header::default() }),
+        delivery_annotations: None,
+        message_annotations: None,
+        properties: Some(properties),
+        application_properties: Some(ApplicationProperties(headers.collect())),
+        body: Data(body.to_vec().into()),
+        footer: None,
+    })
+}
+
+pub(super) fn decode(message: messaging::Message<Body<Value>>) -> Result<Incoming, String> {
+    let mut annotations = message.message_annotations.iter().flat_map(|all| all.0.keys());
+    if annotations.any(|key| *key == "x-stream-offset".into()) {
+        return Err("the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into());
+    }
+    let mut headers = Headers::with_capacity(256);
+    for (name, value) in message.application_properties.into_iter().flat_map(|all| all.0) {
+        if let Some(bytes) = bytes_of(value.into()) {
+            headers.push(&name, &bytes);
+        }
+    }
+    let mut key = None;
+    // postbox repeats its own headers in the properties.
+    if let Some(properties) = message.properties.filter(|_| headers.get("event_id").is_none()) {
+        let named = [
+            ("message_id", properties.message_id.map(id_text)),
+            ("type", properties.subject),
+            ("content-type", properties.content_type.map(|symbol| symbol.0)),
+            ("content-encoding", properties.content_encoding.map(|symbol| symbol.0)),
+            ("correlation_id", properties.correlation_id.map(id_text)),
+        ];
+        for (name, value) in named {
+            if let Some(value) = value.filter(|_| headers.get(name).is_none()) {
+                headers.push(name, value.as_bytes());
+            }
+        }
+        key = properties.group_id.map(String::into_bytes);
+    }
+    let body = match message.body {
+        Body::Data(sections) => Some(sections.into_iter().flat_map(|Data(bytes)| bytes.into_vec()).collect()),
+        Body::Value(value) => bytes_of(value.0),
+        Body::Sequence(lists) => bytes_of(Value::List(lists.into_iter().flat_map(|list| list.0).collect())),
+        Body::Empty => None,
+    };
+    Ok(Incoming { key, headers, body, ..Incoming::default() })
+}
+
+fn id_text(id: MessageId) -> String {
+    match id {
+        MessageId::String(text) => text,
+        MessageId::Ulong(number) => number.to_string(),
+        MessageId::Uuid(id) => uuid::Uuid::from_bytes(id.into_inner()).to_string(),
+        MessageId::Binary(bytes) => bytes.escape_ascii().to_string(),
+    }
+}
+
+/// Text and bytes stay as they are, and other values become JSON.
+fn bytes_of(value: Value) -> Option<Vec<u8>> {
+    match value {
+        Value::Null => None,
+        Value::String(text) => Some(text.into_bytes()),
+        Value::Symbol(symbol) => Some(symbol.0.into_bytes()),
+        Value::Binary(bytes) => Some(bytes.into_vec()),
+        Value::Uuid(id) => Some(uuid::Uuid::from_bytes(id.into_inner()).to_string().into_bytes()),
+        // JSON has no form for some maps.
+        other => Some(serde_json::to_vec(&other).unwrap_or_else(|_| format!("{other:?}").into_bytes())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_engine::{Event, EventParts};
+
+    #[test]
+    fn the_aggregate_is_the_group_and_steering_headers_are_packed() {
+        let event = Event::new(&EventParts { aggregate_type: "order", aggregate_id: "42", ..EventParts::default() });
+        let mut headers = Headers::default();
+        headers.push("_AMQ_DUPL_ID", b"1");
+        let message = Message { event, destination: "orders".into(), headers, body: None };
+        let encoded = encode(&message, 1).unwrap();
+        let properties = encoded.properties.unwrap();
+        assert_eq!(properties.group_id.as_deref(), Some("order/42"));
+        assert_eq!(properties.message_id, Some(MessageId::String(portable::deduplication_id(&message))));
+        let packed = SimpleValue::String(r#"{"_AMQ_DUPL_ID":"1"}"#.into());
+        assert_eq!(encoded.application_properties.unwrap().0.get(portable::PACKED), Some(&packed));
+        assert!(encoded.header.unwrap().durable);
+    }
+}

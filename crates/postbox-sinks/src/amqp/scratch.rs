@@ -1,0 +1,65 @@
+//! A temporary queue for `postbox verify`. AMQP cannot name a new queue, so the broker chooses the name, and removes the
+//! queue when its link ends.
+
+use super::connection::Broker;
+use super::receiver::{Consumer, QueueReader};
+use crate::internal::receive::Reader;
+use crate::scratch::{ReadBack, Scratch};
+use async_trait::async_trait;
+use fe2o3_amqp::types::messaging::Source;
+use fe2o3_amqp::types::primitives::Symbol;
+use std::sync::OnceLock;
+use tokio::sync::Mutex;
+
+const BATCH_MAX: usize = 1_000;
+
+pub(super) struct ScratchQueue {
+    broker: Broker,
+    /// The address of a queue that exists already.
+    name: String,
+    created: OnceLock<String>,
+    reader: Mutex<Option<QueueReader>>,
+}
+
+impl ScratchQueue {
+    pub(super) fn new(broker: Broker, name: &str) -> ScratchQueue {
+        ScratchQueue { broker, name: name.into(), created: OnceLock::new(), reader: Mutex::default() }
+    }
+}
+
+#[async_trait]
+impl Scratch for ScratchQueue {
+    fn kind(&self) -> &'static str {
+        "AMQP queue"
+    }
+
+    fn topic(&self) -> &str {
+        self.created.get().unwrap_or(&self.name)
+    }
+
+    async fn create(&self) -> Result<(), String> {
+        let connection = self.broker.own_connection().await?;
+        let source = Source::builder().dynamic(true).capabilities(vec![Symbol::from("temporary-queue")]).build();
+        let consumer = Consumer::attach(&connection, source, BATCH_MAX).await?;
+        let named = consumer.and_then(|consumer| Some((consumer.address()?, consumer)));
+        let (address, consumer) = named.ok_or("the broker has no temporary queues")?;
+        self.created.get_or_init(|| address);
+        *self.reader.lock().await = Some(QueueReader::of(consumer, connection, BATCH_MAX));
+        Ok(())
+    }
+
+    async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
+        let reader = match self.reader.get_mut() {
+            Some(reader) => reader,
+            none => none.insert(QueueReader::open(&self.broker, &self.name, BATCH_MAX).await?),
+        };
+        let messages = ReadBack::all(reader.fetch().await?);
+        reader.acknowledge().await?;
+        Ok(messages)
+    }
+
+    async fn remove(&self) -> Result<(), String> {
+        *self.reader.lock().await = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,185 @@
+//! The Google Cloud Pub/Sub sink. A message's destination is its topic, and its aggregate is the ordering key.
+//!
+//! A request may have only one ordering key, and is stored as a whole or not at all. So each aggregate's messages go out
+//! together, one request at a time, while the requests of different aggregates run concurrently.
+
+mod api;
+mod config;
+mod connection;
+mod connector;
+mod message;
+mod names;
+mod receiver;
+mod scratch;
+mod topics;
+
+pub use config::PubSubConfig;
+
+use crate::blame::Blame;
+use crate::error::BuildError;
+use crate::link::Link;
+use crate::outcome::{Outcome, doubtful, held, invalid_topic, unavailable, unknown};
+use api::{PublishRequest, PublishResponse};
+use connection::{Connection, Service};
+use futures_util::{StreamExt, stream};
+use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
+use prost::Message as _;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use tonic::{Code, Status};
+use topics::Topics;
+
+/// Google allows this many concurrent requests on one connection.
+const REQUESTS_MAX: usize = 100;
+/// The limit of Pub/Sub for one request.
+const MESSAGES_MAX: usize = 1_000;
+
+/// Publishes events to Pub/Sub topics.
+pub struct PubSubSink {
+    link: Arc<Link<Service>>,
+    topics: Topics,
+    blame: Blame,
+    requests_max: usize,
+}
+
+/// The full name of each destination in a batch, or why it takes no message.
+type Resolved<'a> = HashMap<&'a str, Result<String, SendError>>;
+
+impl PubSubSink {
+    /// Builds the sink without connecting.
+    ///
+    /// # Errors
+    /// An option is invalid, or a file cannot be read.
+    pub fn new(config: &PubSubConfig) -> Result<PubSubSink, BuildError> {
+        let service = config.service().map_err(|message| BuildError::new("pubsub", message))?;
+        Ok(PubSubSink {
+            link: Link::new(service),
+            topics: Topics::default(),
+            blame: Blame::default(),
+            requests_max: REQUESTS_MAX,
+        })
+    }
+
+    async fn resolve<'a>(&self, connection: &Connection, batch: &'a [Message]) -> Resolved<'a> {
+        let mut resolved = Resolved::new();
+        for destination in batch.iter().map(|message| &*message.destination) {
+            if !resolved.contains_key(destination) {
+                let topic = match self.link.endpoint.project.topic(destination) {
+                    Ok(topic) => self.topics.require_storage(connection, &topic).await.map(|()| topic),
+                    Err(problem) => Err(invalid_topic(problem)),
+                };
+                resolved.insert(destination, topic);
+            }
+        }
+        resolved
+    }
+
+    async fn publish(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
+        let topics = self.resolve(connection, batch).await;
+        let mut aggregates = BTreeMap::<u64, Vec<usize>>::new();
+        for (position, message) in batch.iter().enumerate() {
+            aggregates.entry(message.event.key()).or_default().push(position);
+        }
+        let sends = Vec::from_iter(aggregates.into_values().map(|positions| {
+            let (messages, topics) = (Vec::from_iter(positions.iter().map(|at| &batch[*at])), &topics);
+            async move { positions.into_iter().zip(publish_in_order(connection, topics, &messages).await) }
+        }));
+        let mut outcomes = Vec::with_capacity(batch.len());
+        let mut sends = stream::iter(sends).buffer_unordered(self.requests_max);
+        while let Some(finished) = sends.next().await {
+            outcomes.extend(finished);
+        }
+        outcomes.sort_unstable_by_key(|(position, _)| *position);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    }
+}
+
+impl Sink for PubSubSink {
+    fn limits(&self) -> Limits {
+        // A second batch could overtake the first. A large one lets an aggregate's messages share a request.
+        Limits { batch_max: 4_000, bytes_max: 4 << 20, in_flight_max: 1, keeps_key_order: true }
+    }
+
+    fn prepare(&self) {
+        self.link.prepare();
+    }
+
+    async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        let connection = match self.link.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let outcomes = self.publish(&connection, batch).await;
+        connection.finish(&outcomes);
+        self.blame.assign(batch, outcomes)
+    }
+
+    async fn check(&self) -> Outcome {
+        let connection = self.link.open().await?;
+        self.link.limited(topics::probe(&connection, &self.link.endpoint.project)).await??;
+        connection.finish(&[]);
+        Ok(())
+    }
+}
+
+/// Sends one aggregate's messages, and stops at the first that fails.
+async fn publish_in_order(connection: &Connection, topics: &Resolved<'_>, messages: &[&Message]) -> Vec<Outcome> {
+    let mut stored = 0;
+    let mut count_max = MESSAGES_MAX;
+    let error = loop {
+        if stored == messages.len() {
+            return vec![Ok(()); stored];
+        }
+        let request = match request(topics, &messages[stored..], count_max) {
+            Ok(request) => request,
+            Err(error) => break error,
+        };
+        let (topic, count) = (request.topic.clone(), request.messages.len());
+        match Box::pin(connection.call::<_, PublishResponse>("Publisher/Publish", ("topic", &topic), request)).await {
+            Ok(reply) if reply.message_ids.len() == count => stored += count,
+            Ok(_) => break unknown("Pub/Sub did not return an id for each message; hint: check `endpoint`"),
+            // The status does not say which message is at fault.
+            Err(status) if status.code() == Code::InvalidArgument && count > 1 => count_max = count / 2,
+            Err(status) => break refusal(&topic, &status),
+        }
+    };
+    let later = match error.kind {
+        SendErrorKind::Unavailable | SendErrorKind::Unknown => error.clone(),
+        _ => SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate was refused"),
+    };
+    let mut outcomes = vec![Ok(()); stored];
+    outcomes.push(Err(error));
+    outcomes.resize(messages.len(), Err(later));
+    outcomes
+}
+
+/// The leading messages that fit into one request. An error is that of the first message.
+fn request(topics: &Resolved<'_>, messages: &[&Message], count_max: usize) -> Result<PublishRequest, SendError> {
+    let first = messages[0];
+    let topic = topics[&*first.destination].clone()?;
+    let mut request = PublishRequest { topic, messages: vec![message::encode(first)?] };
+    let mut bytes = request.encoded_len();
+    for next in messages.iter().take(count_max).skip(1).take_while(|next| next.destination == first.destination) {
+        let Ok(next) = message::encode(next) else { break };
+        bytes += next.encoded_len() + 5; // the tag and the length
+        if bytes > message::BYTES_MAX || next.ordering_key != request.messages[0].ordering_key {
+            break;
+        }
+        request.messages.push(next);
+    }
+    Ok(request)
+}
+
+fn refusal(topic: &str, status: &Status) -> SendError {
+    let text = |hint| format!("Pub/Sub refused a request for {topic}: {}; hint: {hint}", connection::describe(status));
+    match status.code() {
+        Code::NotFound => held(text("create the topic, or correct `project` or the route")),
+        Code::PermissionDenied => held(text("grant roles/pubsub.publisher on the topic")),
+        Code::FailedPrecondition => held(text("check the topic's encryption key and its allowed regions")),
+        // A topic with a schema may refuse every message.
+        Code::InvalidArgument => doubtful(text("if the topic has a schema, compare the payload with it")),
+        Code::Unauthenticated => unavailable(text(connection::CREDENTIALS_HINT)),
+        Code::ResourceExhausted => unavailable(text("raise the project's quota, or set `rate_max`")),
+        _ => unknown(text("check `endpoint` and the network")),
+    }
+}

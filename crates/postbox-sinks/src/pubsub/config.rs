@@ -1,0 +1,97 @@
+//! The Pub/Sub sink's options, and the endpoint and credentials that follow from them.
+
+use super::connection::Service;
+use super::names::{Project, is_project};
+use serde::Deserialize;
+use std::path::PathBuf;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
+
+const GLOBAL_ENDPOINT: &str = "https://pubsub.googleapis.com";
+const EMULATOR_VARIABLE: &str = "PUBSUB_EMULATOR_HOST";
+
+/// The table `[stream.NAME.pubsub]`. The configuration reference describes its keys.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PubSubConfig {
+    project: String,
+    region: Option<String>,
+    endpoint: Option<String>,
+    credentials_file: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
+}
+
+impl PubSubConfig {
+    pub(super) fn service(&self) -> Result<Service, String> {
+        if !is_project(&self.project) {
+            return Err(format!("`project` is {:?}; hint: write the project's id, such as shop-prod", self.project));
+        }
+        let (url, warning) = self.url(std::env::var(EMULATOR_VARIABLE).ok().filter(|host| !host.is_empty()))?;
+        let invalid =
+            || "`endpoint` is invalid; hint: write https://HOST, or http://HOST:PORT for an emulator".to_owned();
+        let parsed = url::Url::parse(&url).ok().filter(|url| url.username().is_empty() && url.path() == "/");
+        let is_encrypted = match parsed.as_ref().map(url::Url::scheme) {
+            Some("https") => true,
+            Some("http") => false,
+            _ => return Err(invalid()),
+        };
+        if !is_encrypted && (self.credentials_file.is_some() || self.ca_file.is_some()) {
+            return Err("a file is set, but `endpoint` is not encrypted; hint: start it with https://".into());
+        }
+        Ok(Service {
+            project: Project(self.project.clone()),
+            endpoint: Endpoint::from_shared(url).map_err(|_| invalid())?,
+            tls: is_encrypted.then(|| self.tls()).transpose()?,
+            credentials_file: self.credentials_file.clone(),
+            warning,
+        })
+    }
+
+    /// The endpoint, and what is risky about it.
+    fn url(&self, emulator: Option<String>) -> Result<(String, Option<&'static str>), String> {
+        let is_region = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+        Ok(match (self.endpoint.as_deref().map(str::trim), &self.region, emulator) {
+            (Some(_), Some(_), _) => return Err("set `region` or `endpoint`, not both".into()),
+            (Some(endpoint), None, _) if endpoint.contains("://") => (endpoint.into(), None),
+            (Some(host), None, _) => (format!("https://{host}"), None),
+            (None, Some(region), _) if !is_region(region) => {
+                return Err(format!("`region` is {region:?}; hint: write a region such as europe-west1"));
+            }
+            (None, _, Some(emulator)) => (
+                format!("http://{emulator}"),
+                Some("PUBSUB_EMULATOR_HOST sends the events to an emulator; hint: unset it in production"),
+            ),
+            (None, Some(region), None) => (format!("https://{region}-pubsub.googleapis.com"), None),
+            (None, None, None) => (
+                GLOBAL_ENDPOINT.into(),
+                Some(
+                    "Pub/Sub keeps order only within one region, which the global endpoint does not ensure; hint: set `region`",
+                ),
+            ),
+        })
+    }
+
+    fn tls(&self) -> Result<ClientTlsConfig, String> {
+        let Some(file) = &self.ca_file else { return Ok(ClientTlsConfig::new().with_native_roots()) };
+        let pem = postbox_input::text::read_bytes(file)
+            .map_err(|error| format!("cannot read `ca_file` {}: {error}; hint: give a PEM file", file.display()))?;
+        Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_emulator_variable_yields_only_to_an_endpoint() {
+        let url = |keys: &str, emulator: Option<&str>| {
+            let config: PubSubConfig = toml::from_str(&format!("project = 'shop'\n{keys}")).unwrap();
+            config.url(emulator.map(Into::into)).map(|(url, warning)| (url, warning.is_some()))
+        };
+        assert_eq!(url("", None), Ok((GLOBAL_ENDPOINT.into(), true)));
+        assert_eq!(url("region = 'us-east1'", None), Ok(("https://us-east1-pubsub.googleapis.com".into(), false)));
+        assert_eq!(url("region = 'us-east1'", Some("localhost:1")), Ok(("http://localhost:1".into(), true)));
+        assert_eq!(url("endpoint = 'private:443'", Some("localhost:1")), Ok(("https://private:443".into(), false)));
+        assert!(url("region = 'evil.example/'", None).is_err());
+    }
+}

@@ -1,0 +1,88 @@
+//! Builds, validates and diagnoses the Pub/Sub sink for the relay.
+
+use super::connection::Connection;
+use super::scratch::ScratchTopic;
+use super::topics::{self, Storage};
+use super::{PubSubConfig, PubSubSink, REQUESTS_MAX, names, receiver};
+use crate::connector::{Connector, Destinations, Diagnosis, SinkOptions};
+use crate::error::BuildError;
+use crate::internal::receive::Receiver;
+use crate::outcome::invalid_topic;
+use crate::scratch::Scratch;
+use async_trait::async_trait;
+use postbox_engine::{SendError, Sink};
+
+/// Bounds the time of a check.
+const SUBSCRIPTIONS_MAX: usize = 10;
+
+impl SinkOptions for PubSubConfig {
+    fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
+        Ok(Box::new(PubSubSink::new(self)?))
+    }
+
+    fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        Ok(Box::new(self.service().map_err(|message| BuildError::new("pubsub", message))?))
+    }
+}
+
+#[async_trait]
+impl Connector for PubSubSink {
+    fn set_concurrency(&mut self, requests: usize) {
+        self.requests_max = requests.clamp(1, REQUESTS_MAX);
+    }
+
+    fn warning(&self) -> Option<&str> {
+        self.link.endpoint.warning
+    }
+
+    fn validate_destination(&self, destination: &str) -> Result<(), String> {
+        self.link.endpoint.project.topic(destination).map(drop)
+    }
+
+    fn validate_template_text(&self, text: &str) -> Result<(), String> {
+        names::validate_text(text)
+    }
+
+    fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
+        Some(Box::new(ScratchTopic { service: self.link.endpoint.clone(), name: name.into() }))
+    }
+
+    async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let connected = async {
+            self.check().await?;
+            self.link.open().await
+        };
+        let connection = match connected.await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Diagnosis::failed(error)],
+        };
+        let mut results = vec![Diagnosis::connection(Ok(()))];
+        results.extend(destinations.unchecked());
+        for topic in &destinations.fixed {
+            let found = self.link.limited(self.diagnose_topic(&connection, topic)).await.flatten();
+            results.extend(found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]));
+        }
+        connection.finish(&[]);
+        results
+    }
+}
+
+impl PubSubSink {
+    async fn diagnose_topic(&self, connection: &Connection, topic: &str) -> Result<Vec<Diagnosis>, SendError> {
+        let topic = self.link.endpoint.project.topic(topic).map_err(invalid_topic)?;
+        let Storage::Subscriptions(subscriptions) = topics::storage(connection, &topic).await? else {
+            return Ok(vec![Diagnosis::passed(format!(
+                "warning: postbox may not look up {topic}, so it cannot notice that no subscription keeps the messages; \
+                 hint: grant roles/pubsub.viewer on the topic"
+            ))]);
+        };
+        let mut results = vec![Diagnosis::passed(format!("{topic} exists, and keeps its messages"))];
+        for name in subscriptions.iter().take(SUBSCRIPTIONS_MAX) {
+            // A subscription belongs to its consumer, who need not show it.
+            if let Ok(subscription) = receiver::look_up(connection, name).await {
+                results.extend(receiver::warnings(&subscription));
+            }
+        }
+        Ok(results)
+    }
+}

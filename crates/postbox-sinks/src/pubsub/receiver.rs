@@ -1,0 +1,149 @@
+//! Reads a subscription for `postbox receive`. With ordering enabled, Pub/Sub withholds a key's later messages until the
+//! earlier ones are acknowledged, whichever process has pulled those.
+
+use super::api::{self, AcknowledgeRequest, Named, Present, PullRequest, PullResponse};
+use super::connection::{CREDENTIALS_HINT, Connection, Service, describe};
+use super::message;
+use crate::connector::Diagnosis;
+use crate::internal::receive::{Fetched, Reader, Receiver, Subscription};
+use crate::link::Endpoint;
+use async_trait::async_trait;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// An idle pull is cancelled after this time. A reply that crosses the cancellation is delivered again.
+const WAIT: Duration = Duration::from_secs(20);
+/// The first pull is short, because the receiver counts as ready only after it.
+const FIRST_WAIT: Duration = Duration::from_secs(2);
+/// The limit of Pub/Sub for one pull. Their ids also fit into one acknowledgement of 512 KB.
+const MESSAGES_MAX: usize = 1_000;
+
+pub(super) struct Puller {
+    connection: Connection,
+    subscription: String,
+    batch_max: usize,
+    wait: Duration,
+    ack_ids: Vec<String>,
+}
+
+#[async_trait]
+impl Receiver for Service {
+    fn validate_topic(&self, subscription: &str) -> Result<(), String> {
+        self.project.subscription(subscription).map(drop)
+    }
+
+    fn has_groups(&self) -> bool {
+        false
+    }
+
+    async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
+        let puller = Puller::open(self, &subscription.topic, subscription.batch_max).await?;
+        puller.settings().await?;
+        Ok(Box::new(puller))
+    }
+
+    async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
+        let Some(settings) = Puller::open(self, &subscription.topic, 1).await?.settings().await? else {
+            return Ok(vec![Diagnosis::passed(
+                "warning: the subscription is not checked; hint: grant roles/pubsub.viewer on it",
+            )]);
+        };
+        let mut results = vec![Diagnosis::passed("the subscription exists")];
+        results.extend(warnings(&settings));
+        Ok(results)
+    }
+}
+
+pub(super) async fn look_up(connection: &Connection, name: &str) -> Result<api::Subscription, Status> {
+    Box::pin(connection.call("Subscriber/GetSubscription", ("subscription", name), Named { name: name.into() })).await
+}
+
+/// The settings with which a subscription reorders or loses messages.
+pub(super) fn warnings(subscription: &api::Subscription) -> Vec<Diagnosis> {
+    let all = [
+        (!subscription.enable_message_ordering, "keeps no order; hint: create it with --enable-message-ordering"),
+        (
+            subscription.expiration_policy.as_ref().is_some_and(|policy| policy.ttl.is_some()),
+            "is deleted with its messages after a long pause of its consumer; hint: set --expiration-period=never",
+        ),
+        (
+            subscription.dead_letter_policy.is_some(),
+            "moves messages to a dead-letter topic, past which order does not hold; hint: alert on that topic",
+        ),
+        (!subscription.filter.is_empty(), "drops the messages that its filter does not match; hint: check the filter"),
+    ];
+    let found = all.iter().filter(|(applies, _)| *applies);
+    found.map(|(_, text)| Diagnosis::passed(format!("warning: {} {text}", subscription.name))).collect()
+}
+
+impl Puller {
+    pub(super) async fn open(service: &Service, subscription: &str, batch_max: usize) -> Result<Puller, String> {
+        let subscription = service.project.subscription(subscription)?;
+        let connection =
+            service.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", service.name()))?;
+        Ok(Puller { connection, subscription, batch_max, wait: FIRST_WAIT, ack_ids: Vec::new() })
+    }
+
+    /// `None` without the permission to see them. Fails if no message can be pulled, which a pull need not report.
+    async fn settings(&self) -> Result<Option<api::Subscription>, String> {
+        let settings = match look_up(&self.connection, &self.subscription).await {
+            Ok(settings) => settings,
+            Err(status) if status.code() == Code::PermissionDenied => return Ok(None),
+            Err(status) => return Err(explain(&status)),
+        };
+        if settings.detached || settings.topic == "_deleted-topic_" {
+            return Err("the subscription has lost its topic, and gets no new messages; hint: create it again, and \
+                        resend the missing events with `postbox reconcile`"
+                .into());
+        }
+        if settings.push_config.as_ref().is_some_and(|push| !push.name.is_empty()) {
+            return Err("the subscription pushes its messages elsewhere; hint: create a pull subscription".into());
+        }
+        Ok(Some(settings))
+    }
+}
+
+#[async_trait]
+impl Reader for Puller {
+    async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
+        let request = PullRequest {
+            subscription: self.subscription.clone(),
+            max_messages: self.batch_max.min(MESSAGES_MAX) as i32,
+        };
+        let wait = std::mem::replace(&mut self.wait, WAIT);
+        let pull = Box::pin(self.connection.call("Subscriber/Pull", ("subscription", &self.subscription), request));
+        let reply: PullResponse = match tokio::time::timeout(wait, pull).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(status)) if status.code() != Code::DeadlineExceeded => return Err(explain(&status)),
+            Ok(Err(_)) | Err(_) => return Ok(Vec::new()),
+        };
+        let mut batch = Vec::new();
+        for received in reply.received_messages {
+            let message = received.message.ok_or("Pub/Sub returned an empty delivery; hint: check `endpoint`")?;
+            batch.push(Fetched::Message(message::decode(message)));
+            self.ack_ids.push(received.ack_id);
+        }
+        Ok(batch)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), String> {
+        let request =
+            AcknowledgeRequest { subscription: self.subscription.clone(), ack_ids: self.ack_ids.split_off(0) };
+        let call = self.connection.call("Subscriber/Acknowledge", ("subscription", &self.subscription), request);
+        Box::pin(call).await.map(|Present {}| ()).map_err(|status| explain(&status))
+    }
+
+    async fn inspect(&mut self) -> Result<Option<u64>, String> {
+        Ok(None) // only Cloud Monitoring knows the backlog
+    }
+}
+
+pub(super) fn explain(status: &Status) -> String {
+    let hint = match status.code() {
+        Code::NotFound => "create the subscription, or correct `topics` or `project`; `topics` names subscriptions",
+        Code::PermissionDenied => "grant roles/pubsub.subscriber on the subscription",
+        Code::Unauthenticated => CREDENTIALS_HINT,
+        _ => "check the subscription, `endpoint` and the network",
+    };
+    format!("Pub/Sub: {}; hint: {hint}", describe(status))
+}

@@ -1,0 +1,210 @@
+//! Writes plain JSON as Avro. A union's value needs no wrapper: it takes the first branch that it fits exactly.
+
+use super::{Avro, Decimal, Field, Shape, Type};
+use crate::schemas::json::{DEPTH_MAX, Fit, Json, Misfit};
+use crate::schemas::number::{float, integer, put_zigzag, unscaled};
+use num_bigint::BigInt;
+use std::borrow::Cow;
+
+/// Nested unions of similar records can take exponential time. A payload may take this many steps per byte.
+const STEPS_PER_BYTE: usize = 200;
+
+type Members<'a> = [(Cow<'a, str>, Json<'a>)];
+
+pub(super) struct Writer<'a> {
+    avro: &'a Avro,
+    out: &'a mut Vec<u8>,
+    steps_left: usize,
+    /// How many defaults are being written. A default has Avro's own JSON form, in which bytes are Latin-1 text.
+    defaults: usize,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(avro: &'a Avro, bytes: usize, out: &'a mut Vec<u8>) -> Writer<'a> {
+        Writer { avro, out, steps_left: STEPS_PER_BYTE * (bytes + 1_000), defaults: 0 }
+    }
+
+    pub(super) fn write(&mut self, kind: &Type, value: &Json<'_>) -> Fit {
+        let exhausted = || Misfit::new("fits too many branches of nested unions to choose one");
+        self.steps_left = self.steps_left.checked_sub(1).ok_or_else(exhausted)?;
+        match (kind, value) {
+            (Type::Union(branches), _) => self.union(branches, value)?,
+            _ if !self.may_fit(kind, value) => return Err(Misfit::expected(self.describe(kind), value)),
+            (Type::Boolean, Json::Bool(flag)) => self.out.push(u8::from(*flag)),
+            (Type::Int, Json::Number(text)) => put_zigzag(self.out, integer::<i32>(text)?.into()),
+            (Type::Time(time), Json::Number(text)) if time.is_int => put_zigzag(self.out, integer::<i32>(text)?.into()),
+            (Type::Long | Type::Time(_), Json::Number(text)) => put_zigzag(self.out, integer(text)?),
+            (Type::Time(time), Json::String(text)) => put_zigzag(self.out, time.parse(text)?),
+            (Type::Float, Json::Number(text)) if self.defaults > 0 => {
+                self.out.extend((float::<f64>(text)? as f32).to_le_bytes())
+            }
+            (Type::Float, Json::Number(text)) => self.out.extend(float::<f32>(text)?.to_le_bytes()),
+            (Type::Double, Json::Number(text)) => self.out.extend(float::<f64>(text)?.to_le_bytes()),
+            (Type::Uuid, Json::String(text))
+                if self.defaults == 0 && (text.len() != 36 || uuid::Uuid::try_parse(text).is_err()) =>
+            {
+                return Err(Misfit::new("is not a UUID"));
+            }
+            (Type::String | Type::Uuid, Json::String(text)) => self.sized(text.as_bytes()),
+            (Type::Bytes(decimal), _) => self.bytes(*decimal, value).map(|bytes| self.sized(&bytes))?,
+            (Type::Array(item), Json::Array(items)) => {
+                self.block(items.iter().enumerate(), |writer, (n, value)| {
+                    writer.write(item, value).map_err(|e| e.in_item(n))
+                })?;
+            }
+            (Type::Map(item), Json::Object(members)) => self.block(members.iter(), |writer, (name, value)| {
+                writer.sized(name.as_bytes());
+                writer.write(item, value).map_err(|misfit| misfit.in_field(name))
+            })?,
+            (Type::Named(index), _) => self.named(&self.avro.named[*index].shape, value)?,
+            (Type::Null, Json::Null) => {}
+            _ => return Err(Misfit::expected(self.describe(kind), value)),
+        }
+        Ok(())
+    }
+
+    fn named(&mut self, shape: &Shape, value: &Json<'_>) -> Fit {
+        match (shape, value) {
+            (Shape::Record(fields), Json::Object(members)) => self.record(fields, members)?,
+            (Shape::Enum(symbols), Json::String(text)) => {
+                let index = symbols.iter().position(|symbol| symbol == text);
+                put_zigzag(self.out, index.ok_or_else(|| Misfit::new("is not a symbol of the enum"))? as i64);
+            }
+            (Shape::Fixed(size, decimal), _) => {
+                let bytes = self.bytes(*decimal, value)?;
+                let padding = size.checked_sub(bytes.len()).filter(|padding| *padding == 0 || decimal.is_some());
+                let padding = padding.ok_or_else(|| Misfit::new(format!("does not have {size} bytes")))?;
+                let sign = if bytes.first().is_some_and(|first| *first >= 0x80) { 0xff } else { 0 };
+                self.out.extend(std::iter::repeat_n(sign, padding).chain(bytes));
+            }
+            _ => return Err(Misfit::new("has the wrong type")),
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, fields: &[Field], members: &Members<'_>) -> Fit {
+        // Writers mostly keep the schema's order.
+        let is_known = |n: usize, name: &str| {
+            fields.get(n).is_some_and(|field| field.name == name) || fields.iter().any(|field| field.name == name)
+        };
+        if let Some((_, (name, _))) = members.iter().enumerate().find(|(n, (name, _))| !is_known(*n, name)) {
+            return Err(Misfit::new("is not in the schema").in_field(name));
+        }
+        for (n, field) in fields.iter().enumerate() {
+            let member = members.get(n).into_iter().chain(members).find(|(name, _)| *name == field.name);
+            let written = match (member, &field.default) {
+                (Some((_, value)), _) => self.write(&field.kind, value),
+                (None, Some(default)) => self.default(&field.kind, default),
+                (None, None) => self.write(&field.kind, &Json::Null).map_err(|_| Misfit::new("is missing")),
+            };
+            written.map_err(|misfit| misfit.in_field(&field.name))?;
+        }
+        Ok(())
+    }
+
+    fn default(&mut self, kind: &Type, default: &str) -> Fit {
+        let invalid = || Misfit::new("is missing, and its default does not fit the schema");
+        if self.defaults == DEPTH_MAX {
+            return Err(invalid());
+        }
+        self.defaults += 1;
+        let written = Json::parse(default.as_bytes()).and_then(|value| self.write(kind, &value));
+        self.defaults -= 1;
+        written.map_err(|_| invalid())
+    }
+
+    fn union(&mut self, branches: &[Type], value: &Json<'_>) -> Fit {
+        let start = self.out.len();
+        let mut misfits = Vec::new();
+        for (index, branch) in branches.iter().enumerate() {
+            if self.may_fit(branch, value) {
+                put_zigzag(self.out, index as i64);
+                let Err(misfit) = self.write(branch, value) else { return Ok(()) };
+                self.out.truncate(start);
+                misfits.push(misfit);
+            }
+        }
+        let kinds = Vec::from_iter(branches.iter().map(|branch| self.describe(branch)));
+        Err(match <[Misfit; 1]>::try_from(misfits) {
+            Ok([only]) => only,
+            Err(misfits) if misfits.is_empty() => Misfit::expected(&kinds.join(" or "), value),
+            Err(_) => Misfit::new("fits no branch of the union"),
+        })
+    }
+
+    fn bytes(&self, decimal: Option<Decimal>, value: &Json<'_>) -> Fit<Vec<u8>> {
+        let text = match value {
+            Json::String(text) if self.defaults > 0 => {
+                return text
+                    .chars()
+                    .map(u8::try_from)
+                    .collect::<Result<_, _>>()
+                    .map_err(|_| Misfit::new("is not Latin-1"));
+            }
+            Json::Number(text) => *text,
+            other => other.as_str().unwrap_or_default(),
+        };
+        let Some(Decimal { precision, scale }) = decimal else { return value.base64() };
+        let number: BigInt = unscaled(text, scale, precision)?.parse().expect("the text is an integer");
+        Ok(number.to_signed_bytes_be())
+    }
+
+    fn sized(&mut self, bytes: &[u8]) {
+        put_zigzag(self.out, bytes.len() as i64);
+        self.out.extend(bytes);
+    }
+
+    /// Writes the items of an array or a map as one block.
+    fn block<T>(&mut self, items: impl ExactSizeIterator<Item = T>, write: impl Fn(&mut Self, T) -> Fit) -> Fit {
+        if items.len() > 0 {
+            put_zigzag(self.out, items.len() as i64);
+        }
+        for item in items {
+            write(self, item)?;
+        }
+        self.out.push(0);
+        Ok(())
+    }
+
+    /// Whether the type takes this kind of JSON value at all.
+    fn may_fit(&self, kind: &Type, value: &Json<'_>) -> bool {
+        let shape = if let Type::Named(index) = kind { Some(&self.avro.named[*index].shape) } else { None };
+        match value {
+            Json::Null => *kind == Type::Null,
+            Json::Bool(_) => *kind == Type::Boolean,
+            Json::Number(_) => {
+                matches!(
+                    kind,
+                    Type::Int | Type::Long | Type::Float | Type::Double | Type::Time(_) | Type::Bytes(Some(_))
+                ) || matches!(shape, Some(Shape::Fixed(_, Some(_))))
+            }
+            Json::String(_) => {
+                matches!(kind, Type::String | Type::Uuid | Type::Time(_) | Type::Bytes(_))
+                    || matches!(shape, Some(Shape::Enum(_) | Shape::Fixed(..)))
+            }
+            Json::Array(_) => matches!(kind, Type::Array(_)),
+            Json::Object(_) => matches!(kind, Type::Map(_)) || matches!(shape, Some(Shape::Record(_))),
+        }
+    }
+
+    fn describe(&self, kind: &Type) -> &'static str {
+        match kind {
+            Type::Null => "null",
+            Type::Boolean => "a boolean",
+            Type::Int | Type::Long => "a whole number",
+            Type::Float | Type::Double | Type::Bytes(Some(_)) => "a number",
+            Type::Bytes(None) => "a base64 string",
+            Type::String | Type::Uuid => "a string",
+            Type::Time(_) => "a date or time",
+            Type::Array(_) => "an array",
+            Type::Map(_) => "an object",
+            Type::Union(_) => "a branch of the union",
+            Type::Named(index) => match self.avro.named[*index].shape {
+                Shape::Record(_) => "an object",
+                Shape::Enum(_) => "a symbol of the enum",
+                Shape::Fixed(_, Some(_)) => "a number",
+                Shape::Fixed(_, None) => "a base64 string",
+            },
+        }
+    }
+}

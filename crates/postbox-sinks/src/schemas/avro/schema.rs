@@ -1,0 +1,128 @@
+//! Parses an Avro schema. The registry has validated it, so this module checks only what the conversion relies on.
+
+use super::time::Time;
+use super::{Avro, Decimal, Field, Named, Shape, Type};
+use serde_json::Value;
+
+/// Bounds the size of a number. Databases allow 38 to 1,000 digits.
+const PRECISION_MAX: u64 = 1_000;
+
+struct Parser<'a> {
+    named: Vec<Named>,
+    /// The referenced schemas that no name has needed yet.
+    imports: Vec<&'a (String, String)>,
+}
+
+impl Avro {
+    pub(in crate::schemas) fn compile(text: &str, imports: &[(String, String)]) -> Result<Avro, String> {
+        let mut parser = Parser { named: Vec::new(), imports: imports.iter().collect() };
+        let root = parser.document(text)?;
+        Ok(Avro { root, named: parser.named })
+    }
+}
+
+fn full_name(name: &str, namespace: &str) -> String {
+    if name.contains('.') || namespace.is_empty() { name.into() } else { format!("{namespace}.{name}") }
+}
+
+fn text_of<'a>(schema: &'a Value, key: &str) -> Result<&'a str, String> {
+    schema[key].as_str().ok_or_else(|| format!("a type or field has no `{key}`"))
+}
+
+fn list_of<'a>(schema: &'a Value, key: &str) -> Result<&'a Vec<Value>, String> {
+    schema[key].as_array().ok_or_else(|| format!("a type has no list `{key}`"))
+}
+
+/// As the specification demands, an invalid logical type is ignored.
+fn decimal(schema: &Value) -> Option<Decimal> {
+    let precision = schema["precision"].as_u64().filter(|precision| (1..=PRECISION_MAX).contains(precision))?;
+    let scale = schema.get("scale").map_or(Some(0), Value::as_u64).filter(|scale| *scale <= precision)?;
+    (schema["logicalType"] == "decimal").then_some(Decimal { precision: precision as u32, scale: scale as u32 })
+}
+
+impl Parser<'_> {
+    fn document(&mut self, text: &str) -> Result<Type, String> {
+        self.parse(&serde_json::from_str(text).map_err(|error| format!("it is not JSON: {error}"))?, "")
+    }
+
+    fn parse(&mut self, schema: &Value, namespace: &str) -> Result<Type, String> {
+        let kind = match schema {
+            Value::Array(branches) => {
+                return branches
+                    .iter()
+                    .map(|branch| self.parse(branch, namespace))
+                    .collect::<Result<_, _>>()
+                    .map(Type::Union);
+            }
+            Value::String(name) => name,
+            _ if schema["type"].is_object() || schema["type"].is_array() => {
+                return self.parse(&schema["type"], namespace);
+            }
+            _ => text_of(schema, "type")?,
+        };
+        let logical = schema["logicalType"].as_str().unwrap_or_default();
+        Ok(match kind {
+            "null" => Type::Null,
+            "boolean" => Type::Boolean,
+            "int" => Time::named(kind, logical).map_or(Type::Int, Type::Time),
+            "long" => Time::named(kind, logical).map_or(Type::Long, Type::Time),
+            "float" => Type::Float,
+            "double" => Type::Double,
+            "bytes" => Type::Bytes(decimal(schema)),
+            "string" if logical == "uuid" => Type::Uuid,
+            "string" => Type::String,
+            "array" => Type::Array(self.parse(&schema["items"], namespace)?.into()),
+            "map" => Type::Map(self.parse(&schema["values"], namespace)?.into()),
+            "record" | "error" | "enum" | "fixed" if schema.is_object() => self.define(kind, schema, namespace)?,
+            name => self.find(name, namespace)?,
+        })
+    }
+
+    fn define(&mut self, kind: &str, schema: &Value, outer: &str) -> Result<Type, String> {
+        let name = full_name(text_of(schema, "name")?, schema["namespace"].as_str().unwrap_or(outer));
+        let namespace = name.rsplit_once('.').map_or("", |(namespace, _)| namespace).to_owned();
+        let index = self.named.len();
+        // A record's fields may refer to the record.
+        self.named.push(Named { name, shape: Shape::Enum(Vec::new()) });
+        self.named[index].shape = match kind {
+            "enum" => {
+                let symbols = list_of(schema, "symbols")?.iter().map(|symbol| symbol.as_str().map(Into::into));
+                Shape::Enum(symbols.collect::<Option<_>>().ok_or("a symbol of an enum is not a string")?)
+            }
+            "fixed" => {
+                let size = schema["size"].as_u64().and_then(|size| u16::try_from(size).ok());
+                Shape::Fixed(size.ok_or("a fixed type needs a `size` below 65,536")?.into(), decimal(schema))
+            }
+            _ => {
+                let fields = list_of(schema, "fields")?.iter().map(|field| self.field(field, &namespace));
+                Shape::Record(fields.collect::<Result<_, _>>()?)
+            }
+        };
+        Ok(Type::Named(index))
+    }
+
+    fn field(&mut self, field: &Value, namespace: &str) -> Result<Field, String> {
+        Ok(Field {
+            name: text_of(field, "name")?.into(),
+            kind: self.parse(&field["type"], namespace)?,
+            default: field.get("default").map(Value::to_string),
+        })
+    }
+
+    /// An import may define further names inside it, so any of them can be the one.
+    fn find(&mut self, name: &str, namespace: &str) -> Result<Type, String> {
+        let full = full_name(name, namespace);
+        loop {
+            let position = |wanted: &str| self.named.iter().position(|named| named.name == wanted);
+            if let Some(index) = position(&full).or_else(|| position(name)) {
+                return Ok(Type::Named(index));
+            }
+            let likely = self.imports.iter().position(|(import, _)| *import == full);
+            let next = likely.or(self.imports.len().checked_sub(1));
+            let next =
+                next.ok_or_else(|| format!("it uses the unknown type {full}, which `references` may have to name"))?;
+            let (_, text) = self.imports.remove(next);
+            self.document(text)?;
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The conversion in both directions. An independent decoder checks the bytes in the relay's end-to-end tests.
+
+use super::Avro;
+use crate::schemas::json::Json;
+
+fn encode(schema: &str, json: &str) -> Result<Vec<u8>, String> {
+    let (avro, mut out) = (Avro::compile(schema, &[])?, Vec::new());
+    let written = Json::parse(json.as_bytes()).and_then(|document| avro.encode(&document, json.len(), &mut out));
+    written.map(|()| out).map_err(|misfit| misfit.to_string())
+}
+
+fn decode(schema: &str, data: &[u8]) -> Result<String, String> {
+    Avro::compile(schema, &[])?.decode(data).map(|json| String::from_utf8(json).unwrap())
+}
+
+fn logical(base: &str, name: &str) -> String {
+    format!(r#"{{"type": "{base}", "logicalType": "{name}", "precision": 30, "scale": 2, "name": "F", "size": 13}}"#)
+}
+
+#[test]
+fn the_bytes_are_those_of_the_specification() {
+    let record = r#"{"type": "record", "name": "test", "fields": [{"name": "a", "type": "long"}, {"name": "b", "type": "string"}]}"#;
+    assert_eq!(encode(record, r#"{"b": "foo", "a": 27}"#).unwrap(), b"\x36\x06foo");
+    assert_eq!(encode(r#"{"type": "array", "items": "long"}"#, "[3, 27]").unwrap(), [4, 6, 0x36, 0]);
+    assert_eq!(encode(r#"["null", "string"]"#, r#""a""#).unwrap(), b"\x02\x02a");
+    assert_eq!(decode(r#"{"type": "array", "items": "long"}"#, &[3, 4, 6, 0x36, 2, 1, 0]).unwrap(), "[3,27,-1]");
+}
+
+#[test]
+fn every_type_survives_a_round_trip() {
+    for (schema, json) in [
+        (r#""long""#.into(), "-9223372036854775808"),
+        (r#""float""#.into(), "19.99"),
+        (r#""bytes""#.into(), r#""AP8=""#),
+        (r#"["int", "long", "double"]"#.into(), "9007199254740993"),
+        (r#"{"type": "map", "values": ["null", "boolean"]}"#.into(), r#"{"z":null,"é\n":true}"#),
+        (logical("bytes", "decimal"), "1234567890123456789012345678.10"),
+        (logical("fixed", "decimal"), "-0.05"),
+        (logical("int", "date"), r#""1969-12-31""#),
+        (logical("int", "time-millis"), r#""09:30:00.5""#),
+        (logical("long", "timestamp-micros"), r#""1969-12-31T23:59:59.999999Z""#),
+        (logical("long", "timestamp-millis"), "9223372036854775807"),
+        (logical("long", "local-timestamp-millis"), r#""2026-01-31T09:30:00""#),
+    ] {
+        assert_eq!(decode(&schema, &encode(&schema, json).unwrap()).unwrap(), json, "{schema}");
+    }
+}
+
+const ORDER: &str = r#"{"type": "record", "name": "Order", "namespace": "shop", "fields": [
+    {"name": "id", "type": "int"},
+    {"name": "next", "type": ["null", "Order"]},
+    {"name": "mark", "type": "bytes", "default": "\u00ff"},
+    {"name": "lines", "default": [], "type": {"type": "array", "items": {"type": "record", "name": "Line", "fields": [
+        {"name": "price", "type": "double"},
+        {"name": "state", "default": "open", "type": {"type": "enum", "name": "State", "symbols": ["open"]}}]}}}]}"#;
+
+#[test]
+fn a_missing_field_takes_its_default_or_null() {
+    let json = decode(ORDER, &encode(ORDER, r#"{"id": 1, "lines": [{"price": 2}]}"#).unwrap()).unwrap();
+    assert_eq!(json, r#"{"id":1,"next":null,"mark":"/w==","lines":[{"price":2.0,"state":"open"}]}"#);
+}
+
+#[test]
+fn a_misfit_names_the_field_and_not_its_value() {
+    for (json, error) in [
+        (r#"{"id": 1, "note": "secret"}"#, "$.note is not in the schema"),
+        (r#"{"id": "1"}"#, "$.id is a string, but must be a whole number"),
+        (r#"{"id": 2147483648}"#, "$.id is out of range for i32"),
+        (r#"{"id": 1.5}"#, "$.id has a fraction, but must be a whole number"),
+        (r#"{"id": 1, "next": {}}"#, "$.next.id is missing"),
+        (r#"{"id": 1, "next": 7}"#, "$.next is a number, but must be null or an object"),
+        (r#"{"id": 1, "mark": "a secret"}"#, "$.mark is not base64"),
+        (
+            r#"{"id": 1, "lines": [{"price": 9007199254740993}]}"#,
+            "$.lines[0].price would lose a digit as a 64-bit float",
+        ),
+        (r#"{"id": 1, "lines": [{"price": 1, "state": "secret"}]}"#, "$.lines[0].state is not a symbol of the enum"),
+    ] {
+        assert_eq!(encode(ORDER, json).unwrap_err(), error);
+    }
+}
+
+#[test]
+fn no_part_of_a_time_is_dropped() {
+    for (schema, text) in [
+        (logical("long", "timestamp-millis"), "2026-01-31T09:30:00.0001Z"),
+        (logical("long", "timestamp-millis"), "2026-01-31T09:30:00"),
+        (logical("long", "local-timestamp-millis"), "2026-01-31T09:30:00+01:00"),
+        (logical("int", "date"), "2026-01-31T09:30:00"),
+        (logical("int", "time-millis"), "2026-01-31T09:30:00"),
+        (logical("int", "time-millis"), "09:30+01"),
+    ] {
+        assert!(encode(&schema, &format!("{text:?}")).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_referenced_schema_supplies_its_names() {
+    let imports = [("shop.Order".into(), ORDER.into())];
+    let avro = Avro::compile(r#"{"type": "array", "items": "shop.State"}"#, &imports).unwrap();
+    assert_eq!(avro.decode(&[2, 0, 0]).unwrap(), br#"["open"]"#);
+    assert!(Avro::compile(r#""shop.State""#, &[]).err().unwrap().contains("unknown type shop.State"));
+}
+
+#[test]
+fn hostile_input_ends_with_an_error() {
+    let billions_of_nulls = [0xfe, 0xff, 0xff, 0xff, 0xff, 0x0f];
+    let wide = format!(
+        r#"{{"type": "record", "name": "R", "fields": [{{"name": "{}", "type": "null"}}]}}"#,
+        "n".repeat(10_000)
+    );
+    assert!(decode(&format!(r#"{{"type": "array", "items": {wide}}}"#), &billions_of_nulls).is_err());
+    assert!(decode(ORDER, &[2; 1_000]).is_err() && decode(r#""int""#, &[2, 2]).is_err());
+    let twins = r#"{"type": "record", "name": "A", "fields": [{"name": "x", "type": ["A",
+        {"type": "record", "name": "B", "fields": [{"name": "x", "type": ["A", "B"]}]}]}]}"#;
+    assert!(encode(twins, &format!("{}1{}", r#"{"x":"#.repeat(60), "}".repeat(60))).is_err());
+}

@@ -1,0 +1,224 @@
+//! The entries of a stream's `schemas`: which one an event has, what its subject is, and what the registry knows of it.
+
+use super::Topics;
+use super::client::{Client, Definition, Fault};
+use super::codec::Codec;
+use super::options::{ANY_TYPE, Entry, RegistryOptions, Strategy};
+use crate::connector::Diagnosis;
+use crate::outcome::{held, unavailable};
+use postbox_engine::SendError;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+pub(super) struct Catalog {
+    client: Client,
+    strategy: Strategy,
+    listed: Vec<Listed>,
+    /// The positions in `listed`.
+    by_type: HashMap<String, Vec<usize>>,
+}
+
+struct Listed {
+    entry: Entry,
+    file: Option<Definition>,
+    /// The compiled file. One with references can be compiled only with the registry's help.
+    codec: OnceCell<Arc<Codec>>,
+}
+
+/// A schema that is ready for encoding.
+pub(super) struct Resolved {
+    pub(super) subject: String,
+    pub(super) id: u32,
+    pub(super) codec: Arc<Codec>,
+    pub(super) as_text: bool,
+}
+
+impl Listed {
+    fn read(entry: &Entry) -> Result<Listed, String> {
+        let mut listed = Listed { entry: entry.clone(), file: None, codec: OnceCell::new() };
+        let Some(path) = &entry.file else { return Ok(listed) };
+        let schema = postbox_input::text::read(path).map_err(|error| {
+            format!(
+                "cannot read the schema {}: {error}; hint: a relative path starts at the working directory",
+                path.display()
+            )
+        })?;
+        let definition = Definition { schema, format: entry.file_format(), references: Some(entry.references.clone()) };
+        if entry.references.is_empty() {
+            let codec = Codec::compile(&definition, &[], entry.record.as_deref());
+            let invalid = |problem| format!("{} is not a valid schema: {problem}", path.display());
+            listed.codec = OnceCell::from(Arc::new(codec.map_err(invalid)?));
+        }
+        Ok(Listed { file: Some(definition), ..listed })
+    }
+
+    /// Such as "order.placed version 2".
+    fn name(&self) -> String {
+        format!("{} version {}", self.entry.event_type, self.entry.schema_version())
+    }
+
+    fn explain(&self, subject: &str, fault: Fault) -> SendError {
+        let name = self.name();
+        match (fault, self.entry.version) {
+            (Fault::Unavailable(error), _) => unavailable(error),
+            (Fault::Missing, None) => held(format!(
+                "the schema of {name} is not registered under the subject {subject}; hint: run `postbox schema register`"
+            )),
+            (Fault::Missing, Some(version)) => held(format!(
+                "the subject {subject} has no version {version}, which {name} needs; hint: register it, or correct the entry"
+            )),
+            (Fault::Refused(problem), _) => held(format!(
+                "the schema of {name} cannot be used: {problem}; hint: correct the schema or its entry in `schemas`"
+            )),
+        }
+    }
+}
+
+impl Catalog {
+    pub(super) fn new(options: &RegistryOptions) -> Result<Catalog, String> {
+        let mut by_type = HashMap::<_, Vec<_>>::new();
+        for (position, entry) in options.schemas.iter().enumerate() {
+            by_type.entry(entry.event_type.clone()).or_default().push(position);
+        }
+        let listed = options.schemas.iter().map(Listed::read).collect::<Result<_, _>>()?;
+        Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, listed, by_type })
+    }
+
+    /// The position of an event's entry.
+    pub(super) fn find(&self, event_type: &str, schema_version: i32) -> Option<usize> {
+        let positions = self.by_type.get(event_type).or_else(|| self.by_type.get(ANY_TYPE))?;
+        positions.iter().copied().find(|position| self.listed[*position].entry.schema_version() == schema_version)
+    }
+
+    pub(super) fn depends_on_topic(&self, position: usize) -> bool {
+        self.strategy != Strategy::Record && self.listed[position].entry.subject.is_none()
+    }
+
+    pub(super) async fn resolve(&self, position: usize, topic: &str) -> Result<Resolved, SendError> {
+        let listed = &self.listed[position];
+        let subject = self.subject(listed, topic).await.map_err(|fault| listed.explain("", fault))?;
+        let found = async {
+            let (id, codec) = match &listed.file {
+                Some(file) => (self.client.look_up(&subject, file).await?, self.compiled(listed, file).await?),
+                None => {
+                    let registered = self.client.version(&subject, listed.entry.version.unwrap_or(1).into()).await?;
+                    (registered.id, self.compile(listed, &registered.definition).await?)
+                }
+            };
+            if listed.entry.as_text && !codec.is_text() {
+                return Err(Fault::Refused("`as_text` needs an Avro schema that is a string".into()));
+            }
+            Ok((id, codec))
+        };
+        let (id, codec) = found.await.map_err(|fault| listed.explain(&subject, fault))?;
+        Ok(Resolved { subject, id, codec, as_text: listed.entry.as_text })
+    }
+
+    async fn compile(&self, listed: &Listed, definition: &Definition) -> Result<Arc<Codec>, Fault> {
+        let imports = self.client.imports(definition).await?;
+        Codec::compile(definition, &imports, listed.entry.record.as_deref()).map(Arc::new).map_err(Fault::Refused)
+    }
+
+    async fn compiled(&self, listed: &Listed, file: &Definition) -> Result<Arc<Codec>, Fault> {
+        listed.codec.get_or_try_init(|| self.compile(listed, file)).await.cloned()
+    }
+
+    async fn subject(&self, listed: &Listed, topic: &str) -> Result<String, Fault> {
+        let own_name = match (&listed.entry.subject, &listed.file) {
+            (Some(subject), _) => return Ok(subject.clone()),
+            _ if self.strategy == Strategy::Topic => return Ok(format!("{topic}-value")),
+            (None, Some(file)) => self.compiled(listed, file).await?.record().map(String::from),
+            (None, None) => None,
+        };
+        let nameless =
+            || Fault::Refused("it has no name or title for its subject, and the entry has no `record`".into());
+        let record = own_name.or(listed.entry.record.clone()).ok_or_else(nameless)?;
+        Ok(if self.strategy == Strategy::Record { record } else { format!("{topic}-{record}") })
+    }
+
+    /// The topics that give an entry its subjects. Empty if none is known.
+    fn topics_of<'a>(&self, position: usize, topics: &'a Topics) -> BTreeSet<&'a str> {
+        if !self.depends_on_topic(position) {
+            return BTreeSet::from([""]);
+        }
+        let own = &self.listed[position].entry.event_type;
+        let applies =
+            |event_type: &String| event_type == own || (own == ANY_TYPE && !self.by_type.contains_key(event_type));
+        topics.iter().filter(|(event_type, _)| applies(event_type)).map(|(_, topic)| &**topic).collect()
+    }
+
+    pub(super) async fn diagnose(&self, topics: &Topics) -> Vec<Diagnosis> {
+        if let Err(error) = self.client.check().await {
+            return vec![Diagnosis::failed(error)];
+        }
+        let mut results = vec![Diagnosis::connection(Ok(()))];
+        for (position, listed) in self.listed.iter().enumerate() {
+            let (name, topics) = (listed.name(), self.topics_of(position, topics));
+            if topics.is_empty() {
+                results.push(Diagnosis::passed(format!(
+                    "warning: the schema of {name} is not checked until an event shows its topic; hint: publish one, and \
+                     run `postbox check` again"
+                )));
+            }
+            for topic in topics {
+                results.push(self.resolve(position, topic).await.map_or_else(Diagnosis::failed, |found| {
+                    Diagnosis::passed(format!("{name} has the schema {} of the subject {}", found.id, found.subject))
+                }));
+            }
+        }
+        results
+    }
+
+    /// Registers in the order of the entries, which is the order of their versions in a shared subject.
+    pub(super) async fn register(&self, topics: &Topics, event_type: Option<&str>, is_dry_run: bool) -> Vec<Diagnosis> {
+        let mut results = Vec::new();
+        for (position, listed) in self.listed.iter().enumerate() {
+            let Some(file) =
+                listed.file.as_ref().filter(|_| event_type.is_none_or(|only| only == listed.entry.event_type))
+            else {
+                continue;
+            };
+            let (name, topics) = (listed.name(), self.topics_of(position, topics));
+            if topics.is_empty() {
+                results.push(Diagnosis::failed(format!(
+                    "{name}: its subject depends on a topic that no event has shown yet; hint: name it with --topic"
+                )));
+            }
+            for topic in topics {
+                results.push(match self.register_file(listed, file, topic, is_dry_run).await {
+                    Ok(outcome) => Diagnosis::passed(format!("{name}: {outcome}")),
+                    Err(Fault::Unavailable(error)) => return [results, vec![Diagnosis::failed(error)]].concat(),
+                    Err(Fault::Refused(problem)) => Diagnosis::failed(format!(
+                        "{name}: not registered: {problem}; hint: make the schema compatible with its subject; if event \
+                         types share a topic, set subjects = \"topic-record\""
+                    )),
+                    Err(Fault::Missing) => Diagnosis::failed(format!("{name}: the registry lacks one of its references")),
+                });
+            }
+        }
+        results
+    }
+
+    async fn register_file(
+        &self,
+        listed: &Listed,
+        file: &Definition,
+        topic: &str,
+        is_dry_run: bool,
+    ) -> Result<String, Fault> {
+        self.compiled(listed, file).await?;
+        let subject = self.subject(listed, topic).await?;
+        Ok(match self.client.look_up(&subject, file).await {
+            Ok(id) => format!("the subject {subject} already has it, as schema {id}"),
+            Err(Fault::Missing) if is_dry_run => format!("would be registered under the subject {subject}"),
+            Err(Fault::Missing) => {
+                format!(
+                    "registered as schema {} under the subject {subject}",
+                    self.client.register(&subject, file).await?
+                )
+            }
+            Err(fault) => return Err(fault),
+        })
+    }
+}

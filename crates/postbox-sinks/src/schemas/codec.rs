@@ -1,0 +1,84 @@
+//! One compiled schema of any format, and the bytes that precede its data in a message.
+
+use super::avro::Avro;
+use super::client::Definition;
+use super::json::{Fit, Json, Misfit};
+use super::json_schema::JsonSchema;
+use super::options::Format;
+use super::protobuf::Protobuf;
+
+/// Precedes the schema's id, which has four bytes.
+pub(super) const MAGIC: u8 = 0;
+
+pub(super) enum Codec {
+    Avro(Avro),
+    Protobuf(Protobuf),
+    Json(JsonSchema),
+}
+
+impl Codec {
+    /// `imports` has the names and texts of the referenced schemas. `record` chooses a Protobuf message.
+    pub(super) fn compile(
+        definition: &Definition,
+        imports: &[(String, String)],
+        record: Option<&str>,
+    ) -> Result<Codec, String> {
+        let text = &definition.schema;
+        Ok(match definition.format.unwrap_or_else(|| unstated_format(text)) {
+            Format::Avro => Codec::Avro(Avro::compile(text, imports)?),
+            Format::Protobuf => Codec::Protobuf(Protobuf::compile(text, imports, record)?),
+            Format::Json => Codec::Json(JsonSchema::compile(text, imports)?),
+        })
+    }
+
+    /// The full name of the record or message, or the title of a JSON Schema.
+    pub(super) fn record(&self) -> Option<&str> {
+        match self {
+            Codec::Avro(avro) => avro.record(),
+            Codec::Protobuf(protobuf) => Some(protobuf.record()),
+            Codec::Json(schema) => schema.title(),
+        }
+    }
+
+    pub(super) fn is_text(&self) -> bool {
+        matches!(self, Codec::Avro(avro) if avro.is_text())
+    }
+
+    /// With `as_text`, the whole payload is one string.
+    pub(super) fn encode(&self, id: u32, payload: &[u8], as_text: bool) -> Fit<Vec<u8>> {
+        let document = match as_text {
+            true => Json::String(std::str::from_utf8(payload).map_err(|_| Misfit::new("is not UTF-8"))?.into()),
+            false => Json::parse(payload)?,
+        };
+        let mut out = Vec::with_capacity(payload.len() + 8);
+        out.push(MAGIC);
+        out.extend(id.to_be_bytes());
+        match self {
+            Codec::Avro(avro) => avro.encode(&document, payload.len(), &mut out)?,
+            Codec::Protobuf(protobuf) => protobuf.encode(&document, &mut out)?,
+            Codec::Json(schema) => schema.validate(payload).map(|()| out.extend(payload))?,
+        }
+        Ok(out)
+    }
+
+    /// `data` follows the schema's id.
+    pub(super) fn decode(&self, data: &[u8]) -> Result<Vec<u8>, String> {
+        let json = match self {
+            Codec::Avro(avro) => avro.decode(data)?,
+            Codec::Protobuf(protobuf) => protobuf.decode(data)?,
+            Codec::Json(_) => data.into(),
+        };
+        // Debezium writes a JSON column as one string.
+        let text = self.is_text().then(|| serde_json::from_slice::<String>(&json).ok()).flatten();
+        Ok(text.map(String::into_bytes).filter(|text| Json::parse(text).is_ok()).unwrap_or(json))
+    }
+}
+
+/// Confluent states every format but Avro. Old releases of Apicurio state none.
+fn unstated_format(text: &str) -> Format {
+    match serde_json::from_str::<serde_json::Value>(text) {
+        Err(_) => Format::Protobuf,
+        Ok(schema) if schema.get("$schema").is_some() || schema["type"] == "object" => Format::Json,
+        Ok(_) => Format::Avro,
+    }
+}

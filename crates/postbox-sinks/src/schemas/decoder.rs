@@ -1,0 +1,93 @@
+//! Finds the schema that a received message names, and decodes the message with it.
+
+use super::client::{Client, Fault};
+use super::codec::{Codec, MAGIC};
+use super::{Decoded, Decoder};
+use async_trait::async_trait;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// In the header, this byte precedes a GUID.
+const GUID_MAGIC: u8 = 1;
+const SCHEMAS_MAX: usize = 1_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum SchemaId {
+    Number(u32),
+    Guid(uuid::Uuid),
+}
+
+pub(super) struct SchemaDecoder {
+    client: Client,
+    /// A registered schema never changes.
+    known: Mutex<HashMap<SchemaId, Arc<Codec>>>,
+}
+
+/// The schema's id, and the bytes after it.
+fn split(bytes: &[u8]) -> Option<(SchemaId, &[u8])> {
+    match bytes.split_first()? {
+        (&MAGIC, rest) => rest.split_first_chunk().map(|(id, rest)| (SchemaId::Number(u32::from_be_bytes(*id)), rest)),
+        (&GUID_MAGIC, rest) => {
+            rest.split_first_chunk().map(|(id, rest)| (SchemaId::Guid(uuid::Uuid::from_bytes(*id)), rest))
+        }
+        _ => None,
+    }
+}
+
+impl SchemaId {
+    /// The last two segments of the schema's URL.
+    fn path(self) -> (&'static str, String) {
+        match self {
+            SchemaId::Number(number) => ("ids", number.to_string()),
+            SchemaId::Guid(guid) => ("guids", guid.to_string()),
+        }
+    }
+}
+
+impl SchemaDecoder {
+    pub(super) fn new(client: Client) -> SchemaDecoder {
+        SchemaDecoder { client, known: Mutex::default() }
+    }
+
+    async fn codec(&self, id: SchemaId) -> Result<Arc<Codec>, Fault> {
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(codec) = known().get(&id) {
+            return Ok(codec.clone());
+        }
+        let (kind, name) = id.path();
+        let definition = self.client.schema(kind, &name).await?;
+        let imports = self.client.imports(&definition).await?;
+        let codec = Arc::new(Codec::compile(&definition, &imports, None).map_err(Fault::Refused)?);
+        let mut known = known();
+        if known.len() >= SCHEMAS_MAX {
+            known.clear();
+        }
+        known.insert(id, codec.clone());
+        Ok(codec)
+    }
+}
+
+#[async_trait]
+impl Decoder for SchemaDecoder {
+    async fn decode(&self, body: &[u8], header: Option<&[u8]>) -> Result<Decoded, String> {
+        if header.is_none() && body.first() != Some(&MAGIC) {
+            return Ok(Decoded::Unchanged);
+        }
+        let Some((id, after)) = split(header.unwrap_or(body)) else {
+            return Ok(Decoded::Invalid("its schema id is incomplete".into()));
+        };
+        let decoded = match self.codec(id).await {
+            // The header also has the position of a Protobuf message.
+            Ok(codec) if header.is_some() => codec.decode(&[after, body].concat()),
+            Ok(codec) => codec.decode(after),
+            Err(Fault::Missing) => Err(format!("the registry has no schema {}", id.path().1)),
+            Err(Fault::Refused(problem)) => Err(format!("its schema {} cannot be used: {problem}", id.path().1)),
+            Err(Fault::Unavailable(error)) => return Err(error),
+        };
+        Ok(decoded.map_or_else(Decoded::Invalid, Decoded::Json))
+    }
+
+    async fn check(&self) -> Result<(), String> {
+        self.client.check().await
+    }
+}

@@ -1,0 +1,112 @@
+//! Encodes a stream's messages inside the relay's loop, which cannot wait. A schema that is not known yet is looked up in
+//! a task of its own, and the relay asks again.
+
+use super::catalog::{Catalog, Resolved};
+use super::options::RegistryOptions;
+use super::{StreamSchemas, Topics};
+use crate::connector::Diagnosis;
+use crate::outcome::rejected;
+use async_trait::async_trait;
+use postbox_engine::internal::{Encoder, Encoding};
+use postbox_engine::{Message, SendError};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a failed lookup answers for all events that need it.
+const FAILURE_MEMORY: Duration = Duration::from_secs(1);
+/// Bounds the memory if events choose their own topics.
+const LOOKUPS_MAX: usize = 10_000;
+
+enum Lookup {
+    Running,
+    Found(Arc<Resolved>),
+    Failed(SendError, Instant),
+}
+
+/// By the position of the entry, and the topic if it matters.
+type Lookups = HashMap<(usize, Option<Arc<str>>), Lookup>;
+
+pub(super) struct SchemaEncoder {
+    catalog: Arc<Catalog>,
+    lookups: Arc<Mutex<Lookups>>,
+}
+
+impl SchemaEncoder {
+    pub(super) fn new(options: &RegistryOptions) -> Result<SchemaEncoder, String> {
+        Ok(SchemaEncoder { catalog: Arc::new(Catalog::new(options)?), lookups: Arc::default() })
+    }
+
+    /// `None` while the lookup runs.
+    fn schema(&self, position: usize, topic: &Arc<str>) -> Option<Result<Arc<Resolved>, SendError>> {
+        let key = (position, self.catalog.depends_on_topic(position).then(|| topic.clone()));
+        let mut lookups = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
+        match lookups.get(&key) {
+            Some(Lookup::Running) => return None,
+            Some(Lookup::Found(schema)) => return Some(Ok(schema.clone())),
+            Some(Lookup::Failed(error, at)) if at.elapsed() < FAILURE_MEMORY => return Some(Err(error.clone())),
+            Some(Lookup::Failed(..)) | None => {}
+        }
+        if lookups.len() >= LOOKUPS_MAX {
+            lookups.clear();
+        }
+        lookups.insert(key.clone(), Lookup::Running);
+        let (catalog, lookups, topic) = (self.catalog.clone(), self.lookups.clone(), topic.clone());
+        tokio::spawn(async move {
+            let lookup = match Box::pin(catalog.resolve(position, &topic)).await {
+                Ok(schema) => Lookup::Found(schema.into()),
+                Err(error) => Lookup::Failed(error, Instant::now()),
+            };
+            lookups.lock().unwrap_or_else(PoisonError::into_inner).insert(key, lookup);
+        });
+        None
+    }
+}
+
+impl Encoder for SchemaEncoder {
+    fn encode(&self, message: &Message) -> Encoding {
+        let (event_type, version) = (message.event.event_type(), message.event.schema_version());
+        let is_heartbeat = (message.event.aggregate_type(), event_type) == ("postbox", "postbox.heartbeat");
+        let Some(payload) = message.body().filter(|_| !is_heartbeat) else { return Encoding::Unchanged };
+        let Some(position) = self.catalog.find(event_type, version) else {
+            return Encoding::Failed(rejected(format!(
+                "the event type {event_type:?} has no schema for version {version}; hint: add it to the registry's \
+                 `schemas`, restart the relay, and retry the event"
+            )));
+        };
+        let schema = match self.schema(position, &message.destination) {
+            None => return Encoding::Loading,
+            Some(Err(error)) => return Encoding::Failed(error),
+            Some(Ok(schema)) => schema,
+        };
+        match schema.codec.encode(schema.id, payload, schema.as_text) {
+            Ok(body) => Encoding::Body(body.into()),
+            Err(misfit) => Encoding::Failed(rejected(format!(
+                "the payload does not fit the schema {} of {}: {misfit}; hint: correct the writer, and discard the event or \
+                 give it a schema that fits",
+                schema.id, schema.subject
+            ))),
+        }
+    }
+}
+
+#[async_trait]
+impl StreamSchemas for SchemaEncoder {
+    async fn diagnose(&self, topics: &Topics) -> Vec<Diagnosis> {
+        Box::pin(self.catalog.diagnose(topics)).await
+    }
+
+    async fn register(&self, topics: &Topics, event_type: Option<&str>, is_dry_run: bool) -> Vec<Diagnosis> {
+        Box::pin(self.catalog.register(topics, event_type, is_dry_run)).await
+    }
+
+    async fn try_message(&self, message: &Message) -> Result<(), SendError> {
+        loop {
+            match self.encode(message) {
+                Encoding::Loading => tokio::time::sleep(Duration::from_millis(5)).await, // each request has a timeout
+                Encoding::Failed(error) => return Err(error),
+                Encoding::Unchanged | Encoding::Body(_) => return Ok(()),
+            }
+        }
+    }
+}

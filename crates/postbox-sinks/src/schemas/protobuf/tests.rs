@@ -1,0 +1,68 @@
+//! The encoder against the library's decoder, and the position of a message in its file.
+
+use super::Protobuf;
+use crate::schemas::json::Json;
+
+const SCHEMA: &str = r#"syntax = "proto3"; package shop;
+    import "google/protobuf/struct.proto"; import "google/protobuf/timestamp.proto";
+    import "google/protobuf/wrappers.proto"; import "money.proto";
+    message Empty {}
+    message Order {
+        message Line { float price = 1; }
+        enum State { OPEN = 0; PAID = 1; }
+        int64 order_id = 1; repeated sint32 sizes = 2; repeated Line lines = 3; State state = 4; bytes mark = 5;
+        map<int32, string> notes = 6; oneof payer { string person = 7; string firm = 8; }
+        google.protobuf.Timestamp at = 9; google.protobuf.Struct extra = 10; google.protobuf.BoolValue gift = 11;
+        Money total = 12; optional int32 count = 13;
+    }"#;
+
+fn schema(record: Option<&str>) -> Protobuf {
+    let money = r#"syntax = "proto3"; package shop; message Money { fixed64 cents = 1; }"#;
+    Protobuf::compile(SCHEMA, &[("money.proto".into(), money.into())], record).unwrap()
+}
+
+fn encode(record: &str, json: &str) -> Result<Vec<u8>, String> {
+    let mut out = Vec::new();
+    let written = schema(Some(record)).encode(&Json::parse(json.as_bytes()).unwrap(), &mut out);
+    written.map(|()| out).map_err(|misfit| misfit.to_string())
+}
+
+#[test]
+fn the_position_of_the_message_precedes_its_data() {
+    assert_eq!(encode("Empty", "{}").unwrap(), [0]);
+    assert_eq!(
+        encode("shop.Order", r#"{"orderId": "150", "state": "OPEN", "mark": null}"#).unwrap(),
+        [2, 2, 8, 0x96, 1]
+    );
+    assert_eq!(encode("Order.Line", "{}").unwrap(), [4, 2, 0]);
+    assert_eq!(schema(None).decode(&[4, 2, 0]).unwrap(), br#"{"price":0.0}"#);
+    assert!(schema(None).decode(&[2, 4]).is_err(), "no third message");
+    assert!(schema(None).decode(&[0, 8, 1]).is_err(), "an unknown field");
+}
+
+#[test]
+fn every_type_survives_a_round_trip() {
+    let json = r#"{"order_id": -9007199254740993, "sizes": [-1, 0, 300], "lines": [{"price": 19.5}, {"price": 0.0}],
+        "state": "PAID", "mark": "AP8=", "notes": {"-1": "a", "0": ""}, "firm": "", "at": "2026-01-31T09:30:00.500Z",
+        "extra": {"a": [null, true, 1.5, "", {}]}, "gift": false, "total": {"cents": 18446744073709551615}, "count": 0}"#;
+    let decoded = schema(None).decode(&encode("Order", json).unwrap()).unwrap();
+    let value = |json: &[u8]| serde_json::from_slice::<serde_json::Value>(json).unwrap();
+    assert_eq!(value(&decoded), value(json.as_bytes()));
+}
+
+#[test]
+fn a_misfit_names_the_field_and_not_its_value() {
+    for (json, error) in [
+        (r#"{"note": "secret"}"#, "$.note is not in the schema"),
+        (r#"{"lines": [{"price": 16777217}]}"#, "$.lines[0].price would lose a digit as a 32-bit float"),
+        (r#"{"order_id": 1, "orderId": 2}"#, "$.orderId would replace the field order_id"),
+        (r#"{"person": "a", "firm": "b"}"#, "$.firm would replace the field person"),
+        (r#"{"state": "secret"}"#, "$.state is not a value of the enum"),
+        (r#"{"at": "secret"}"#, "$.at is not a valid Timestamp"),
+        (r#"{"notes": {"01": ""}}"#, "$.notes.01 is not a key of the map's type"),
+        (r#"{"sizes": [1, null]}"#, "$.sizes[1] is null, but must be a number"),
+        (r#"{"extra": {"id": 9007199254740993}}"#, "$.extra.id would lose a digit as a 64-bit float"),
+    ] {
+        assert_eq!(encode("Order", json).unwrap_err(), error);
+    }
+}

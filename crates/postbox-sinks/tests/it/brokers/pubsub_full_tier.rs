@@ -1,0 +1,128 @@
+//! The Pub/Sub sink against Google's fake server: the sink suite, injected errors, TLS and credentials.
+
+use super::common::*;
+use postbox_engine::SendErrorKind::{Behind, Doubtful, Failed, PlaceUnavailable, Unavailable, Unknown};
+use postbox_engine::Sink;
+use postbox_sinks::connector::{Connector, Destinations};
+use postbox_sinks::pubsub::PubSubSink;
+use postbox_testkit::brokers::Target;
+use postbox_testkit::brokers::pubsub::{PROJECT, Topic, options};
+use postbox_testkit::run_rule;
+use postbox_testkit::services::TcpProxy;
+
+postbox_testkit::sink_suite!(Suite(|| async {
+    let topic = Topic::shared().await.unwrap();
+    let port = topic.port;
+    Proxied::new(topic, port, Some(10_000_000), |port| sink(&options(port)))
+}));
+
+const INVALID_ARGUMENT: u32 = 3;
+const PERMISSION_DENIED: u32 = 7;
+
+fn sink(options: &str) -> PubSubSink {
+    PubSubSink::new(&toml::from_str(options).unwrap()).unwrap()
+}
+
+async fn bodies(topic: &Topic) -> String {
+    let received = topic.received().await.unwrap().into_iter();
+    received.map(|received| String::from_utf8(received.body.unwrap()).unwrap()).collect()
+}
+
+#[test]
+fn a_topic_without_a_subscription_gets_nothing() {
+    run_rule(async {
+        let topic = Topic::without_subscription().await.unwrap();
+        let sink = sink(&topic.options());
+        assert_error(&send_one(&sink, &topic.topic()).await, PlaceUnavailable, "has no subscription");
+        assert!(diagnostics(&sink, &topic.topic()).await[0].contains("has no subscription"));
+        topic.subscribe().await.unwrap();
+        send_one(&sink, &topic.topic()).await.unwrap();
+        assert_eq!(arrived(&topic).await.len(), 1);
+    });
+}
+
+#[test]
+fn a_publisher_that_may_not_look_up_its_topic_is_warned() {
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        topic.fail("Topic", PERMISSION_DENIED, None).await.unwrap();
+        let sink = sink(&topic.options());
+        send_one(&sink, &topic.topic()).await.unwrap();
+        let lines = sink.diagnose(&Destinations::new(vec![&topic.topic()], false)).await;
+        assert!(lines[1].ok && lines[1].message.contains("roles/pubsub.viewer"), "{lines:?}");
+    });
+}
+
+#[test]
+fn no_status_makes_an_event_dead() {
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        let sink = sink(&topic.options());
+        let expected =
+            [(5, PlaceUnavailable), (7, PlaceUnavailable), (9, PlaceUnavailable), (8, Unavailable), (16, Unavailable)];
+        for (code, kind) in expected.into_iter().chain([(3, Doubtful), (4, Unknown), (13, Unknown), (14, Unknown)]) {
+            topic.fail("Publish", code, None).await.unwrap();
+            assert_error(&send_one(&sink, &topic.topic()).await, kind, "injected");
+        }
+        assert_eq!(arrived(&topic).await.len(), 0);
+    });
+}
+
+#[test]
+fn an_invalid_message_is_found_within_its_request_and_never_overtaken() {
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        topic.fail("Publish", INVALID_ARGUMENT, Some("4")).await.unwrap();
+        let sink = sink(&topic.options());
+        let batch = ["1", "2", "3", "4", "5"].map(|body| event_of("a", &topic.topic(), body.as_bytes()));
+        assert_eq!(kinds(&sink.send(&batch).await), [None, None, None, Some(Doubtful), Some(Behind)]);
+        assert_eq!(bodies(&topic).await, "123");
+        send_one(&sink, &topic.topic()).await.unwrap();
+        assert_eq!(kinds(&sink.send(&batch[3..]).await), [Some(Failed), Some(Behind)]);
+    });
+}
+
+#[test]
+fn an_aggregate_waits_for_its_event_on_another_topic() {
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        let batch = [&topic.topic(), "missing", &topic.topic()].map(|to| event_of("a", to, b"x"));
+        assert_eq!(kinds(&sink(&topic.options()).send(&batch).await), [None, Some(PlaceUnavailable), Some(Behind)]);
+    });
+}
+
+#[test]
+fn an_abandoned_send_replaces_a_half_open_connection() {
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        let proxy = TcpProxy::start(topic.port).unwrap();
+        assert_replaces_half_open(&sink(&options(proxy.port())), &proxy, &topic.topic()).await;
+    });
+}
+
+/// A service account signs its own token, so no server of Google is asked.
+#[test]
+fn a_service_account_logs_in_over_tls_only() {
+    _ = rustls::crypto::ring::default_provider().install_default();
+    let key = std::process::Command::new("openssl").args(["genpkey", "-algorithm", "RSA"]).output().unwrap().stdout;
+    let account = serde_json::json!({ "type": "service_account", "project_id": PROJECT, "private_key_id": "1",
+        "client_email": "relay@test.invalid", "private_key": String::from_utf8(key).unwrap() });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, account.to_string()).unwrap();
+    run_rule(async {
+        let topic = Topic::shared().await.unwrap();
+        let keys = format!(
+            "project = {PROJECT:?}\nendpoint = '127.0.0.1:{}'\ncredentials_file = {:?}\n",
+            topic.tls_port,
+            file.path()
+        );
+        assert_error(&send_one(&sink(&keys), &topic.topic()).await, Unavailable, "certificate");
+        let trusting = format!("{keys}{}", tls_options().0);
+        send_one(&sink(&trusting), &topic.topic()).await.unwrap();
+        assert!(topic.authorization().await.unwrap().unwrap().starts_with("Bearer ey"));
+        send_one(&sink(&topic.options()), &topic.topic()).await.unwrap();
+        assert_eq!(topic.authorization().await.unwrap(), None);
+        std::fs::write(&file, "{}").unwrap();
+        assert_error(&send_one(&sink(&trusting), &topic.topic()).await, Unavailable, "credentials_file");
+    });
+}
