@@ -80,3 +80,27 @@ fn a_reused_key_never_gets_an_old_event_id(shop: &Shop) {
     shop.folder.ok(&["rebase", "--yes"]);
     assert_eq!(BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string())).len(), 12);
 }
+
+#[test]
+fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
+    let shop = Shop::postgres();
+    shop.install("", "");
+    shop.insert("a1");
+    let before = shop.relay_once(1);
+    shop.sql("TRUNCATE outbox RESTART IDENTITY");
+    shop.insert("b1");
+    // These are the writes of `postbox rebase`. The lock stops the relay after it has read the old namespace.
+    shop.sql(&format!(
+        "BEGIN; LOCK postbox.table_lease IN EXCLUSIVE MODE;
+         UPDATE postbox.table_lease SET epoch = epoch + 1, baseline = NULL;
+         UPDATE postbox.table_identity SET namespace = gen_random_uuid(); PREPARE TRANSACTION '{}'",
+        shop.database
+    ));
+    let relay = shop.folder.start(&["relay"]);
+    shop.wait_for_sql(
+        "SELECT count(*) FROM pg_locks WHERE relation = 'postbox.table_lease'::regclass AND NOT granted",
+        "1",
+    );
+    shop.sql(&format!("COMMIT PREPARED '{}'", shop.database));
+    assert_ne!(messages(&relay, 1)[0]["id"], before[0]["id"]);
+}

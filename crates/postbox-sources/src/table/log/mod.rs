@@ -114,8 +114,7 @@ impl TableLog {
         // Until the new connection has the advisory lock, the old one keeps this relay from looking as if it had crashed.
         let previous = lock(&self.term).take().map(|term| term.writing.clone());
         let kept = lock(&self.standby).take();
-        let is_fresh = kept.is_none();
-        let (connection, mut mapping) = match kept {
+        let (connection, mapping) = match kept {
             Some(kept) => kept,
             None => {
                 let connection = table.connect(Purpose::Relay).await?;
@@ -144,9 +143,8 @@ impl TableLog {
         if config.halts && has_dead_event(&connection, table, &config.stream).await? {
             return stand_by((connection, mapping), RETRY_PAUSE);
         }
-        if !is_fresh {
-            mapping = schema::open(&connection, table).await?;
-        }
+        // Read after the lease row. A rebase then either shows in the mapping's ids, or makes taking the lease fail.
+        let mapping = schema::open(&connection, table).await?;
         reported(&self.candidate(&connection, &mapping), self.verify(&connection, &mapping, &stored).await).await?;
         let reading = table.connect(Purpose::Relay).await?;
         self.may_hold_lease.store(true, Relaxed);
