@@ -17,12 +17,11 @@ pub use config::AmqpConfig;
 
 use crate::blame::Blame;
 use crate::error::BuildError;
+use crate::groups;
 use crate::link::Link;
 use crate::outcome::{Outcome, invalid_topic};
 use connection::{Broker, Connection};
-use futures_util::{StreamExt, stream};
 use postbox_engine::{Limits, Message, Sink};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The addresses of one batch that are served at once. With four batches and the idle links, the sessions stay below
@@ -48,25 +47,13 @@ impl AmqpSink {
     }
 
     async fn transfer(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
-        let mut addresses = BTreeMap::<&str, Vec<usize>>::new();
-        for (position, message) in batch.iter().enumerate() {
-            addresses.entry(&message.destination).or_default().push(position);
-        }
-        let sends = Vec::from_iter(addresses.into_iter().map(|(address, positions)| async move {
-            let messages = Vec::from_iter(positions.iter().map(|at| &batch[*at]));
-            let outcomes = match message::validate_address(address) {
+        let send = |address, messages: Vec<_>| async move {
+            match message::validate_address(address) {
                 Ok(()) => Box::pin(producer::send(connection, address, &messages, self.message_bytes_max)).await,
                 Err(problem) => vec![Err(invalid_topic(problem)); messages.len()],
-            };
-            positions.into_iter().zip(outcomes)
-        }));
-        let mut outcomes = Vec::with_capacity(batch.len());
-        let mut sends = stream::iter(sends).buffer_unordered(ADDRESSES_MAX);
-        while let Some(finished) = sends.next().await {
-            outcomes.extend(finished);
-        }
-        outcomes.sort_unstable_by_key(|(position, _)| *position);
-        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+            }
+        };
+        groups::send_each(batch, ADDRESSES_MAX, |message| &*message.destination, send).await
     }
 }
 
@@ -80,19 +67,14 @@ impl Sink for AmqpSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
-        let connection = match self.link.open().await {
-            Ok(connection) => connection,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
-        let outcomes = connection.closed_if_cancelled(self.transfer(&connection, batch)).await;
-        connection.finish(&outcomes);
+        let outcomes = self
+            .link
+            .send(batch, async |connection| connection.closed_if_cancelled(self.transfer(connection, batch)).await)
+            .await;
         self.blame.assign(batch, outcomes)
     }
 
     async fn check(&self) -> Outcome {
-        let connection = self.link.open().await?;
-        self.link.limited(connection.session()).await??;
-        connection.finish(&[]);
-        Ok(())
+        self.link.check(async |connection| connection.session().await.map(drop)).await
     }
 }

@@ -20,8 +20,14 @@ impl BuildError {
     }
 }
 
-/// The innermost cause, on one line. The outer errors of an HTTP client say little, and may quote the URL.
+/// The outer errors of an HTTP client say little, and quote the URL, which may contain secrets.
+#[cfg(any(feature = "pubsub", feature = "registry", feature = "webhook"))]
+pub(crate) fn innermost<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
+    error.source().map_or(error, innermost)
+}
+
+/// The [`innermost`] cause, on one line.
 #[cfg(any(feature = "pubsub", feature = "registry"))]
-pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string().replace('\n', " "), root_cause)
+pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    innermost(error).to_string().replace('\n', " ")
 }

@@ -36,6 +36,8 @@ pub mod aws;
 mod blame;
 pub mod connector;
 mod error;
+#[cfg(any(feature = "amqp", feature = "pubsub"))]
+mod groups;
 #[cfg(any(feature = "kafka", feature = "rabbitmq"))]
 mod integer_header;
 #[doc(hidden)]

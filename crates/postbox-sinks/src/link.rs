@@ -5,7 +5,7 @@
 
 use crate::outcome::{Outcome, unavailable};
 use async_trait::async_trait;
-use postbox_engine::{SendError, SendErrorKind};
+use postbox_engine::{Message, SendError, SendErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,6 +24,11 @@ pub(crate) trait Endpoint: Send + Sync + 'static {
 
     /// Connects and logs in. The error is a cause with a hint.
     async fn connect(&self) -> Result<Self::Connection, String>;
+
+    /// Like `connect`, with an error that names the server.
+    async fn open_connection(&self) -> Result<Self::Connection, String> {
+        self.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", self.name()))
+    }
 
     /// Whether the client library has noticed that the connection is gone.
     fn is_closed(_connection: &Self::Connection) -> bool {
@@ -79,6 +84,29 @@ impl<E: Endpoint> Link<E> {
         let timed_out = |_| Err("no response; hint: check the address and the network".to_owned());
         let connected = tokio::time::timeout(TIMEOUT, connecting).await.unwrap_or_else(timed_out);
         connected.map_err(|cause| unavailable(format!("{} is unavailable: {cause}", self.endpoint.name())))
+    }
+
+    /// Sends a batch on the open connection. Without one, every message fails.
+    pub(crate) async fn send(
+        &self,
+        batch: &[Message],
+        transmit: impl AsyncFnOnce(&E::Connection) -> Vec<Outcome>,
+    ) -> Vec<Outcome> {
+        let connection = match self.open().await {
+            Ok(connection) => connection,
+            Err(error) => return vec![Err(error); batch.len()],
+        };
+        let outcomes = transmit(&connection).await;
+        connection.finish(&outcomes);
+        outcomes
+    }
+
+    /// Runs one query of a check on the open connection.
+    pub(crate) async fn check(&self, query: impl AsyncFnOnce(&E::Connection) -> Outcome) -> Outcome {
+        let connection = self.open().await?;
+        self.limited(query(&connection)).await??;
+        connection.finish(&[]);
+        Ok(())
     }
 
     /// Awaits a query of a check, which must finish even if the server stops responding.

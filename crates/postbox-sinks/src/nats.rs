@@ -56,20 +56,12 @@ impl Sink for NatsSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
-        let connection = match self.link.open().await {
-            Ok(connection) => connection,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
-        let outcomes = publish(&connection, batch).await;
-        connection.finish(&outcomes);
+        let outcomes = self.link.send(batch, async |connection| publish(connection, batch).await).await;
         self.blame.assign(batch, outcomes)
     }
 
     async fn check(&self) -> Outcome {
-        let connection = self.link.open().await?;
-        self.link.limited(streams::require_jetstream(&connection)).await??;
-        connection.finish(&[]);
-        Ok(())
+        self.link.check(async |connection| streams::require_jetstream(connection).await).await
     }
 }
 

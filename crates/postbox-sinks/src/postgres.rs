@@ -103,20 +103,11 @@ impl Sink for PostgresSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
-        let connection = match self.link.open().await {
-            Ok(connection) => connection,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
-        let outcomes = self.insert(&connection, batch).await;
-        connection.finish(&outcomes);
-        outcomes
+        self.link.send(batch, async |connection| self.insert(connection, batch).await).await
     }
 
     async fn check(&self) -> Outcome {
-        let connection = self.link.open().await?;
-        self.link.limited(self.link.endpoint.verify(&connection)).await??;
-        connection.finish(&[]);
-        Ok(())
+        self.link.check(async |connection| self.link.endpoint.verify(connection).await).await
     }
 }
 

@@ -17,14 +17,14 @@ pub use config::PubSubConfig;
 
 use crate::blame::Blame;
 use crate::error::BuildError;
+use crate::groups;
 use crate::link::Link;
 use crate::outcome::{Outcome, doubtful, held, invalid_topic, unavailable, unknown};
 use api::{PublishRequest, PublishResponse};
 use connection::{Connection, Service};
-use futures_util::{StreamExt, stream};
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use prost::Message as _;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use tonic::{Code, Status};
 use topics::Topics;
@@ -75,22 +75,9 @@ impl PubSubSink {
     }
 
     async fn publish(&self, connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
-        let topics = self.resolve(connection, batch).await;
-        let mut aggregates = BTreeMap::<u64, Vec<usize>>::new();
-        for (position, message) in batch.iter().enumerate() {
-            aggregates.entry(message.event.key()).or_default().push(position);
-        }
-        let sends = Vec::from_iter(aggregates.into_values().map(|positions| {
-            let (messages, topics) = (Vec::from_iter(positions.iter().map(|at| &batch[*at])), &topics);
-            async move { positions.into_iter().zip(publish_in_order(connection, topics, &messages).await) }
-        }));
-        let mut outcomes = Vec::with_capacity(batch.len());
-        let mut sends = stream::iter(sends).buffer_unordered(self.requests_max);
-        while let Some(finished) = sends.next().await {
-            outcomes.extend(finished);
-        }
-        outcomes.sort_unstable_by_key(|(position, _)| *position);
-        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+        let topics = &self.resolve(connection, batch).await;
+        let send = |_, messages: Vec<_>| async move { publish_in_order(connection, topics, &messages).await };
+        groups::send_each(batch, self.requests_max, |message| message.event.key(), send).await
     }
 }
 
@@ -105,20 +92,12 @@ impl Sink for PubSubSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
-        let connection = match self.link.open().await {
-            Ok(connection) => connection,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
-        let outcomes = self.publish(&connection, batch).await;
-        connection.finish(&outcomes);
+        let outcomes = self.link.send(batch, async |connection| self.publish(connection, batch).await).await;
         self.blame.assign(batch, outcomes)
     }
 
     async fn check(&self) -> Outcome {
-        let connection = self.link.open().await?;
-        self.link.limited(topics::probe(&connection, &self.link.endpoint.project)).await??;
-        connection.finish(&[]);
-        Ok(())
+        self.link.check(async |connection| topics::probe(connection, &self.link.endpoint.project).await).await
     }
 }
 

@@ -107,12 +107,7 @@ impl Sink for RedisSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
-        let connection = match self.link.open().await {
-            Ok(connection) => connection,
-            Err(error) => return vec![Err(error); batch.len()],
-        };
-        let outcomes = self.append(&connection, batch).await;
-        connection.finish(&outcomes);
+        let outcomes = self.link.send(batch, async |connection| self.append(connection, batch).await).await;
         self.blame.assign(batch, outcomes)
     }
 

@@ -107,11 +107,6 @@ impl Broker {
             None => SaslProfile::Anonymous,
         }
     }
-
-    /// A connection outside the sink's shared one.
-    pub(super) async fn own_connection(&self) -> Result<Connection, String> {
-        self.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", self.name()))
-    }
 }
 
 fn explain(error: OpenError) -> String {

@@ -8,6 +8,7 @@ use super::errors::{self, TIMEOUT};
 use super::message;
 use crate::connector::Diagnosis;
 use crate::internal::receive::{BATCH_BYTES, Fetched, Reader, Receiver, Subscription};
+use crate::link::Endpoint;
 use async_trait::async_trait;
 use fe2o3_amqp::link::delivery::DeliveryInfo;
 use fe2o3_amqp::link::{CreditMode, RecvError};
@@ -61,7 +62,7 @@ impl Receiver for Broker {
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
-        let (connection, address) = (self.own_connection().await?, &subscription.topic);
+        let (connection, address) = (self.open_connection().await?, &subscription.topic);
         let source = if self.has_sessions { next_session(address) } else { queue(&connection, address) };
         // Without credit, the link gets no message.
         if let Some(consumer) = Consumer::attach(&connection, source, 0).await? {
@@ -164,7 +165,7 @@ fn lost(error: &dyn std::fmt::Display) -> String {
 
 impl QueueReader {
     pub(super) async fn open(broker: &Broker, address: &str, batch_max: usize) -> Result<QueueReader, String> {
-        let connection = broker.own_connection().await?;
+        let connection = broker.open_connection().await?;
         let mut consumers = Vec::new();
         if !broker.has_sessions {
             consumers.extend(Consumer::attach(&connection, queue(&connection, address), batch_max).await?);

@@ -4,6 +4,7 @@
 use super::connection::Broker;
 use super::receiver::{Consumer, QueueReader};
 use crate::internal::receive::Reader;
+use crate::link::Endpoint;
 use crate::scratch::{ReadBack, Scratch};
 use async_trait::async_trait;
 use fe2o3_amqp::types::messaging::Source;
@@ -38,7 +39,7 @@ impl Scratch for ScratchQueue {
     }
 
     async fn create(&self) -> Result<(), String> {
-        let connection = self.broker.own_connection().await?;
+        let connection = self.broker.open_connection().await?;
         let source = Source::builder().dynamic(true).capabilities(vec![Symbol::from("temporary-queue")]).build();
         let consumer = Consumer::attach(&connection, source, BATCH_MAX).await?;
         let named = consumer.and_then(|consumer| Some((consumer.address()?, consumer)));

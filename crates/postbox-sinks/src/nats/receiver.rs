@@ -76,7 +76,7 @@ impl Receiver for Servers {
 
 impl Servers {
     async fn reader(&self, subscription: &Subscription) -> Result<NatsReader, String> {
-        let connection = self.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", self.name()))?;
+        let connection = self.open_connection().await?;
         let names = streams::query(&connection, "STREAM.NAMES", json!({ "subject": subscription.topic })).await;
         let names = names.map_err(|error| error.message)?;
         let stream = match names["streams"].as_array().map(Vec::as_slice) {

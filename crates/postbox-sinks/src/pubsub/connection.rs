@@ -96,7 +96,7 @@ impl Connection {
         Q: prost::Message + 'static,
         R: prost::Message + Default + 'static,
     {
-        let internal = |error: &dyn Error| Status::internal(root_cause(error));
+        let internal = |error: &(dyn Error + 'static)| Status::internal(root_cause(error));
         let mut metadata = self.authorization().await.map_err(Status::unauthenticated)?;
         let route = format!("{}={}", resource.0, utf8_percent_encode(resource.1, NON_ALPHANUMERIC));
         metadata.insert("x-goog-request-params", route.parse().map_err(|error| internal(&error))?);

@@ -79,8 +79,7 @@ pub(super) fn warnings(subscription: &api::Subscription) -> Vec<Diagnosis> {
 impl Puller {
     pub(super) async fn open(service: &Service, subscription: &str, batch_max: usize) -> Result<Puller, String> {
         let subscription = service.project.subscription(subscription)?;
-        let connection =
-            service.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", service.name()))?;
+        let connection = service.open_connection().await?;
         Ok(Puller { connection, subscription, batch_max, wait: FIRST_WAIT, ack_ids: Vec::new() })
     }
 

@@ -74,7 +74,7 @@ impl Receiver for Server {
 
 impl Server {
     async fn reader(&self, subscription: &Subscription) -> Result<RedisReader, String> {
-        let connection = self.connect().await.map_err(|cause| format!("{} is unavailable: {cause}", self.name()))?;
+        let connection = self.open_connection().await?;
         let subscription = subscription.clone();
         Ok(RedisReader {
             connection,

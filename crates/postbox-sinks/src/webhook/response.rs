@@ -119,7 +119,7 @@ impl Origin {
 
     /// Classifies a request that got no response.
     pub(super) fn classify_transport_error(&self, error: &reqwest::Error) -> Failure {
-        let cause = root_cause(error);
+        let cause = crate::error::innermost(error);
         if cause.downcast_ref::<PrivateAddress>().is_some() {
             return Failure::new(Cause::Blocked, format!("{self}: {cause}"));
         }
@@ -139,15 +139,6 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
-}
-
-/// Returns the innermost cause. The outer errors quote the URL, which may contain secrets.
-fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
-    let mut root = error;
-    while let Some(source) = root.source() {
-        root = source;
-    }
-    root
 }
 
 /// Parses `Retry-After` as seconds or a date. Ignores invalid values and past dates.
