@@ -84,7 +84,7 @@ fn the_default_file_names_every_key() {
             let is_sink =
                 ["stdout", "queue"].contains(&&*key) || table == "receive.billing" && SinkType::named(&key).is_some();
             if table == "receive.billing.registry" && ["subjects", "schemas"].contains(&&*key) {
-                continue; // only a stream may set them
+                continue; // only a stream uses them
             }
             let is_table = is_sink || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
             assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");

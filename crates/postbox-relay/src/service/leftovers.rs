@@ -15,7 +15,6 @@ pub(crate) struct Run {
 }
 
 /// One stream's undelivered events, over all its shards.
-#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 pub(crate) struct Leftovers {
     pub(crate) stream: String,
     /// Whether events from before the run may be unread. The count of pending events can be 0 even so.

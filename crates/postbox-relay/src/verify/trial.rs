@@ -132,9 +132,11 @@ impl Trial {
 
     /// A broker may have chosen the destination's name when it was created.
     pub(super) fn aim_at_destination(&mut self) {
+        if self.uses_stand_in() {
+            return;
+        }
         let mut settings = Settings::clone(&self.service.settings);
-        for rule in settings.stream.values_mut().flat_map(|stream| &mut stream.routes).filter(|_| !self.uses_stand_in())
-        {
+        for rule in settings.stream.values_mut().flat_map(|stream| &mut stream.routes) {
             rule.topic = self.destination.topic().into();
         }
         self.service = Service::new(&settings);

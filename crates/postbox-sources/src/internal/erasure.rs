@@ -59,6 +59,13 @@ impl Erasure {
         format!("({})", Vec::from_iter(readings.chain(["1 = 0".into()])).join(" OR "))
     }
 
+    /// [`Erasure::condition`] for a table with the columns `aggregate_type` and `aggregate_id`.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn condition_in(&self, dialect: crate::sql::Dialect) -> String {
+        let is = |column: &str, text: &str| format!("{} = {}", dialect.exact(column), dialect.literal(text));
+        self.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)))
+    }
+
     /// Whether there is anything to do after counting.
     ///
     /// # Errors

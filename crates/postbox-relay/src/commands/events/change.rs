@@ -93,7 +93,7 @@ fn by_state(counts: &Counts) -> String {
     if parts.is_empty() { events(0) } else { format!("{} ({})", events(counts.values().sum()), parts.join(", ")) }
 }
 
-fn events(count: u64) -> String {
+pub(super) fn events(count: u64) -> String {
     format!("{count} {}", if count == 1 { "event" } else { "events" })
 }
 

@@ -72,7 +72,7 @@ fn kind(database: Database<'_>) -> &'static str {
 fn describe(places: &[(Database<'_>, Erased)]) -> String {
     let mut text = String::new();
     for (database, Erased { events, unpublished, archived, record, out_of_reach }) in places {
-        let mut line = format!("{}: {events} {}", kind(*database), if *events == 1 { "event" } else { "events" });
+        let mut line = format!("{}: {}", kind(*database), super::change::events(*events));
         line.extend(
             (*unpublished > 0)
                 .then(|| format!(" ({unpublished} not {})", if database.is_queue { "applied" } else { "published" })),

@@ -12,9 +12,7 @@ const ACTION: &str = "erase the events";
 impl Queue {
     pub(super) async fn erase_aggregate(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
         let (schema, dialect) = (&self.schema, self.dialect);
-        let is = |column: &str, text: &str| format!("{} = {}", dialect.exact(column), dialect.literal(text));
-        let condition =
-            erasure.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)));
+        let condition = erasure.condition_in(dialect);
         let letters = (dialect == Dialect::Postgres).then(|| inbox_dead_sql(schema, erasure));
         let mut sql = format!("SELECT consumer, state FROM {schema}.queue_event WHERE {condition}");
         sql.extend(letters.as_ref().map(|rows| format!(" UNION ALL SELECT consumer, 'dead' FROM {rows}")));

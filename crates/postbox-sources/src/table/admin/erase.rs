@@ -48,15 +48,9 @@ impl Session {
         self.mapping.dialect.literals(streams.iter().map(String::as_str).chain([""]))
     }
 
-    fn is_of_aggregate(&self, erasure: &Erasure) -> String {
-        let dialect = self.mapping.dialect;
-        let is = |column: &str, text: &str| format!("{} = {}", dialect.exact(column), dialect.literal(text));
-        erasure.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)))
-    }
-
     /// The condition for the aggregate's rows in the mapped table, if that is postbox's own.
     fn owned_rows(&self, erasure: &Erasure, streams: &[String]) -> Option<String> {
-        let condition = self.is_of_aggregate(erasure);
+        let condition = erasure.condition_in(self.mapping.dialect);
         match self.is_wal() {
             true => Some(format!("{condition} AND stream IN {}", self.names(streams))),
             false => self.mapping.table.is_own.then_some(condition),
@@ -72,7 +66,7 @@ impl Session {
         format!(
             "stream IN {} AND ({}{})",
             self.names(streams),
-            self.is_of_aggregate(erasure),
+            erasure.condition_in(self.mapping.dialect),
             by_key.unwrap_or_default()
         )
     }
@@ -121,7 +115,7 @@ impl Session {
             who: erasure.who.clone(),
             why: erasure.why.clone(),
         };
-        let unfinished = format!("{} AND state NOT IN {FINISHED_SQL}", self.is_of_aggregate(erasure));
+        let unfinished = format!("{} AND state NOT IN {FINISHED_SQL}", erasure.condition_in(self.mapping.dialect));
         for stream in streams {
             let mut operation = self.operation(stream, &act);
             for batch in operation.select(&format!("{unfinished} ORDER BY h.id, h.replay")).await?.chunks(BATCH) {
