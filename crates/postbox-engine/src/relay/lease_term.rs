@@ -210,7 +210,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         // Cancel running sends before the lease can expire. Then wait for this term's settles, because the source must
         // not be acquired again while one is running.
         self.sends.clear();
+        // Nothing polls these two any more, so a lock that one of them holds would block the settles forever.
         self.claiming = None;
+        self.renewing = None;
         let End::Stopped(Stopped::Abandoned { in_flight }) = &mut end else {
             while self.settling.next().await.is_some() {}
             return end;

@@ -39,6 +39,8 @@ struct Told {
     silent: bool,
     /// The first settle cannot be written.
     full: Mutex<bool>,
+    /// If set, a renewal holds this lock for an hour, and a settle needs it.
+    writing: Option<tokio::sync::Mutex<()>>,
 }
 
 impl Told {
@@ -80,6 +82,10 @@ impl Source for Told {
         Ok(self.lease.unwrap_or(HOUR))
     }
     async fn renew(&self) -> Result<Duration, SourceError> {
+        if let Some(writing) = &self.writing {
+            let _writing = writing.lock().await;
+            sleep(HOUR).await;
+        }
         let fails = self.renews.lock().unwrap().pop_front();
         fails.map_or(Ok(self.lease.unwrap_or(HOUR)), |kind| Err(SourceError::new(kind, "not renewed")))
     }
@@ -99,6 +105,9 @@ impl Source for Told {
     }
     async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
         self.sent.lock().unwrap().push(sent);
+        if let Some(writing) = &self.writing {
+            drop(writing.lock().await);
+        }
         if self.silent {
             pending::<()>().await;
         }
@@ -539,6 +548,15 @@ async fn when_no_renewal_succeeds_the_tenure_ends_before_its_lease() {
     assert!(acquired[1] - acquired[0] >= LEASE * 9 / 10, "{acquired:?}");
     assert_eq!(relay.source.verdicts(), [], "what came back after the tenure's end is not settled");
     assert_eq!(relay.counters.snapshot().losses, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_hangs_does_not_block_the_last_settle_of_its_term() {
+    let source = Told { lease: Some(LEASE), writing: Some(tokio::sync::Mutex::default()), ..Told::with(&["a"]) };
+    let relay = Running::start(source, Script::new(&[(5_000, OK)], 1));
+    sleep(2 * LEASE).await;
+    assert_eq!(relay.source.verdicts(), [(0, Verdict::Published)]);
+    assert!(relay.source.acquired.lock().unwrap().len() > 1, "the next term has not begun");
 }
 
 #[tokio::test(start_paused = true)]
