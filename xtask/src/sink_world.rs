@@ -76,7 +76,7 @@ impl SinkWorld {
 
     /// The events that the relays have recorded as published. Cheap enough to poll.
     pub(crate) async fn published(&self) -> Result<u64> {
-        let sql = "SELECT (SELECT coalesce(sum(events), 0)::bigint FROM postbox.cursor) \
+        let sql = "SELECT (SELECT coalesce(max(max_id), 0) FROM postbox.cursor) \
                    - (SELECT count(*) FROM postbox.held WHERE state <> 'done')";
         Ok(self.client.query_typed_one(sql, &[]).await?.get::<_, i64>(0).max(0) as u64)
     }

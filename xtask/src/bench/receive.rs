@@ -34,7 +34,7 @@ async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
         let before = world.written;
         world.write(events, AGGREGATES, scale.size).await?;
         let relay = world.relay()?;
-        wait_for(&world.outbox, "SELECT coalesce(sum(events), 0)::bigint FROM postbox.cursor", world.written).await?;
+        wait_for(&world.outbox, "SELECT coalesce(max(max_id), 0) FROM postbox.cursor", world.written).await?;
         relay.stop()?;
         client.batch_execute("TRUNCATE postbox.queue, postbox.queue_lane").await?;
         copies.push(copy_rate(&client, events, scale.size).await?);

@@ -69,7 +69,7 @@ impl Role {
     async fn progress(self, world: &ReceiveWorld) -> Result<(i64, String)> {
         let row = match self {
             Role::Relay => {
-                let sql = "SELECT coalesce(sum(events), 0)::bigint, (SELECT max(owner) FROM postbox.lease) FROM postbox.cursor";
+                let sql = "SELECT coalesce(max(max_id), 0), (SELECT max(owner) FROM postbox.lease) FROM postbox.cursor";
                 world.outbox.query_one(sql, &[]).await?
             }
             Role::Receiver => ask(world, "SELECT received, owner FROM postbox.queue_receiver").await?,
