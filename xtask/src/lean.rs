@@ -63,6 +63,11 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
                 feature: "--features dynamodb",
             },
             Unsupported {
+                config: "[source]\nurl = \"mongodb://127.0.0.1/shop\"\n",
+                lacks: "this build lacks MongoDB support",
+                feature: "--features mongodb",
+            },
+            Unsupported {
                 config: "[stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"h:9093\"\nsecurity = \"ssl\"\n",
                 lacks: "this build has no TLS/SASL",
                 feature: "--features kafka-tls",

@@ -8,11 +8,13 @@ import psycopg
 import pymysql
 from django.db import connection
 from psycopg_pool import ConnectionPool
+from pymongo import AsyncMongoClient, MongoClient
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 import postbox.asyncpg
+import postbox.pymongo
 import postbox.sqlalchemy
 from postbox import AsyncOutbox, AsyncWorker, Outbox, ReceivedEvent, TypedEvent, Worker
 
@@ -46,6 +48,18 @@ async def not_blocking(
     await AsyncOutbox().publish(pool, Placed(1))  # type: ignore[arg-type]
     await AsyncOutbox().publish(Session(), Placed(1))  # type: ignore[arg-type]
     AsyncOutbox().publish(tx, Placed(1))  # type: ignore[unused-coroutine]
+
+
+async def mongodb(client: MongoClient[dict[str, int]], async_client: AsyncMongoClient[dict[str, int]]) -> None:
+    outbox, async_outbox = postbox.pymongo.Outbox(client.shop), postbox.pymongo.AsyncOutbox(async_client.shop)
+    session, async_session = client.start_session(), async_client.start_session()
+    session.with_transaction(lambda tx: outbox.publish(tx, Placed(1)))
+    await async_session.with_transaction(lambda tx: async_outbox.publish(tx, Placed(1)))
+    outbox.publish(client, Placed(1))  # type: ignore[arg-type]
+    outbox.publish(async_session, Placed(1))  # type: ignore[arg-type]
+    Outbox().publish(session, Placed(1))  # type: ignore[arg-type]
+    postbox.pymongo.Inbox(async_client.shop, "billing")  # type: ignore[arg-type]
+    async_outbox.publish(async_session, Placed(1))  # type: ignore[unused-coroutine]
 
 
 def handlers(engine: Engine, async_engine: AsyncEngine) -> None:

@@ -174,7 +174,7 @@ def test_the_library_needs_no_other_package_and_still_continues_a_trace():
 import sqlite3, sys
 sys.modules["opentelemetry"] = None
 import postbox, postbox.asgi, postbox.testing, postbox.pymysql
-assert not {"psycopg", "sqlalchemy", "django", "pydantic", "pymysql"} & set(sys.modules)
+assert not {"psycopg", "sqlalchemy", "django", "pydantic", "pymysql", "pymongo"} & set(sys.modules)
 tx = sqlite3.connect(":memory:")
 tx.executescript("BEGIN;" + postbox.schema_sql("sqlite", "outbox"))
 worker = postbox.Worker(postbox.pymysql.database(None), "billing")

@@ -11,6 +11,11 @@ pub const ROW_HEADER_PREFIX: &str = "row_";
 /// It is white space, so the headers stay valid JSON, also in a stored copy.
 pub const ID_HEADER_MARK: char = ' ';
 
+/// Splits an error's text into the problem and its hint. The released error types, and stored errors, have one text for both.
+pub fn split_hint(message: &str) -> (&str, Option<&str>) {
+    message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
+}
+
 /// Whether [`block_last`] was applied to the event.
 pub fn is_blocked(event: &Event) -> bool {
     event.blocked().is_some()

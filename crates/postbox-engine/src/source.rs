@@ -204,6 +204,14 @@ impl SourceError {
         self.source = Some(source.into());
         self
     }
+    /// The message without its hint.
+    pub fn problem(&self) -> &str {
+        crate::internal::split_hint(&self.message).0
+    }
+    /// The part of the message that says how to fix the problem, if it has one.
+    pub fn hint(&self) -> Option<&str> {
+        crate::internal::split_hint(&self.message).1
+    }
     /// Creates a `LeaseLost` error.
     pub fn lease_lost() -> SourceError {
         SourceError::new(SourceErrorKind::LeaseLost, "another relay owns the lease")

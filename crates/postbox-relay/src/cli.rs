@@ -86,7 +86,7 @@ enum Command {
     Reshard(reshard::Args),
     /// Resume an outbox after a restore, copy or cluster upgrade
     Rebase(rebase::Args),
-    /// Restart a stream that has lost its replication slot or its position in DynamoDB Streams
+    /// Restart a stream that has lost its replication slot or its position in MongoDB's or DynamoDB's change log
     Recover(recover::Args),
     /// Recreate dropped tables, and undo changes to the outbox that would make relays skip events
     Repair(repair::Args),

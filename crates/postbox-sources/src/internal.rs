@@ -1,9 +1,16 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
+#[allow(missing_docs, reason = "the names and the module's description say it")]
+pub mod capture;
 pub mod erasure;
+#[allow(missing_docs, reason = "the names and the module's description say it")]
+pub mod lease;
+pub mod mongodb;
 #[cfg(feature = "postgres")]
 pub mod queue;
+
+pub use crate::registry::{OwnOutbox, SourceOptions};
 
 use crate::acts::Counts;
 use crate::error::refused;
@@ -113,6 +120,10 @@ pub struct InboxUse {
 /// # Errors
 /// The location is invalid, or the database is unavailable.
 pub async fn open_inbox(location: &Location) -> Result<Box<dyn Inbox>, SourceError> {
+    #[cfg(feature = "mongodb")]
+    if location.is_mongodb() {
+        return Ok(Box::new(crate::mongodb::Mongodb::new(location, &Default::default())?));
+    }
     match location.database()? {
         #[cfg(feature = "sqlite")]
         crate::location::Database::Sqlite(path) => {

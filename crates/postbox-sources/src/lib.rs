@@ -19,9 +19,13 @@ pub mod dynamodb;
 mod error;
 #[doc(hidden)]
 pub mod internal;
+#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
+mod keyed;
 mod ledger;
 mod location;
 pub mod memory;
+#[cfg(feature = "mongodb")]
+mod mongodb;
 pub mod mysql;
 mod orphans;
 #[cfg(feature = "postgres")]
@@ -42,12 +46,13 @@ pub mod table;
 pub use boxed::{BoxGroup, BoxSource};
 pub use config::{SourceConfig, Told};
 pub use location::{Location, Password};
-#[cfg(feature = "dynamodb")]
-pub use registry::open_dynamodb_admin;
-#[cfg(feature = "postgres")]
-pub use registry::open_table_admin;
-pub use registry::{Databases, open_admin};
+pub use registry::Databases;
 pub use released::admin::{AnyAdmin, Hidden, Watcher, admin};
+pub use released::open::open_admin;
+#[cfg(feature = "dynamodb")]
+pub use released::open::open_dynamodb_admin;
+#[cfg(feature = "postgres")]
+pub use released::open::open_table_admin;
 pub use released::source::{AnyGroup, AnySource, SizeLimited};
 
 /// Settings for property tests, which give the same cases on every run.

@@ -49,6 +49,12 @@ impl Location {
         scheme::after_slashes(&self.url, Product::MySql).is_some()
     }
 
+    /// Whether the URL names a MongoDB deployment.
+    #[doc(hidden)]
+    pub fn is_mongodb(&self) -> bool {
+        ["mongodb://", "mongodb+srv://"].iter().any(|scheme| scheme::unquoted(&self.url).starts_with(scheme))
+    }
+
     /// Whether both locations refer to the same outbox, as far as can be determined without connecting.
     pub fn is_same(&self, other: &Location) -> bool {
         let address = |location: &Location| match location.database().ok()? {
@@ -74,6 +80,11 @@ impl Location {
             })?;
             return Ok(Database::Memory { events });
         }
+        if self.is_mongodb() {
+            return Err(refused(
+                "this needs a SQL database, but the URL names MongoDB; hint: use a postgres://, mysql:// or sqlite: URL",
+            ));
+        }
         let keywords =
             !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|k| url.contains(k));
         let problem = match scheme::split(url) {
@@ -85,7 +96,9 @@ impl Location {
             },
             _ => return self.postgres(self.with_password(url)),
         };
-        Err(refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.. or sqlite:FILE")))
+        Err(refused(format!(
+            "{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.., mongodb://.. or sqlite:FILE"
+        )))
     }
 
     #[cfg(feature = "postgres")]

@@ -1,134 +1,134 @@
-//! The places where the relay gets a source: [`Databases::open`] for a stream, and [`open_admin`] for commands.
-//! Both return type-erased values, so a new source needs only one branch in each.
+//! The list of sources. Each implements [`SourceOptions`] here, and the relay's configuration selects one.
 
 use crate::admin::Admin;
 use crate::boxed::BoxGroup;
 use crate::config::SourceConfig;
 #[cfg(feature = "dynamodb")]
-use crate::dynamodb::{DynamodbAdmin, DynamodbGroup, DynamodbOptions};
-use crate::error::refused;
-use crate::location::{Database, Location};
+use crate::dynamodb::{self, DynamodbOptions};
+use crate::internal::mongodb::MongodbOptions;
+#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
+use crate::keyed::{self, KeyedAdmin};
+use crate::location::Location;
+#[cfg(feature = "mongodb")]
+use crate::mongodb::Mongodb;
 #[cfg(feature = "postgres")]
-use crate::postgres;
-use crate::released::source::AnyGroup;
-#[cfg(feature = "postgres")]
-use crate::table::{Table, TableAdmin, TableGroup};
+use crate::table::{self, Table, TableAdmin};
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Creates the admin interface of an outbox, without connecting. `retention` is how long published events are kept.
-///
-/// # Errors
-/// The location is invalid, or names a database that this build lacks.
-pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Admin>, SourceError> {
-    #[cfg(feature = "postgres")]
-    if location.is_mysql() {
-        return Ok(open_table_admin(&Table::own(location, retention)?));
+/// The settings of one source. Neither method connects, so both fail only for invalid settings.
+pub trait SourceOptions {
+    /// The interface for commands and monitoring.
+    fn admin(&self) -> Result<Arc<dyn Admin>, SourceError>;
+
+    /// This process's member of a stream's relay group. An event larger than `event_bytes_max` becomes dead.
+    fn group(
+        &self,
+        shared: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError>;
+}
+
+/// postbox's own outbox on PostgreSQL, MySQL or SQLite.
+pub struct OwnOutbox {
+    /// The URL's scheme selects the database.
+    pub location: Location,
+    /// How long published events are kept.
+    pub retention: Duration,
+}
+
+impl SourceOptions for OwnOutbox {
+    fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        #[cfg(feature = "postgres")]
+        if self.location.is_mysql() {
+            return Table::own(&self.location, self.retention)?.admin();
+        }
+        Ok(crate::released::admin::admin(&self.location, self.retention)?.open())
     }
-    Ok(crate::released::admin::admin(location, retention)?.open())
+
+    fn group(
+        &self,
+        shared: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        #[cfg(feature = "postgres")]
+        if self.location.is_mysql() {
+            return Table::own(&self.location, self.retention)?.group(shared, config, event_bytes_max);
+        }
+        Ok(BoxGroup::new(shared.stream(config)?.with_event_bytes_max(event_bytes_max)))
+    }
 }
 
-/// Creates the admin interface of an existing outbox table or event store, without connecting.
+/// An existing table, an event store or the WAL.
 #[cfg(feature = "postgres")]
-pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
-    Arc::new(TableAdmin::new(table))
+impl SourceOptions for Table {
+    fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        Ok(Arc::new(TableAdmin::new(self)))
+    }
+
+    fn group(
+        &self,
+        shared: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        table::open_group(self, config, event_bytes_max, shared.in_flight.clone())
+    }
 }
 
-/// Creates the admin interface of a DynamoDB outbox, without connecting.
 #[cfg(feature = "dynamodb")]
-pub fn open_dynamodb_admin(options: &DynamodbOptions) -> Arc<dyn Admin> {
-    Arc::new(DynamodbAdmin::new(options))
+impl SourceOptions for DynamodbOptions {
+    fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        Ok(Arc::new(KeyedAdmin(dynamodb::outbox(self))))
+    }
+
+    fn group(
+        &self,
+        shared: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        keyed::open_group(dynamodb::outbox(self), config, event_bytes_max, shared.in_flight.clone())
+    }
+}
+
+#[cfg(feature = "mongodb")]
+impl SourceOptions for Mongodb {
+    fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
+        Ok(Arc::new(KeyedAdmin(Arc::new(self.clone()))))
+    }
+
+    fn group(
+        &self,
+        shared: &mut Databases,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        keyed::open_group(Arc::new(self.clone()), config, event_bytes_max, shared.in_flight.clone())
+    }
+}
+
+impl MongodbOptions {
+    /// The source at this location.
+    ///
+    /// # Errors
+    /// See [`MongodbOptions::validate`]. The URL must also be valid.
+    pub fn source(&self, location: &Location) -> Result<Box<dyn SourceOptions>, SourceError> {
+        #[cfg(feature = "mongodb")]
+        return Ok(Box::new(Mongodb::new(location, self)?));
+        #[cfg(not(feature = "mongodb"))]
+        Err(self.validate(location).expect_err("a build without MongoDB refuses all options"))
+    }
 }
 
 /// Creates the sources of one process. Streams on the same database share connections.
 #[derive(Default)]
 pub struct Databases {
     #[cfg(feature = "postgres")]
-    shared: Vec<Arc<postgres::SharedResources>>,
+    pub(crate) shared: Vec<Arc<crate::postgres::SharedResources>>,
     /// The in-flight accounting that all streams share.
-    in_flight: Arc<Hands>,
-}
-
-impl Databases {
-    /// Creates a stream's source, without connecting. An event larger than `event_bytes_max` becomes dead.
-    ///
-    /// # Errors
-    /// See [`Databases::stream`].
-    pub fn open(&mut self, config: &SourceConfig, event_bytes_max: usize) -> Result<BoxGroup, SourceError> {
-        #[cfg(feature = "postgres")]
-        if config.location.is_mysql() {
-            return self.open_table(&Table::own(&config.location, config.retention)?, config, event_bytes_max);
-        }
-        Ok(BoxGroup::new(self.stream(config)?.with_event_bytes_max(event_bytes_max)))
-    }
-
-    /// Like [`Databases::open`], for an existing outbox table or event store. `config.location` is not used.
-    ///
-    /// # Errors
-    /// The stream needs something that a table cannot do, such as several shards or an archive.
-    #[cfg(feature = "postgres")]
-    pub fn open_table(
-        &mut self,
-        table: &Table,
-        config: &SourceConfig,
-        event_bytes_max: usize,
-    ) -> Result<BoxGroup, SourceError> {
-        Ok(BoxGroup::new(TableGroup::new(table, config, event_bytes_max, self.in_flight.clone())?))
-    }
-
-    /// Like [`Databases::open`], for a DynamoDB outbox. `config.location` is not used.
-    ///
-    /// # Errors
-    /// The stream has several shards or an archive.
-    #[cfg(feature = "dynamodb")]
-    pub fn open_dynamodb(
-        &mut self,
-        options: &DynamodbOptions,
-        config: &SourceConfig,
-        event_bytes_max: usize,
-    ) -> Result<BoxGroup, SourceError> {
-        Ok(BoxGroup::new(DynamodbGroup::new(options, config, event_bytes_max, self.in_flight.clone())?))
-    }
-
-    /// Creates this process's member of a stream's relay group. It connects on first use.
-    ///
-    /// # Errors
-    /// Fails only for invalid configuration: a malformed URL, a database that this build lacks, an unreadable password
-    /// or certificate file, an invalid schema name, or several shards on a database other than PostgreSQL.
-    pub fn stream(&mut self, config: &SourceConfig) -> Result<AnyGroup, SourceError> {
-        match config.location.database()? {
-            #[cfg(feature = "postgres")]
-            Database::Postgres(url) => {
-                let options = postgres::PostgresOptions {
-                    listen_url: config.location.listen_url.as_deref().map(|url| config.location.with_password(url)),
-                    schema: config.location.schema.clone(),
-                    stream: config.stream.as_str().into(),
-                    relay: config.relay.as_str().into(),
-                    ttl: config.lease,
-                    retention: config.retention,
-                    archive: config.archive.clone(),
-                    dead_retention: config.dead_retention,
-                    begin: config.begin,
-                    dead: config.policy,
-                    told: config.told,
-                    ..postgres::PostgresOptions::new(url)
-                };
-                let group = postgres::PostgresGroup::beside(&mut self.shared, options, config.shards);
-                let group = group.halting(config.halts);
-                Ok(AnyGroup::Postgres(Box::new(group), config.clone(), self.in_flight.clone()))
-            }
-            #[cfg(not(feature = "postgres"))]
-            database @ Database::Postgres(_) => Err(database.not_built_error()),
-            #[cfg(not(feature = "sqlite"))]
-            database @ Database::Sqlite(_) => Err(database.not_built_error()),
-            Database::MySql => Err(refused("`AnyGroup` does not support MySQL; hint: use `Databases::open`")),
-            _ if config.shards.is_some_and(|shards| shards != 1) => Err(refused(format!(
-                "stream.{}.shards: SQLite has one writer and supports only one shard; hint: remove the key, or \
-                 use PostgreSQL",
-                config.stream
-            ))),
-            _ => Ok(AnyGroup::Undivided(config.clone(), self.in_flight.clone())),
-        }
-    }
+    pub(crate) in_flight: Arc<Hands>,
 }

@@ -3,8 +3,8 @@
 
 use crate::error::refused;
 use crate::location::{Database, Location};
+use crate::open_admin;
 use crate::postgres::{connect_admin, failed};
-use crate::registry::open_admin;
 use postbox_engine::SourceError;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -27,6 +27,8 @@ static SERVERS: &[&Shared] = &[
     #[cfg(feature = "brokers")]
     &crate::brokers::artemis::SHARED,
     #[cfg(feature = "brokers")]
+    &crate::brokers::mongodb::SHARED,
+    #[cfg(feature = "brokers")]
     &crate::brokers::pubsub::SHARED,
     #[cfg(feature = "brokers")]
     &crate::brokers::rabbitmq::VERSION_4,

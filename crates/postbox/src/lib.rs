@@ -30,6 +30,8 @@ pub mod dynamodb;
 mod event;
 mod event_id;
 mod inbox;
+#[cfg(feature = "mongodb")]
+pub mod mongodb;
 // The relay uses this module with its own driver, so it is compiled without the feature too.
 #[cfg_attr(not(feature = "sqlx-mysql"), doc(hidden))]
 pub mod mysql;

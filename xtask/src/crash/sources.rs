@@ -2,6 +2,8 @@
 //! compares the events in Kafka with the committed events.
 
 mod dynamodb;
+mod keyed;
+mod mongodb;
 mod writers;
 
 use crate::audit::{Audit, Listener};
@@ -30,7 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The values of `--source`.
 pub(super) fn names() -> Vec<&'static str> {
-    SOURCES.iter().map(|source| source.name).chain([dynamodb::NAME, "all"]).collect()
+    SOURCES.iter().map(|source| source.name).chain([dynamodb::NAME, mongodb::NAME, "all"]).collect()
 }
 
 /// Prints one line of JSON per source. A failure does not stop later sources.
@@ -54,6 +56,9 @@ pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
     }
     if is_selected(dynamodb::NAME) {
         report(dynamodb::NAME, dynamodb::run(&world.kafka, &binary, kills, seed).await);
+    }
+    if is_selected(mongodb::NAME) {
+        report(mongodb::NAME, Box::pin(mongodb::run(&world.kafka, &binary, kills, seed)).await);
     }
     ensure!(failed.is_empty(), Reported(format!("failed: {}; seed {seed}", failed.join(", "))));
     Ok(())

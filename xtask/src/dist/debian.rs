@@ -89,8 +89,8 @@ Section: database
 Priority: optional
 Description: transactional outbox relay
  postbox delivers events that a service has committed to its database, at least
- once and in order per aggregate. It reads PostgreSQL, MySQL, MariaDB, SQLite
- and DynamoDB, and sends to Kafka, RabbitMQ, AMQP 1.0, Pub/Sub,
+ once and in order per aggregate. It reads PostgreSQL, MySQL, MariaDB, SQLite,
+ MongoDB and DynamoDB, and sends to Kafka, RabbitMQ, AMQP 1.0, Pub/Sub,
  Amazon SQS, SNS and EventBridge,
  NATS JetStream, Redis Streams, PostgreSQL and webhooks.
 "

@@ -43,6 +43,7 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("event-store", &["event_store"], &["crash --kills 3 --source event-store"]),
     Part::new("wal", &["wal", "debezium"], &["crash --kills 3 --source wal,wal-messages,wal-retained"]),
     Part::new("dynamodb", &["dynamodb"], &["crash --kills 3 --source dynamodb"]),
+    Part::new("mongodb", &["mongodb"], &["crash --kills 3 --source mongodb"]),
     // Sinks.
     Part::new("kafka", &["kafka"], &["crash --broker --kills 2"]).matrix("/postgres/kafka"),
     Part::new("webhook", &["webhook"], &[]).matrix("/postgres/webhook"),

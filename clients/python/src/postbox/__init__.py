@@ -1,7 +1,8 @@
 """Publishes and applies postbox's events in your own database transactions.
 
 The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect workers to a driver. `asgi` and `django`
-have the middleware for idempotent requests, and `testing` has the test helpers.
+have the middleware for idempotent requests, and `testing` has the test helpers. `pymongo` has the outbox and the inbox
+for MongoDB.
 """
 
 from postbox._context import correlate, correlation_id

@@ -4,6 +4,7 @@ import os
 import re
 import time
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Any
 from uuid import UUID
 
@@ -22,6 +23,8 @@ _HEADER_RESERVED = re.compile(
 )
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
+# PostgreSQL's notation of a UUID, without its optional braces.
+_UUID = re.compile(r"[0-9A-Fa-f]{4}(-?[0-9A-Fa-f]{4}){7}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # Keeps an absolute time within the year 9999, which all databases support.
 _AVAILABLE_MAX = timedelta(days=8_000 * 365)
@@ -94,6 +97,22 @@ def id_text(value: Id, field: str) -> str:
         return str(value)
     hint = "hint: pass a string, an integer or a UUID, and flush a new row to get its id"
     raise InvalidEvent(f"the {field} has the type {type(value).__name__}; {hint}")
+
+
+def to_event_id(text: str) -> str:
+    """Equals the SQL function `to_event_id`. Inboxes store the result, so this rule must never change."""
+    bare = text[1:-1] if text.startswith("{") and text.endswith("}") else text
+    if _UUID.fullmatch(bare):
+        return str(UUID(bare))
+    raw = bytearray(sha256(text.encode()).digest()[:16])
+    raw[6] = 0x80 | raw[6] & 0x0F
+    raw[8] = 0x80 | raw[8] & 0x3F
+    return str(UUID(bytes=bytes(raw)))
+
+
+def milliseconds(microseconds: int | None) -> int | None:
+    """Rounds up, so that no event is early."""
+    return None if microseconds is None else (microseconds + 999) // 1000
 
 
 def _text(value: str, field: str) -> str:

@@ -104,7 +104,7 @@ class Event:
     destination: str | None = None
     """A topic or other destination, which overrides the relay's routes."""
     delay: timedelta | None = None
-    """Delays delivery, on the database's clock."""
+    """Delays delivery, on the database's clock. On MongoDB, the delay counts from this host's clock."""
     available_at: datetime | None = None
     """The earliest delivery time, with a time zone. An alternative to `delay`."""
     ordered: bool = False

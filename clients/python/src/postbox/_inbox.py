@@ -13,7 +13,7 @@ from postbox._transaction import AsyncTransaction, Transaction, attach, call_asy
 InOrder = Literal["apply", "duplicate", "gap"]
 
 
-def _event_id(event_id: Id) -> str:
+def event_id_text(event_id: Id) -> str:
     try:
         text = id_text(event_id, "event id")
     except InvalidEvent as error:
@@ -39,14 +39,14 @@ class _Inbox:
         return self._consumer, id_text(aggregate_type, "aggregate type"), id_text(aggregate_id, "aggregate id")
 
     async def _once(self, db: Executor, event_id: Id) -> bool:
-        return bool(await STATEMENTS[db.dialect].once(db, self._schema, self._consumer, _event_id(event_id)))
+        return bool(await STATEMENTS[db.dialect].once(db, self._schema, self._consumer, event_id_text(event_id)))
 
     async def _in_order(
         self, db: Executor, aggregate_type: str, aggregate_id: Id, seq: int | None, event_id: Id
     ) -> InOrder:
         key = self._key(aggregate_type, aggregate_id)
         statements = STATEMENTS[db.dialect]
-        result: InOrder = await statements.in_order(db, self._schema, key, _seq(seq, 1), _event_id(event_id))
+        result: InOrder = await statements.in_order(db, self._schema, key, _seq(seq, 1), event_id_text(event_id))
         return result
 
     async def _newer(self, db: Executor, aggregate_type: str, aggregate_id: Id, seq: int | None) -> bool:

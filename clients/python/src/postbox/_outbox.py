@@ -11,11 +11,11 @@ from postbox._executor import Executor, run_blocking
 from postbox._transaction import AsyncTransaction, Transaction, attach, call_async
 
 # Most brokers limit a message to about 1 MB. This leaves 16 KiB of that for the envelope and the headers.
-_PAYLOAD_BYTES_MAX = 1_000_000 - 16 * 1024
+PAYLOAD_BYTES_MAX = 1_000_000 - 16 * 1024
 
 
 class _Outbox:
-    def __init__(self, *, schema: str = "postbox", payload_bytes_max: int = _PAYLOAD_BYTES_MAX) -> None:
+    def __init__(self, *, schema: str = "postbox", payload_bytes_max: int = PAYLOAD_BYTES_MAX) -> None:
         """`schema` is unquoted. It is the database on MySQL, and the table prefix on SQLite.
 
         `payload_bytes_max` applies on MySQL and SQLite. On PostgreSQL, the SQL function `payload_max` sets the limit.

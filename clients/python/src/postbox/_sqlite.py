@@ -1,11 +1,8 @@
 """The outbox and the inbox on SQLite, which has no stored functions. The rules are those of the Rust crate."""
 
-import re
-from hashlib import sha256
 from typing import Any
-from uuid import UUID
 
-from postbox._arguments import Arguments, with_defaults
+from postbox._arguments import Arguments, milliseconds, to_event_id, with_defaults
 from postbox._errors import SequenceConflict
 from postbox._executor import Executor
 
@@ -28,32 +25,14 @@ _ADVANCE = f"""INSERT OR REPLACE INTO @inbox_position
 SELECT ?, ?, ?, ?, ? WHERE max(coalesce((SELECT seq {_POSITION}), 0), 0) = ?"""
 _NEWER = """INSERT INTO @inbox_position AS p VALUES (?, ?, ?, ?, NULL)
 ON CONFLICT DO UPDATE SET seq = excluded.seq, event_id = NULL WHERE p.seq < excluded.seq"""
-# PostgreSQL's notation of a UUID, without its optional braces.
-_UUID = re.compile(r"[0-9A-Fa-f]{4}(-?[0-9A-Fa-f]{4}){7}")
-
-
-def _to_event_id(text: str) -> str:
-    """Equals the SQL function `to_event_id`. Inboxes store the result, so this rule must never change."""
-    bare = text[1:-1] if text.startswith("{") and text.endswith("}") else text
-    if _UUID.fullmatch(bare):
-        return str(UUID(bare))
-    raw = bytearray(sha256(text.encode()).digest()[:16])
-    raw[6] = 0x80 | raw[6] & 0x0F
-    raw[8] = 0x80 | raw[8] & 0x3F
-    return str(UUID(bytes=bytes(raw)))
-
-
-def _milliseconds(microseconds: int | None) -> int | None:
-    """Rounds up, so that no event is early."""
-    return None if microseconds is None else (microseconds + 999) // 1000
 
 
 async def publish(db: Executor, schema: str, events: list[Arguments], payload_bytes_max: int) -> list[str]:
     """`ordered` has no effect, because SQLite has one writer at a time."""
     events = [with_defaults(event, payload_bytes_max) for event in events]
     for event in events:
-        delay = _milliseconds(event.get("delay_us"))
-        at = _milliseconds(event.get("available_us"))
+        delay = milliseconds(event.get("delay_us"))
+        at = milliseconds(event.get("available_us"))
         values = [*map(event.get, _COLUMNS), delay, at if at and at >= _MS_MIN else None]
         await db.run(schema, "outbox", _INSERT, values, checks_sequence="aggregate_seq" in event)
     return [event["event_id"] for event in events]
@@ -65,12 +44,12 @@ async def next_seq(db: Executor, schema: str, aggregate: tuple[str, str]) -> Any
 
 
 async def once(db: Executor, schema: str, consumer: str, event_id: str) -> Any:
-    _, changed = await db.run(schema, "inbox", _ACCEPT, [consumer, _to_event_id(event_id)])
+    _, changed = await db.run(schema, "inbox", _ACCEPT, [consumer, to_event_id(event_id)])
     return changed == 1
 
 
 async def in_order(db: Executor, schema: str, key: tuple[str, str, str], seq: int, event_id: str) -> Any:
-    event_id = _to_event_id(event_id)
+    event_id = to_event_id(event_id)
     _, changed = await db.run(schema, "inbox", _ADVANCE, [*key, seq, event_id, *key, seq - 1])
     if changed:
         return "apply"

@@ -62,6 +62,8 @@ def _executor_type(cls: type, is_async: bool) -> Any:
                 return found
             kind, classes = ("blocking", "Outbox or Inbox") if is_async else ("async", "AsyncOutbox or AsyncInbox")
             raise TypeError(f"{cls.__name__} is {kind}; hint: use {classes}")
+    if cls.__module__.startswith("pymongo."):
+        raise NotInTransaction(f"{cls.__name__} is not a SQL transaction; hint: use the classes of postbox.pymongo")
     raise NotInTransaction(
         f"{cls.__module__}.{cls.__name__} is not a transaction; hint: pass the connection or session that writes your "
         "data, not a pool, an engine or a cursor"
@@ -77,20 +79,22 @@ def attach(tx: Any) -> Executor:
 
 def call_async(tx: Any, operation: Callable[[Executor], Awaitable[T]]) -> Coroutine[Any, Any, T]:
     """Checks an async transaction at once, and runs `operation` in it when the result is awaited."""
-    return _Pending(_executor_type(tx.__class__, True)(tx), operation)
+    executor: AsyncExecutor = _executor_type(tx.__class__, True)(tx)
+
+    async def run() -> T:
+        await executor.prepare()
+        return await operation(executor)
+
+    return Pending(run, executor.spoil)
 
 
-class _Pending(Coroutine[Any, Any, T]):
+class Pending(Coroutine[Any, Any, T]):
     """A coroutine that spoils its transaction if it is dropped without an `await`. Python itself would only warn."""
 
-    def __init__(self, executor: AsyncExecutor, operation: Callable[[Executor], Awaitable[T]]) -> None:
-        self._executor = executor
-        self._operation = operation
+    def __init__(self, run: Callable[[], Coroutine[Any, Any, T]], spoil: Callable[[], None]) -> None:
+        self._run = run
+        self._spoil = spoil
         self._coroutine: Coroutine[Any, Any, T] | None = None
-
-    async def _run(self) -> T:
-        await self._executor.prepare()
-        return await self._operation(self._executor)
 
     def _started(self) -> Coroutine[Any, Any, T]:
         if self._coroutine is None:
@@ -122,4 +126,4 @@ class _Pending(Coroutine[Any, Any, T]):
         if self._coroutine is None:
             logging.getLogger("postbox").error("an async call of postbox had no effect; hint: add `await`")
             with suppress(Exception):  # the connection is already closed or back in its pool
-                self._executor.spoil()
+                self._spoil()

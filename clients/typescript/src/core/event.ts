@@ -14,7 +14,7 @@ export interface EventOptions {
   headers?: Readonly<Record<string, string>> | undefined;
   /** The aggregate's version after this event. It must be greater than every number published before. */
   aggregateSeq?: number | bigint | undefined;
-  /** Delays delivery by this many milliseconds on the database's clock. */
+  /** Delays delivery by this many milliseconds on the database's clock, or on this host's with MongoDB. */
   delayMs?: number | undefined;
   /** The earliest time of delivery. Set either this or `delayMs`. */
   availableAt?: Date | undefined;

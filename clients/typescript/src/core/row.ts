@@ -44,7 +44,7 @@ export function toRow(event: OutgoingEvent): MaybePromise<Row> {
   );
 }
 
-/** MySQL and SQLite need this. PostgreSQL checks the size against its own setting. */
+/** MySQL, SQLite and MongoDB need this. PostgreSQL checks the size against its own setting. */
 export function checkSize(row: Row, bytesMax: number): void {
   const bytes = row.binary?.length ?? Buffer.byteLength(row.json ?? "");
   if (bytes <= bytesMax) return;

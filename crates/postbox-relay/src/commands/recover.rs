@@ -10,7 +10,7 @@ use postbox_sources::admin::Resend;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For the sources `wal` and `dynamodb`. Run it when a relay's error names it. The command first explains which events can be
+For the sources `wal`, `mongodb` and `dynamodb`. Run it when a relay's error names it. The command first explains which events can be
 recovered and which cannot. By default, every row that still exists is sent again, with the same event id as before.
 
 Examples:

@@ -8,6 +8,7 @@ use super::table::SourceType;
 use postbox_engine::SourceError;
 use postbox_sources::admin::Admin;
 use postbox_sources::internal::queue::Queue;
+use postbox_sources::internal::{OwnOutbox, SourceOptions};
 use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
 use std::sync::Arc;
@@ -37,6 +38,20 @@ impl Settings {
     /// Whatever holds events: the outboxes, followed by the queues.
     pub(crate) fn stores(&self) -> Vec<Database<'_>> {
         [self.databases(), self.queues()].concat()
+    }
+
+    /// A MongoDB URL selects that source without `type`, and with the default collection.
+    pub(super) fn select_mongodb_by_url(&mut self) {
+        let is_mongodb = Vec::from_iter(self.source_names().map(|name| self.database(name).location().is_mongodb()));
+        for (section, is_mongodb) in std::iter::once(&mut self.source).chain(self.sources.values_mut()).zip(is_mongodb)
+        {
+            if section.kind == SourceType::Mongodb
+                || section.kind == SourceType::Log && (is_mongodb || section.mongodb.is_some())
+            {
+                section.kind = SourceType::Mongodb;
+                section.mongodb.get_or_insert_default();
+            }
+        }
     }
 
     fn source_names(&self) -> impl Iterator<Item = Option<&str>> {
@@ -133,7 +148,7 @@ impl<'a> Database<'a> {
     /// The options of the existing table that the source reads. `None` for postbox's own outbox.
     pub(super) fn table_options(self) -> Option<TableOptions> {
         let mut options = match self.section.kind {
-            SourceType::Log | SourceType::Wal | SourceType::Dynamodb => return None,
+            SourceType::Log | SourceType::Wal | SourceType::Dynamodb | SourceType::Mongodb => return None,
             SourceType::Table => self.section.table.as_ref()?.options(),
             SourceType::EventStore => self.section.event_store.as_ref()?.options(),
         };
@@ -166,7 +181,11 @@ impl<'a> Database<'a> {
 
     /// Whether the source reads a change log, and therefore stores only the events that it could not send at once.
     pub(crate) fn is_change_log(self) -> bool {
-        matches!(self.section.kind, SourceType::Wal | SourceType::Dynamodb)
+        matches!(self.section.kind, SourceType::Wal | SourceType::Dynamodb | SourceType::Mongodb)
+    }
+
+    pub(crate) fn product_without_sql(self) -> Option<&'static str> {
+        self.section.dynamodb.as_ref().map(|_| "DynamoDB").or(self.section.mongodb.as_ref().map(|_| "MongoDB"))
     }
 
     /// Whether this is postbox's own outbox on PostgreSQL or SQLite, whose retention waits for every stream.
@@ -174,13 +193,21 @@ impl<'a> Database<'a> {
         self.is_own_outbox() && !self.location().is_mysql()
     }
 
+    fn source(self) -> Result<Box<dyn SourceOptions>, SourceError> {
+        if let Some(dynamodb) = &self.section.dynamodb {
+            dynamodb.source()
+        } else if let Some(mongodb) = &self.section.mongodb {
+            mongodb.source(&self.location())
+        } else if let Some(table) = self.table()? {
+            Ok(Box::new(table))
+        } else {
+            Ok(Box::new(OwnOutbox { location: self.location(), retention: self.section.retention }))
+        }
+    }
+
     /// Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
-        match (&self.section.dynamodb, self.table()?) {
-            (Some(dynamodb), _) => dynamodb.open_admin(),
-            (None, Some(table)) => Ok(postbox_sources::open_table_admin(&table)),
-            (None, None) => postbox_sources::open_admin(&self.location(), self.section.retention),
-        }
+        self.source()?.admin()
     }
 
     /// Creates a stream's source. Does not connect.
@@ -190,11 +217,7 @@ impl<'a> Database<'a> {
         config: &SourceConfig,
         event_bytes_max: usize,
     ) -> Result<BoxGroup, SourceError> {
-        match (&self.section.dynamodb, self.table()?) {
-            (Some(dynamodb), _) => dynamodb.open(databases, config, event_bytes_max),
-            (None, Some(table)) => databases.open_table(&table, config, event_bytes_max),
-            (None, None) => databases.open(config, event_bytes_max),
-        }
+        self.source()?.group(databases, config, event_bytes_max)
     }
 
     /// The stream with this name, if it is configured to read this database.
@@ -226,10 +249,8 @@ impl<'a> Database<'a> {
 
     /// Turns an error that the source raised before connecting into a configuration error.
     pub(crate) fn misconfigured(self, error: SourceError) -> ConfigError {
-        if let Some((problem, hint)) =
-            error.message.split_once("; hint: ").filter(|_| self.is_queue || !self.is_own_outbox())
-        {
-            return invalid(self.label(problem), hint);
+        if let Some(hint) = error.hint().filter(|_| self.is_queue || !self.is_own_outbox()) {
+            return invalid(self.label(error.problem()), hint);
         }
         let (key, variable) = (self.key(), self.key().replace('.', "__").to_uppercase());
         let fallback = if self.name.is_none() { " or DATABASE_URL" } else { "" };

@@ -5,10 +5,8 @@ use super::settings::SourceSettings;
 use super::units::{self, show_duration};
 use postbox_engine::SourceError;
 use postbox_sinks::connector::check_range;
-use postbox_sources::admin::Admin;
-use postbox_sources::{BoxGroup, Databases, SourceConfig};
+use postbox_sources::internal::SourceOptions;
 use serde::Deserialize;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// `dynamodb.toml` describes the keys.
@@ -76,40 +74,19 @@ impl DynamodbSection {
     pub(super) fn label(&self) -> String {
         format!("dynamodb:{}", self.table)
     }
-}
 
-#[cfg(feature = "dynamodb")]
-impl DynamodbSection {
-    fn options(&self) -> postbox_sources::dynamodb::DynamodbOptions {
+    #[cfg(feature = "dynamodb")]
+    pub(super) fn source(&self) -> Result<Box<dyn SourceOptions>, SourceError> {
         let mut options = postbox_sources::dynamodb::DynamodbOptions::new(&self.table);
         options.state_table = self.state_table.clone().unwrap_or(options.state_table);
         options.poll_interval = self.poll_interval.unwrap_or(options.poll_interval);
         (options.region, options.profile) = (self.region.clone(), self.profile.clone());
         (options.endpoint, options.streams_endpoint) = (self.endpoint.clone(), self.streams_endpoint.clone());
-        options
+        Ok(Box::new(options))
     }
 
-    pub(super) fn open_admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
-        Ok(postbox_sources::open_dynamodb_admin(&self.options()))
-    }
-
-    pub(super) fn open(
-        &self,
-        databases: &mut Databases,
-        config: &SourceConfig,
-        event_bytes_max: usize,
-    ) -> Result<BoxGroup, SourceError> {
-        databases.open_dynamodb(&self.options(), config, event_bytes_max)
-    }
-}
-
-#[cfg(not(feature = "dynamodb"))]
-impl DynamodbSection {
-    pub(super) fn open_admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
-        Err(SourceError::new(postbox_engine::SourceErrorKind::Refused, NOT_BUILT))
-    }
-
-    pub(super) fn open(&self, _: &mut Databases, _: &SourceConfig, _: usize) -> Result<BoxGroup, SourceError> {
+    #[cfg(not(feature = "dynamodb"))]
+    pub(super) fn source(&self) -> Result<Box<dyn SourceOptions>, SourceError> {
         Err(SourceError::new(postbox_engine::SourceErrorKind::Refused, NOT_BUILT))
     }
 }

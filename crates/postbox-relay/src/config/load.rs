@@ -48,6 +48,7 @@ impl Settings {
             settings.source.url = environment.get("DATABASE_URL").map(|url| DatabaseUrl::from(url.as_str()));
         }
         read_secrets(&mut settings)?;
+        settings.select_mongodb_by_url();
         settings.validate()?;
         Ok(settings)
     }

@@ -9,6 +9,7 @@ pub const DEFAULT_TOML: &str = constcat::concat!(
     include_str!("wal.toml"),
     include_str!("debezium.toml"),
     include_str!("dynamodb.toml"),
+    include_str!("mongodb.toml"),
     include_str!("default.toml"),
     include_str!("registry.toml"),
     postbox_sinks::registry::DEFAULT_TOML,

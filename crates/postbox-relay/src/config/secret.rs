@@ -94,7 +94,9 @@ pub(super) fn mask_url(url: &str) -> String {
 fn password_key(text: &str) -> Option<usize> {
     let lower = text.to_ascii_lowercase();
     let begins = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
-    lower.match_indices("password").map(|(at, _)| at).find(begins)
+    let usual = lower.match_indices("password").map(|(at, _)| at).find(begins);
+    // MongoDB's options, such as `tlsCertificateKeyFilePassword`.
+    usual.into_iter().chain(lower.find("filepassword=").map(|at| at + "file".len())).min()
 }
 
 #[cfg(test)]
@@ -111,6 +113,10 @@ mod tests {
             ("postgres://h/db?user=u&password=p@x", "postgres://h/db?user=u&password=***"),
             ("postgres://h:1/db?password=p@x", "postgres://h:***password=***"),
             ("host=h password='p@ss:/%word' user=u", "host=h password=***"),
+            (
+                "mongodb://u:p@h,i/db?tlsCertificateKeyFilePassword=p",
+                "mongodb://u:***@h,i/db?tlsCertificateKeyFilepassword=***",
+            ),
             ("sqlite:postbox.db", "sqlite:postbox.db"),
         ] {
             let url = DatabaseUrl::from(url);

@@ -101,6 +101,7 @@ pub(crate) struct SourceSettings {
     pub(crate) event_store: Option<EventStoreSection>,
     pub(crate) wal: Option<WalSection>,
     pub(crate) dynamodb: Option<DynamodbSection>,
+    pub(crate) mongodb: Option<postbox_sources::internal::mongodb::MongodbOptions>,
 }
 
 impl Default for SourceSettings {
@@ -120,6 +121,7 @@ impl Default for SourceSettings {
             event_store: None,
             wal: None,
             dynamodb: None,
+            mongodb: None,
         }
     }
 }

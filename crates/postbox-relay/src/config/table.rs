@@ -17,6 +17,7 @@ pub(crate) enum SourceType {
     EventStore,
     Wal,
     Dynamodb,
+    Mongodb,
 }
 
 impl SourceType {
@@ -28,6 +29,7 @@ impl SourceType {
             SourceType::EventStore => "event_store",
             SourceType::Wal => "wal",
             SourceType::Dynamodb => "dynamodb",
+            SourceType::Mongodb => "mongodb",
         }
     }
 }

@@ -141,6 +141,7 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
         (SourceType::EventStore, section.event_store.is_some()),
         (SourceType::Wal, section.wal.is_some()),
         (SourceType::Dynamodb, section.dynamodb.is_some()),
+        (SourceType::Mongodb, section.mongodb.is_some()),
     ];
     for (other, is_present) in tables {
         let name = other.name();
@@ -159,6 +160,9 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
     }
     if let Some(dynamodb) = &section.dynamodb {
         return dynamodb.validate(&key, section);
+    }
+    if let Some(mongodb) = &section.mongodb {
+        return mongodb.validate(&database.location()).map_err(|error| database.misconfigured(error));
     }
     if let Some(options) = database.table_options() {
         if options.name.trim().is_empty() && options.preset.is_none() {
@@ -210,6 +214,13 @@ fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
             )
         };
         let is_same = |other: &&Database<'_>| match (&one.section.dynamodb, &other.section.dynamodb) {
+            (None, None) if one.section.mongodb.is_some() => {
+                let identities =
+                    [one, *other].map(|database| database.section.mongodb.as_ref().map(|options| options.identity()));
+                other.location().url == one.location().url
+                    && other.section.schema == one.section.schema
+                    && identities[0] == identities[1]
+            }
             (None, None) => other.location().is_same(&one.location()) && reads(other) == reads(one),
             (Some(one), Some(other)) => one.identity() == other.identity(),
             _ => false,

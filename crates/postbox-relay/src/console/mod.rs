@@ -140,8 +140,8 @@ pub(crate) fn warning(text: &str) {
 /// Prints why a command failed, and how to fix it.
 pub(crate) fn error(problem: &str, hint: Option<&str>) {
     if is_json() {
-        let inline = problem.split_once("; hint: ").filter(|_| hint.is_none());
-        let (problem, hint) = inline.map_or((problem, hint), |(problem, hint)| (problem, Some(hint)));
+        let (problem, hint) =
+            if hint.is_none() { postbox_engine::internal::split_hint(problem) } else { (problem, hint) };
         return enqueue(&json::message(Level::ERROR, problem, hint));
     }
     notice(&format!("postbox: {problem}"));

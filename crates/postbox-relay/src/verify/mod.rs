@@ -50,8 +50,10 @@ impl Plan {
             let all = Vec::from_iter(settings.stream.keys().map(String::as_str)).join(", ");
             Failure::usage(format!("stream {name} is not configured")).remedy(format!("use one of {all}"))
         })?;
-        if settings.database_of(stream).section.dynamodb.is_some() {
-            return Err(Failure::usage("verify needs PostgreSQL, MySQL or SQLite, but the stream reads DynamoDB"));
+        if let Some(product) = settings.database_of(stream).product_without_sql() {
+            return Err(Failure::usage(format!(
+                "verify needs PostgreSQL, MySQL or SQLite, but the stream reads {product}"
+            )));
         }
         if let Some(destination) =
             destination.filter(|name| !name.contains(DESTINATION_MARK) || name.contains(['{', '}']))
@@ -153,7 +155,7 @@ impl Plan {
         self.sandbox.create().await.map_err(|error| {
             // The source's own hint is about installing a real outbox.
             let problem = crate::failure::with_causes(&error);
-            Failure::failed(problem.split("; hint: ").next().unwrap_or_default()).remedy(
+            Failure::failed(postbox_engine::internal::split_hint(&problem).0).remedy(
                 "set the database URL to a role that may create a schema, such as the one for `postbox migrate`",
             )
         })

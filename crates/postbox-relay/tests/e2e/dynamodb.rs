@@ -178,7 +178,7 @@ fn unsupported_settings_are_refused() {
     let cases = [
         ("SOURCE__URL", "sqlite:shop.db", "source.url does not apply"),
         ("SOURCE__ARCHIVE", ".", "source.archive does not apply"),
-        ("STREAM__MAIN__SHARDS", "2", "one relay reads all shards"),
+        ("STREAM__MAIN__SHARDS", "2", "has only one shard"),
         ("SOURCE__DYNAMODB__STATE_TABLE", "a#b", "state_table is \"a#b\""),
         ("SOURCE__DYNAMODB__POLL_INTERVAL", "1ms", "poll_interval"),
     ];

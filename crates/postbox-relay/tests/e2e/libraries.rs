@@ -96,7 +96,11 @@ fn own_tests_pass(library: &str) {
     folder.ok(&["migrate", "outbox", "requests", "audit", "queue"]);
     let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
     let url = Postgres::shared(PgVersion::V15).url(&database);
-    toolchains::run(tasks(library, "test").env("DATABASE_URL", url).env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
+    let mut test = tasks(library, "test");
+    if matches!(library, "typescript" | "python") {
+        test.env("MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
+    }
+    toolchains::run(test.env("DATABASE_URL", url).env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
 }
 
 /// `UPDATE_DOCS=1` rewrites the files.

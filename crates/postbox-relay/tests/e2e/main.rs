@@ -48,6 +48,8 @@ mod lease;
 mod libraries;
 mod like_psql;
 mod migrate_script;
+#[cfg(feature = "mongodb")]
+mod mongodb;
 mod monitoring;
 mod moves;
 #[cfg(feature = "webhook")]

@@ -283,7 +283,7 @@ pub trait Admin: Send + Sync {
     }
 }
 
-fn unsupported(task: &str, source: &str) -> SourceError {
+pub(crate) fn unsupported(task: &str, source: &str) -> SourceError {
     refused(format!("{task} is not supported by this source ({source})"))
 }
 

@@ -10,12 +10,23 @@ mod types;
 
 pub use history::Attempt;
 pub(crate) use interface::find_part;
+#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
+pub(crate) use interface::unsupported;
 pub use interface::{Admin, Progress, StatusUpdates};
 pub use pause::{Pause, PauseChange};
 pub use search::{ErrorMatch, Filter, SearchIndex};
 pub use types::{
     Activity, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamActivity, StreamStatus, Trace,
 };
+
+/// The result of one check, whose success is described by a text.
+#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
+pub(crate) fn finding(result: Result<String, postbox_engine::SourceError>) -> Finding {
+    match result {
+        Ok(what) => Finding { ok: true, what, remedy: None },
+        Err(error) => Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) },
+    }
+}
 
 /// Microseconds since the Unix epoch, in RFC 3339 format.
 pub(crate) fn rfc3339(micros: i64) -> String {

@@ -2,6 +2,7 @@
 //!
 //! An item that breaks the format becomes an unreadable event, which is dead, so that it is never skipped silently.
 
+use crate::keyed::Written;
 use aws_sdk_dynamodb::types::AttributeValue;
 use aws_sdk_dynamodbstreams::types::AttributeValue as StreamValue;
 use base64::Engine;
@@ -14,14 +15,6 @@ use std::collections::{BTreeMap, HashMap};
 use uuid::Uuid;
 
 pub(super) type Item = HashMap<String, AttributeValue>;
-
-/// An event as it was written, whatever its size.
-#[derive(Clone)]
-pub(super) struct Written {
-    pub(super) event: Event,
-    /// Microseconds since the Unix epoch.
-    pub(super) available_at: Option<i64>,
-}
 
 /// Reads attributes, and remembers the first that is invalid. The problem never quotes a value.
 struct Attributes<'a> {
@@ -114,31 +107,6 @@ pub(super) fn parse(item: &Item, id: i64, seen_at: i64) -> Written {
         replay: 0,
     });
     Written { event, available_at }
-}
-
-/// The event to pass to the relay. One that exceeds `bytes_max` loses its content and becomes dead.
-pub(super) fn within_limit(event: &Event, bytes_max: usize) -> Event {
-    let bytes = event.payload().map_or(0, <[u8]>::len) + event.headers().len();
-    if bytes <= bytes_max {
-        return event.clone();
-    }
-    Event::new(&EventParts {
-        id: event.id(),
-        replay: event.replay(),
-        event_id: event.event_id(),
-        aggregate_type: event.aggregate_type(),
-        aggregate_id: event.aggregate_id(),
-        aggregate_seq: event.aggregate_seq(),
-        event_type: event.event_type(),
-        schema_version: event.schema_version(),
-        content_type: event.content_type(),
-        created_at: event.created_at(),
-        unreadable: Some(&format!(
-            "the event has {bytes} bytes, which exceeds the stream's event_bytes_max; hint: raise the limit and \
-             restart the relay, then run `postbox events retry`"
-        )),
-        ..EventParts::default()
-    })
 }
 
 /// Numbers keep their digits, binary values become Base64 strings, and sets become arrays.

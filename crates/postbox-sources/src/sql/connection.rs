@@ -234,7 +234,7 @@ impl Connection {
 }
 
 fn attribute(error: SourceError, key: &str, hint: &str) -> SourceError {
-    let problem = error.message.split("; hint: ").next().unwrap_or_default();
+    let problem = error.problem();
     refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
 }
 

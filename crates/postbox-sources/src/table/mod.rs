@@ -4,18 +4,21 @@
 //!
 //! The layers, lowest first: `catalog` (describes the table), `presets` (libraries' tables),
 //! `definition` (the settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
-//! in side tables), `read` (finds new rows, and guards against changes), `wal`, `maintenance`, `log`, `group` and `admin`.
+//! in side tables), `read` (finds new rows, and guards against changes), `maintenance`, `leases`, `held_events`,
+//! `polled` and `wal` (the two kinds of lease term), `group` and `admin`.
 
 mod admin;
 mod catalog;
 mod definition;
 mod group;
+mod held_events;
 mod ids;
 mod inbox;
-mod log;
+mod leases;
 mod maintenance;
 mod mapping;
 mod options;
+mod polled;
 mod presets;
 mod read;
 mod rows;
@@ -26,5 +29,7 @@ pub use definition::{Table, TableKind};
 pub use options::{TableOptions, WalOptions};
 
 pub(crate) use admin::TableAdmin;
-pub(crate) use group::TableGroup;
+pub(crate) use group::open_group;
 pub(crate) use inbox::SqlInbox;
+#[cfg(feature = "mongodb")]
+pub(crate) use {mapping::names, rows::with_id};

@@ -424,7 +424,7 @@ pub(super) fn decode_hex(text: &[u8]) -> Vec<u8> {
 
 /// Puts the original id in front of the row's headers. Headers that are not an object stay as they are, and fail in
 /// routing.
-fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow<'a, str> {
+pub(crate) fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow<'a, str> {
     let headers = match headers.trim() {
         "" | "null" | "[]" => "{}", // PHP writes an empty map as []
         text => text,

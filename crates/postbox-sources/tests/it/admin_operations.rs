@@ -1,15 +1,39 @@
-//! What operators do with events while a relay works: the same on every database.
+//! The admin conformance suite: what operators do with events, which is the same for every source.
 
-use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Settlement, Source, Verdict};
-use postbox_sources::acts::{Act, Counts, Done, PIECE, Selection, Verb};
+use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Settlement, Source, SourceErrorKind, Verdict};
+use postbox_sources::acts::{self, Act, Counts, Done, Moment, PIECE, Selection, Verb};
+use postbox_sources::admin::{Admin, ErrorMatch, Filter, PauseChange};
 use postbox_sources::{AnyAdmin, Location, admin};
 use postbox_testkit::source_suite::{Draft, End, Outbox, Payload, Setup};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+use uuid::Uuid;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 100_000, bytes_max: 64 << 20 };
 const SETUP: Setup = Setup { relay: "one", stream: "main", lease: crate::LONG_LEASE, policy: DeadPolicy::Block };
+
+/// An outbox of the source suite that an operator can reach.
+pub(crate) trait Administered: Outbox {
+    fn admin(&self) -> Arc<dyn Admin>;
+
+    fn history(&self) -> History {
+        History::Complete
+    }
+}
+
+/// Which events a source can send again, as its page in the manual says.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum History {
+    Complete,
+    /// Only held events. A replay is refused.
+    Held,
+    /// Only held events. A replay looks for rows, which the writers have deleted.
+    HeldAndRemainingRows,
+    /// Not even discarded events, because their rows are deleted.
+    None,
+}
 
 pub(crate) fn admin_of(url: &str) -> AnyAdmin {
     let location = Location { url: url.into(), listen_url: None, password: None, schema: "postbox".into() };
@@ -27,7 +51,11 @@ pub(crate) async fn done(admin: &AnyAdmin, act: &Act) -> Done {
     admin.act(act, &mut |_| ()).await.unwrap()
 }
 
-async fn counted(admin: &AnyAdmin, act: &Act) -> Vec<(String, u64)> {
+async fn apply(admin: &dyn Admin, act: &Act) -> Done {
+    admin.apply(act, &mut |_| ()).await.unwrap()
+}
+
+async fn counted(admin: &dyn Admin, act: &Act) -> Vec<(String, u64)> {
     let counts: Counts = admin.count(act, &mut |_| ()).await.unwrap();
     counts.into_iter().collect()
 }
@@ -74,7 +102,8 @@ fn soon(attempts: u32) -> Verdict {
 }
 
 /// O3. Under a relay at work: with one dead event all of its aggregate go again, in order, before what waits behind them.
-pub(crate) async fn dead_events_go_again_in_order_with_no_attempt_spent(outbox: &impl Outbox, admin: &AnyAdmin) {
+pub(crate) async fn case_o3_dead_events_go_again_in_order_with_no_attempt_spent(outbox: &impl Administered) {
+    let admin = &*outbox.admin();
     write(outbox, "a1 a2 a3 b1").await;
     let source = outbox.source(SETUP).await;
     source.acquire().await.unwrap();
@@ -89,7 +118,7 @@ pub(crate) async fn dead_events_go_again_in_order_with_no_attempt_spent(outbox: 
     let only = Selection { events: vec![uuid::Uuid::from_bytes(second)], ..Selection::default() };
     let act = an_act(Verb::Retry, only);
     assert_eq!(counted(admin, &act).await, [("dead".into(), 2)], "its neighbour goes with it");
-    assert_eq!(done(admin, &act).await.events, 2);
+    assert_eq!(apply(admin, &act).await.events, 2);
     source.renew().await.unwrap();
     let taken = claim(&source, 3).await;
     assert_eq!(names(&taken), ["a1", "a2", "a3"]);
@@ -100,7 +129,8 @@ pub(crate) async fn dead_events_go_again_in_order_with_no_attempt_spent(outbox: 
 }
 
 /// What is given up while a relay has it in hand stays so, whatever the relay says of it, but for "published".
-pub(crate) async fn what_is_given_up_in_hand_stays_so(outbox: &impl Outbox, admin: &AnyAdmin) {
+pub(crate) async fn what_is_given_up_in_hand_stays_so(outbox: &impl Administered) {
+    let admin = &*outbox.admin();
     write(outbox, "a1 a2 b1 b2").await;
     let source = outbox.source(SETUP).await;
     source.acquire().await.unwrap();
@@ -110,14 +140,16 @@ pub(crate) async fn what_is_given_up_in_hand_stays_so(outbox: &impl Outbox, admi
     assert_eq!(names(&heads), ["a1", "b1"]);
     let act = an_act(Verb::Discard, Selection { states: vec!["retry".into()], ..Selection::default() });
     assert_eq!(counted(admin, &act).await, [("retry".into(), 2), ("waiting".into(), 2)]);
-    assert_eq!(done(admin, &act).await, Done { record: 1, events: 2 });
+    assert_eq!(apply(admin, &act).await.events, 2);
     settle(&source, &heads, |name| if name == "a1" { soon(2) } else { Verdict::Published }).await;
     source.renew().await.unwrap();
     let rest = claim(&source, 2).await;
     assert_eq!(names(&rest), ["a2", "b2"], "their keys go on");
     settle(&source, &rest, |_| Verdict::Published).await;
     let told = |c: &Claimed| uuid::Uuid::from_bytes(c.event.event_id()).to_string();
-    for (claimed, state) in heads.iter().zip(["discarded", "published"]) {
+    for (claimed, state) in
+        heads.iter().zip(["discarded", "published"]).take(if outbox.history() == History::Complete { 2 } else { 1 })
+    {
         let trace = admin.trace(&told(claimed)).await.unwrap().remove(0);
         assert_eq!((trace.state.as_str(), trace.operator.as_deref()), (state, Some("discard by ann@db1: because")));
     }
@@ -127,15 +159,24 @@ pub(crate) async fn what_is_given_up_in_hand_stays_so(outbox: &impl Outbox, admi
 }
 
 /// O8. Each request sends each event once more, in order, also where one of them fails; new events do not wait.
-pub(crate) async fn each_request_sends_each_event_once_more_in_order(outbox: &impl Outbox, admin: &AnyAdmin) {
+pub(crate) async fn case_o8_each_request_sends_each_event_once_more_in_order(outbox: &impl Administered) {
+    let admin = &*outbox.admin();
     write(outbox, "a1 a2 a3").await;
     let source = outbox.source(SETUP).await;
     source.acquire().await.unwrap();
     let first = claim(&source, 3).await;
     settle(&source, &first, |_| Verdict::Published).await;
     let act = an_act(Verb::Replay, Selection::default());
+    match outbox.history() {
+        History::Complete => {}
+        History::HeldAndRemainingRows => return assert_eq!(apply(admin, &act).await.events, 0),
+        History::Held | History::None => {
+            let error = admin.apply(&act, &mut |_| ()).await.unwrap_err();
+            return assert!(error.kind == SourceErrorKind::Refused && error.hint().is_some(), "{error}");
+        }
+    }
     assert_eq!(counted(admin, &act).await, [("published".into(), 3)]);
-    let (one, two) = tokio::join!(done(admin, &act), done(admin, &act));
+    let (one, two) = tokio::join!(apply(admin, &act), apply(admin, &act));
     assert_eq!((one.events, two.events), (3, 3));
     source.renew().await.unwrap();
     write(outbox, "a4").await;
@@ -172,7 +213,8 @@ pub(crate) async fn each_request_sends_each_event_once_more_in_order(outbox: &im
 }
 
 /// Q17. What is given up before its time, and brought back, still waits for it.
-pub(crate) async fn what_is_brought_back_keeps_its_time(outbox: &impl Outbox, admin: &AnyAdmin) {
+pub(crate) async fn what_is_brought_back_keeps_its_time(outbox: &impl Administered) {
+    let admin = &*outbox.admin();
     let later = Draft { delay: Some(Duration::from_secs(3_600)), ..Draft::default() };
     outbox.write(&[later], End::Commit).await;
     write(outbox, "b1").await;
@@ -181,7 +223,10 @@ pub(crate) async fn what_is_brought_back_keeps_its_time(outbox: &impl Outbox, ad
     settle(&source, &claim(&source, 1).await, |_| Verdict::Published).await;
     for (verb, state) in [(Verb::Discard, "delayed"), (Verb::Retry, "discarded")] {
         let selection = Selection { states: vec![state.into()], ..Selection::default() };
-        assert_eq!(done(admin, &an_act(verb, selection)).await.events, 1);
+        if verb == Verb::Retry && outbox.history() == History::None {
+            return assert!(admin.apply(&an_act(verb, selection), &mut |_| ()).await.unwrap_err().hint().is_some());
+        }
+        assert_eq!(apply(admin, &an_act(verb, selection)).await.events, 1);
     }
     let status = admin.status().await.unwrap().remove(0);
     assert_eq!((status.delayed, status.waiting), (1, 0));
@@ -213,6 +258,153 @@ pub(crate) async fn a_large_act_is_done_in_pieces(outbox: &impl Outbox, admin: &
     let records = admin.records(10).await.unwrap();
     assert_eq!(records.iter().map(|r| r.events).collect::<Vec<_>>(), [MANY as i64; 2]);
 }
+
+/// Holds one event in each state: `a1` is dead with `a2` behind it, `b1` has failed, and `c1` is delayed. `d1` is published.
+/// Returns their ids in that order.
+async fn hold_one_of_each(outbox: &impl Administered) -> Vec<Uuid> {
+    let ids = Vec::from_iter((0..5).map(|_| Uuid::now_v7()));
+    let draft = |(name, id): (&str, &Uuid)| Draft {
+        event_id: Some(id.into_bytes()),
+        aggregate_id: name[..1].into(),
+        event_type: format!("order.{name}"),
+        payload: Payload::Json(name[1..].into()),
+        headers: format!(r#"{{"tenant": "{}"}}"#, &name[..1]),
+        delay: (name == "c1").then_some(Duration::from_secs(3_600)),
+        ..Draft::default()
+    };
+    outbox.write(&Vec::from_iter(["a1", "a2", "b1", "c1", "d1"].into_iter().zip(&ids).map(draft)), End::Commit).await;
+    let source = outbox.source(SETUP).await;
+    source.acquire().await.unwrap();
+    settle(&source, &claim(&source, 4).await, |name| match name {
+        "a1" => dead(7),
+        "a2" => Verdict::Release,
+        "b1" => Verdict::Retry { after: Duration::from_secs(3_600), attempts: 1, error: "failed".into() },
+        _ => Verdict::Published,
+    })
+    .await;
+    source.release().await.unwrap();
+    ids
+}
+
+fn held() -> Selection {
+    Selection { states: ["dead", "retry", "waiting", "delayed"].map(Into::into).into(), ..Selection::default() }
+}
+
+pub(crate) async fn status_counts_each_state(outbox: &impl Administered) {
+    hold_one_of_each(outbox).await;
+    let [status] = &outbox.admin().status().await.unwrap()[..] else { panic!("one stream has run") };
+    assert_eq!([status.dead, status.waiting, status.retry, status.delayed, status.replay], [1, 1, 1, 1, 0]);
+    assert!(status.stream == "main" && status.owner.is_none() && status.last_error.is_some(), "{status:?}");
+    assert!(status.oldest_dead.is_some() && status.oldest_held.is_some(), "{status:?}");
+}
+
+/// A search lists an event if and only if an operation with the same selection counts it.
+pub(crate) async fn a_selection_lists_and_counts_the_same_events(outbox: &impl Administered) {
+    let ids = hold_one_of_each(outbox).await;
+    let admin = outbox.admin();
+    let filter = |header: Option<&str>, error: Option<ErrorMatch>| {
+        let mut filter = Filter::default();
+        filter.headers = Vec::from_iter(header.map(|value| ("tenant".into(), value.into())));
+        filter.error = error;
+        filter
+    };
+    let hour_ago = Some(Moment::Ago(Duration::from_secs(3_600)));
+    let cases = [
+        (held(), filter(None, None), "a1 a2 b1 c1"),
+        (Selection { events: vec![ids[1], ids[4]], ..held() }, filter(None, None), "a2"),
+        (Selection { event_type: Some("*1".into()), ..held() }, filter(None, None), "a1 b1 c1"),
+        (Selection { event_type: Some("order_a1".into()), ..held() }, filter(None, None), ""),
+        (Selection { aggregate: Some("order/a".into()), ..held() }, filter(None, None), "a1 a2"),
+        (Selection { aggregate: Some("invoice".into()), ..held() }, filter(None, None), ""),
+        (Selection { since: hour_ago, ..held() }, filter(None, None), "a1 a2 b1 c1"),
+        (Selection { until: hour_ago, ..held() }, filter(None, None), ""),
+        (Selection { states: vec!["retry".into()], ..held() }, filter(None, None), "b1"),
+        (held(), filter(Some("a"), None), "a1 a2"),
+        (held(), filter(Some("A"), None), ""),
+        (held(), filter(None, Some(ErrorMatch::Contains("fuse".into()))), "a1"),
+        (held(), filter(Some("b"), Some(ErrorMatch::Pattern("f*d".into()))), "b1"),
+    ];
+    for (selection, filter, expected) in cases {
+        let listed = admin.list_where(&selection, &filter, 10).await.unwrap();
+        let mut names = Vec::from_iter(listed.iter().map(|event| &event.event_type["order.".len()..]));
+        names.sort_unstable();
+        assert_eq!(names.join(" "), expected, "{selection:?} {filter:?}");
+        let act = an_act(Verb::Discard, selection);
+        let counts = admin.count_where(&act, &filter, &mut |_| ()).await.unwrap();
+        let selected: u64 = act.states().iter().filter_map(|state| counts.get(state)).sum();
+        assert_eq!(selected, names.len() as u64, "{:?} {filter:?} {counts:?}", act.selection);
+    }
+    assert_eq!(admin.list(&held(), 3).await.unwrap().len(), 3);
+    let unknown = Selection { stream: Some("other".into()), ..held() };
+    assert!(admin.list(&unknown, 1).await.unwrap_err().message.contains("does not exist"));
+}
+
+pub(crate) async fn a_held_event_can_be_shown_and_traced(outbox: &impl Administered) {
+    let id = hold_one_of_each(outbox).await[0].to_string();
+    let admin = outbox.admin();
+    let shown = admin.show(&id).await.unwrap().unwrap();
+    assert_eq!((&*shown.event_type, &*shown.aggregate_id), ("order.a1", "a"));
+    assert_eq!(shown.payload, Some(acts::Payload::Json("1".into())));
+    let trace = admin.trace(&id).await.unwrap().remove(0);
+    assert_eq!((&*trace.state, trace.attempts, trace.error.as_deref()), ("dead", 7, Some("refused")));
+    assert_eq!(admin.attempts(&id).await.unwrap().len(), 1);
+}
+
+pub(crate) async fn an_operation_changes_what_it_counted_and_is_logged(outbox: &impl Administered) {
+    hold_one_of_each(outbox).await;
+    let admin = outbox.admin();
+    let mut filter = Filter::default();
+    filter.headers.push(("tenant".into(), "a".into()));
+    let act = an_act(Verb::Discard, held());
+    assert_eq!(admin.apply_where(&act, &filter, &mut |_| ()).await.unwrap().events, 2);
+    assert_eq!(admin.apply_where(&act, &filter, &mut |_| ()).await.unwrap().events, 0);
+    let status = admin.status().await.unwrap().remove(0);
+    assert_eq!([status.dead, status.waiting, status.retry, status.delayed], [0, 0, 1, 1]);
+    let records = admin.records(10).await.unwrap();
+    let record = records.iter().find(|record| record.events > 0).unwrap();
+    assert_eq!(
+        (&*record.verb, record.events, &*record.who, record.why.as_deref()),
+        ("discard", 2, "ann@db1", Some("because"))
+    );
+}
+
+pub(crate) async fn a_pause_is_stored_once_and_reported(outbox: &impl Administered) {
+    hold_one_of_each(outbox).await;
+    let admin = outbox.admin();
+    for pauses in [true, false] {
+        let change = PauseChange::new("main", pauses, "ann@db1", Some("upgrade".into()));
+        assert!(admin.set_paused(&change).await.unwrap().is_some());
+        assert_eq!(admin.set_paused(&change).await.unwrap(), None);
+        let reasons = Vec::from_iter(admin.pauses().await.unwrap().into_iter().filter_map(|pause| pause.why));
+        assert_eq!(reasons, Vec::from_iter(pauses.then_some("upgrade")));
+    }
+    assert!(admin.set_paused(&PauseChange::new("other", true, "ann@db1", None)).await.is_err());
+}
+
+/// Generates one test per rule. The argument is the source suite's harness, whose outbox is [`Administered`].
+macro_rules! admin_suite {
+    ($harness:expr) => {
+        crate::admin_operations::admin_suite!(@rules $harness;
+            case_o3_dead_events_go_again_in_order_with_no_attempt_spent
+            what_is_given_up_in_hand_stays_so
+            case_o8_each_request_sends_each_event_once_more_in_order
+            what_is_brought_back_keeps_its_time
+            status_counts_each_state
+            a_selection_lists_and_counts_the_same_events
+            a_held_event_can_be_shown_and_traced
+            an_operation_changes_what_it_counted_and_is_logged
+            a_pause_is_stored_once_and_reported
+        );
+    };
+    (@rules $harness:expr; $($rule:ident)*) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $rule() {
+            let outbox = Box::pin(postbox_testkit::source_suite::Harness::outbox(&$harness)).await;
+            Box::pin(crate::admin_operations::$rule(&outbox)).await;
+        }
+    )*};
+}
+pub(crate) use admin_suite;
 
 /// Publishes `count` events and releases the lease.
 pub(crate) async fn publish_all(source: &impl Source, count: usize) {

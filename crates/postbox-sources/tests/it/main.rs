@@ -9,9 +9,13 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 mod admin_operations;
+#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
+mod change_log;
 mod crashes;
 #[cfg(feature = "dynamodb")]
 mod dynamodb;
+#[cfg(feature = "mongodb")]
+mod mongodb;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "sqlite")]

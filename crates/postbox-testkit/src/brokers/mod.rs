@@ -5,6 +5,7 @@ pub mod artemis;
 pub mod aws;
 pub mod dynamodb;
 pub mod emulators;
+pub mod mongodb;
 pub mod nats;
 pub mod postgres;
 pub mod pubsub;

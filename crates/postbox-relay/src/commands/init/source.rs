@@ -11,6 +11,7 @@ pub(super) fn describe(source: SourceType) -> &'static str {
         SourceType::EventStore => "your event store",
         SourceType::Wal => "PostgreSQL's write-ahead log (WAL)",
         SourceType::Dynamodb => "the stream of a DynamoDB outbox table",
+        SourceType::Mongodb => "the change stream of a MongoDB collection",
     }
 }
 

@@ -4,6 +4,8 @@
 //! them in order. All times are microseconds since the Unix epoch.
 
 use super::scan::Scan;
+use crate::keyed::items::damaged;
+use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
 
@@ -78,6 +80,14 @@ impl Position {
 }
 
 impl Checkpoint {
+    pub(in crate::dynamodb) fn encode(&self) -> String {
+        serde_json::to_string(self).expect("a checkpoint has only string keys")
+    }
+
+    pub(in crate::dynamodb) fn decode(stored: &str) -> Result<Checkpoint, SourceError> {
+        serde_json::from_str(stored).map_err(|error| damaged("checkpoint").caused_by(error))
+    }
+
     /// The position before the oldest retained record.
     pub(in crate::dynamodb) fn start(arn: String, listing: &Listing) -> Checkpoint {
         let mut checkpoint = Checkpoint { arn, ..Checkpoint::default() };

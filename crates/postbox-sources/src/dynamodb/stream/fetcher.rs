@@ -4,7 +4,7 @@ use super::ReadError;
 use super::checkpoint::{Checkpoint, Step};
 use super::shards::{self, CONCURRENT_SHARDS, Entry, RECORDS_MAX, Shards};
 use crate::dynamodb::client::Aws;
-use crate::dynamodb::now;
+use crate::keyed::now;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceMeter;
 use std::collections::{HashMap, HashSet};

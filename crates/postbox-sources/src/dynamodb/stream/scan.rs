@@ -6,7 +6,7 @@ use super::shards::Entry;
 use crate::dynamodb::client::Aws;
 use crate::dynamodb::error::call;
 use crate::dynamodb::item::{self, Item};
-use crate::dynamodb::now;
+use crate::keyed::now;
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@ use super::scan::Scan;
 use crate::dynamodb::client::Aws;
 use crate::dynamodb::error::{Fault, call};
 use crate::dynamodb::item::{self, Item};
-use crate::dynamodb::now;
 use crate::error::refused;
+use crate::keyed::{Unread, now};
 use aws_sdk_dynamodbstreams::types::{OperationType, Record, ShardIteratorType, StreamStatus};
 use futures_util::future::try_join_all;
 use std::collections::HashSet;
@@ -159,13 +159,6 @@ fn classify(shard: &str, fault: Fault) -> ReadError {
     fault.into()
 }
 
-/// The events in the first batch of records of each readable shard. More may follow, even if there is none.
-#[derive(Default)]
-pub(in crate::dynamodb) struct Unread {
-    pub(in crate::dynamodb) events: u64,
-    pub(in crate::dynamodb) oldest: Option<i64>,
-}
-
 /// Reads up to `limit` records per shard past the checkpoint. Fails with `Lost` wherever a relay would.
 pub(in crate::dynamodb) async fn peek(aws: &Aws, checkpoint: &Checkpoint, limit: i32) -> Result<Unread, ReadError> {
     let mut checkpoint = checkpoint.clone();
@@ -180,7 +173,7 @@ pub(in crate::dynamodb) async fn peek(aws: &Aws, checkpoint: &Checkpoint, limit:
         for entry in try_join_all(reads).await?.into_iter().flat_map(|records| records.entries) {
             let Some(item) = &entry.item else { continue };
             let time = entry.time.max(item::created_at(item).unwrap_or(entry.time));
-            unread = Unread { events: unread.events + 1, oldest: Some(unread.oldest.map_or(time, |t| t.min(time))) };
+            unread.add(time);
         }
     }
     Ok(unread)
@@ -193,7 +186,7 @@ pub(in crate::dynamodb) async fn restart(
     lost: &Checkpoint,
     scan: Option<Option<i64>>,
 ) -> Result<Checkpoint, ReadError> {
-    let arn = aws.stream_arn().await.map_err(ReadError::Failed)?;
+    let arn = aws.stream_arn().await?;
     let listing = list(aws, &arn).await?;
     let mut checkpoint = if arn == lost.arn {
         let mut intact = HashSet::new();
@@ -208,7 +201,7 @@ pub(in crate::dynamodb) async fn restart(
     } else {
         Checkpoint::start(arn, &listing)
     };
-    let table = aws.describe_existing(&aws.options.table).await.map_err(ReadError::Failed)?;
+    let table = aws.describe_existing(&aws.options.table).await?;
     let key = table.key_schema().iter().map(|key| key.attribute_name.clone()).collect();
     checkpoint.scan = scan.map(|since| Scan::new(since, key));
     Ok(checkpoint)

@@ -167,9 +167,7 @@ pub(super) fn without_baseline() -> Finding {
 }
 
 pub(super) fn failed(error: &SourceError) -> Finding {
-    let (what, remedy) =
-        error.message.split_once("; hint: ").map_or((&*error.message, None), |(what, hint)| (what, Some(hint)));
-    Finding { ok: false, what: what.into(), remedy: remedy.map(Into::into) }
+    Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) }
 }
 
 async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, SourceError> {

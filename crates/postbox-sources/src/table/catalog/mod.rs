@@ -116,7 +116,7 @@ impl Description {
 }
 
 /// A name in lower case and without separators. A trailing `utc`, as in `OccurredOnUtc`, is ignored.
-pub(super) fn normalize(name: &str) -> String {
+pub(crate) fn normalize(name: &str) -> String {
     let plain: String = name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect();
     plain.strip_suffix("utc").unwrap_or(&plain).into()
 }

@@ -8,7 +8,7 @@ mod key;
 mod known;
 pub(super) mod library;
 mod marker;
-mod names;
+pub(crate) mod names;
 mod order;
 mod problems;
 mod recognized;

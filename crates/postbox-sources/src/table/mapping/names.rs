@@ -2,16 +2,16 @@
 //! `eventType` and `EventType` are the same.
 
 use crate::sql::ColumnKind;
-pub(super) use crate::table::catalog::normalize;
+pub(crate) use crate::table::catalog::normalize;
 
-pub(super) type Names = &'static [&'static str];
+pub(crate) type Names = &'static [&'static str];
 
 pub(super) const POSITION: Names = &["position", "globalposition", "globalindex", "globalsequence", "seqid"];
-pub(super) const EVENT_ID: Names = &["eventid", "messageid", "uuid", "eventuuid"];
+pub(crate) const EVENT_ID: Names = &["eventid", "messageid", "uuid", "eventuuid"];
 /// Further names of an id that the row has beside a numbered key.
 pub(super) const OWN_ID: Names = &["id", "uuid", "guid", "ulid", "uid", "publicid", "eventid", "eventidentifier"];
-pub(super) const AGGREGATE_TYPE: Names = &["aggregatetype", "aggregatename", "entitytype", "streamtype"];
-pub(super) const AGGREGATE_ID: Names = &[
+pub(crate) const AGGREGATE_TYPE: Names = &["aggregatetype", "aggregatename", "entitytype", "streamtype"];
+pub(crate) const AGGREGATE_ID: Names = &[
     "aggregateid",
     "aggregatekey",
     "entityid",
@@ -22,7 +22,7 @@ pub(super) const AGGREGATE_ID: Names = &[
     "partitionkey",
     "orderingkey",
 ];
-pub(super) const AGGREGATE_SEQ: Names = &[
+pub(crate) const AGGREGATE_SEQ: Names = &[
     "aggregateseq",
     "aggregatesequence",
     "aggregateversion",
@@ -32,16 +32,16 @@ pub(super) const AGGREGATE_SEQ: Names = &[
     "sequence",
     "seq",
 ];
-pub(super) const EVENT_TYPE: Names = &["eventtype", "type", "messagetype", "eventname"];
-pub(super) const SCHEMA_VERSION: Names = &["schemaversion"];
-pub(super) const PAYLOAD: Names =
+pub(crate) const EVENT_TYPE: Names = &["eventtype", "type", "messagetype", "eventname"];
+pub(crate) const SCHEMA_VERSION: Names = &["schemaversion"];
+pub(crate) const PAYLOAD: Names =
     &["payload", "body", "data", "content", "message", "event", "eventdata", "eventpayload", "messagebody"];
 pub(super) const PAYLOAD_JSON: Names = &["payloadjson", "jsonpayload", "eventjson", "datajson"];
 pub(super) const PAYLOAD_BINARY: Names = &["payloadbinary"];
-pub(super) const CONTENT_TYPE: Names = &["contenttype"];
-pub(super) const HEADERS: Names = &["headers", "messageheaders", "metadata"];
-pub(super) const DESTINATION: Names = &["destination", "topic", "topicname"];
-pub(super) const CREATED_AT: Names = &[
+pub(crate) const CONTENT_TYPE: Names = &["contenttype"];
+pub(crate) const HEADERS: Names = &["headers", "messageheaders", "metadata"];
+pub(crate) const DESTINATION: Names = &["destination", "topic", "topicname"];
+pub(crate) const CREATED_AT: Names = &[
     "createdat",
     "createdon",
     "created",
@@ -53,7 +53,7 @@ pub(super) const CREATED_AT: Names = &[
     "recordedat",
     "timestamp",
 ];
-pub(super) const AVAILABLE_AT: Names = &["availableat", "scheduledat", "deliverat", "notbefore"];
+pub(crate) const AVAILABLE_AT: Names = &["availableat", "scheduledat", "deliverat", "notbefore"];
 pub(super) const ATTEMPTS: Names = &["attempts", "attemptcount", "retries", "retrycount"];
 pub(super) const LAST_ERROR: Names = &["lasterror", "error", "errormessage"];
 
@@ -72,7 +72,7 @@ pub(super) fn verb(name: &str) -> String {
 }
 
 /// Whether a column with this name usually marks a row as published: `published_at`, `is_sent`, `status` and so on.
-pub(in crate::table) fn is_done_marker(name: &str) -> bool {
+pub(crate) fn is_done_marker(name: &str) -> bool {
     is_status(name) || DONE_VERBS.contains(&&*verb(name))
 }
 

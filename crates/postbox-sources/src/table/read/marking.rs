@@ -113,7 +113,7 @@ async fn find(connection: &Connection, mapping: &Mapping, keys: &[String]) -> Re
             }
             Err(error) if connection.is_closed() || part.is_empty() => return Err(error),
             Err(error) if part.len() == 1 => {
-                causes.push((part[0].clone(), error.message.split("; hint: ").next().unwrap_or_default().into()));
+                causes.push((part[0].clone(), error.problem().into()));
             }
             Err(_) => parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2))),
         }

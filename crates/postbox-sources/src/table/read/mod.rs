@@ -27,9 +27,10 @@ use positions::Positions;
 use postbox_engine::{LogPage, PageBuilder, SourceError, SourceMeter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+/// A page is at most this large, unless it has only one event.
+pub(super) const PAGE_BYTES_MAX: usize = 4 << 20;
 /// The most new keys in one list.
 const LIST_MAX: usize = 20_000;
 /// The most ranges of keys that are remembered as unseen. A late commit in an older one costs a check of the table.
@@ -45,9 +46,6 @@ pub(crate) struct Mark {
     /// The gaps that it has closed recently.
     pub(super) closed: Option<Arc<ClosedGaps>>,
 }
-
-/// The engine's request for a page of at most this many events, and where to send it.
-pub(super) type PageRequest = (usize, oneshot::Sender<Result<LogPage<Mark>, SourceError>>);
 
 /// The reader of one lease term.
 pub(super) struct Reader {

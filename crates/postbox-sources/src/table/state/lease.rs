@@ -4,6 +4,7 @@
 
 use crate::admin::pause::PAUSE;
 use crate::error::{refused, sink_not_configured};
+use crate::internal::lease::Renewal;
 use crate::internal::{HeldLease, Takeover};
 use crate::postgres::presence::{self, ANNOUNCING, LeaseRow, extend_window_sql, may_shorten_sql};
 use crate::sql::{Connection, Dialect, Row};
@@ -451,14 +452,13 @@ impl Candidate<'_> {
 }
 
 impl Lease {
-    /// Extends the lease, and stores the send window if there is one. Returns the number of the newest admin operation, and
-    /// the database's time. `error` is SQL.
+    /// Extends the lease, and stores the send window if there is one. `error` is SQL.
     pub(in crate::table) async fn renew(
         &self,
         connection: &Connection,
         error: &str,
         window: Option<Duration>,
-    ) -> Result<(i64, i64), SourceError> {
+    ) -> Result<Renewal, SourceError> {
         let Lease { table, owned, now, duration, .. } = self;
         let window =
             window.map(|window| extend_window_sql(&format!("{now} + {}", window.as_micros()))).unwrap_or_default();
@@ -467,7 +467,7 @@ impl Lease {
              SELECT last_operation, {now} FROM {table} WHERE {owned}"
         );
         let row = connection.query("renew the lease", sql).await?.pop().ok_or_else(SourceError::lease_lost)?;
-        Ok((row.int(0), row.int(1)))
+        Ok(Renewal { operation: row.int(0), now: row.int(1) })
     }
 
     /// The statement that stores a baseline, for [`Lease::write`]. `None` if it is kept in memory instead.

@@ -5,13 +5,12 @@
 //!
 //! The layers, lowest first: `position`, `pgoutput` (the wire format), `decode` (changes to events), `copies` (writes
 //! `wal_event`), `scan` (existing rows), `slot`, `standbys`, `publication`, `baseline` (what the stream relies on),
-//! `keys`, `tracker`, `plan` (what a stream's start would do), `replaced`, `unrecorded` (checkpoints), `receiver`, `reread`, `start`, `pump`
-//! (the reading task) and `feed`. Only commands use `unsent`.
+//! `keys`, `tracker`, `plan` (what a stream's start would do), `replaced`, `store` (checkpoints), `receiver`, `reread`, `start` and
+//! `pump` (the reader). Only commands use `unsent`.
 
 pub(super) mod baseline;
 pub(super) mod copies;
 pub(super) mod decode;
-mod feed;
 pub(super) mod keys;
 mod pgoutput;
 pub(super) mod plan;
@@ -25,11 +24,11 @@ pub(super) mod scan;
 pub(super) mod slot;
 pub(super) mod standbys;
 mod start;
+mod store;
 pub(super) mod tracker;
-mod unrecorded;
 pub(super) mod unsent;
 
-pub(super) use feed::Feed;
+pub(super) use pump::Pump;
 
 use super::mapping::Mapping;
 use super::state::lease::Lease;

@@ -1,26 +1,32 @@
-//! The task that reads a stream's events: first from the spool, and then from the WAL.
+//! Reads a stream's events: first from the spool, and then from the WAL.
 //!
 //! It also keeps the slot from growing. If the engine does not keep up and the unconfirmed WAL exceeds its limit, the
 //! events move into the spool, so that the slot can advance without them being sent.
 
 use super::Context;
 use super::copies::Copies;
-use super::decode::Page;
 use super::position::{Lsn, Position};
 use super::receiver::Receiver;
 use super::slot;
 use super::standbys;
-use super::start::Started;
-use super::unrecorded::{Place, Read, Unrecorded};
-use crate::table::read::{Mark, PageRequest};
+use super::start::{self, Started};
+use super::store::WalStore;
+use crate::internal::capture::{ChangeReader, Mark, Origin, Page, Read, Unrecorded};
+use crate::internal::lease::{Demand, Holder};
+use crate::size_limit;
+use crate::table::held_events::HeldEvents;
+use crate::table::leases::{TableLease, TableLeases};
+use crate::table::read::PAGE_BYTES_MAX;
 use crate::table::rows::{Detail, Fetcher};
-use postbox_engine::{ClaimLimit, LogPage, PageBuilder, SourceError};
-use std::convert::Infallible;
+use async_trait::async_trait;
+use postbox_engine::{ClaimLimit, PageBuilder, SourceError};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+/// A page has at most this many events, so that sending starts while more of them arrive.
+const PAGE_EVENTS_MAX: usize = 2_000;
 /// How often the checkpoint is confirmed, and the size of the unconfirmed WAL and the publication are checked.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Without events, the checkpoint follows the WAL at this interval, because storing it writes WAL too.
@@ -30,10 +36,12 @@ const IDLE_BYTES: u64 = 16 << 20;
 /// A standby may be stopped for this many checks, as during a restart, before the lease term ends.
 const STANDBY_FAILURES_MAX: u32 = 2;
 
-pub(super) struct Pump {
+pub(in crate::table) struct Pump {
     context: Arc<Context>,
     receiver: Receiver,
-    unrecorded: Arc<Unrecorded>,
+    unrecorded: Arc<Unrecorded<WalStore>>,
+    /// The position that the server may be told.
+    confirmed: watch::Sender<u64>,
     fetcher: Fetcher,
     limit: ClaimLimit,
     /// The slot's name, if standbys can hold it back.
@@ -42,8 +50,7 @@ pub(super) struct Pump {
     standby_failures: u32,
     /// Half of `max_slot_wal_keep_size` at most, so that spooling begins before the slot is in danger.
     wal_bytes_max: u64,
-    request: Option<PageRequest>,
-    pages: u64,
+    watch_at: Instant,
     /// The position after everything that was handed out or spooled, and when it last moved.
     passed: (Position, Instant),
     /// The number of the last event that was handed out. Later ones, up to `passed`, are in the spool.
@@ -57,21 +64,49 @@ pub(super) struct Pump {
     is_spool_full: bool,
 }
 
-impl Pump {
-    pub(super) fn new(context: Arc<Context>, started: Started, unrecorded: Arc<Unrecorded>, limit: ClaimLimit) -> Pump {
-        let Started { plan, replication, position, tracker } = started;
+#[async_trait]
+impl ChangeReader for Pump {
+    type Leases = TableLeases;
+    type Store = WalStore;
+
+    const HOLDS_LOG: bool = true;
+
+    async fn open(
+        holder: &Arc<Holder>,
+        lease: &Arc<TableLease>,
+    ) -> Result<(Pump, Arc<Unrecorded<WalStore>>), SourceError> {
+        let context = Arc::new(Context {
+            copies: lease.mapping.clone(),
+            config: lease.config.clone(),
+            lease: lease.fence.clone(),
+            writing: lease.writing.clone(),
+            reading: lease.reading.clone(),
+            event_bytes_max: size_limit::clamp(holder.event_bytes_max),
+        });
+        let limit = ClaimLimit {
+            events_max: PAGE_EVENTS_MAX.min(holder.window.events_max),
+            bytes_max: PAGE_BYTES_MAX.min(holder.window.bytes_max),
+        };
+        let confirmed = watch::Sender::new(0);
+        let baseline = lease.stored.baseline(&lease.mapping)?;
+        let Started { plan, replication, position, tracker } =
+            Box::pin(start::start(&context, baseline, confirmed.subscribe())).await?;
+        let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
+        let spool_bytes = copies.spool_bytes(&context.reading).await?;
+        let store = WalStore { context: context.clone(), held: HeldEvents::start(holder, lease) };
+        let unrecorded = Arc::new(Unrecorded::new(store, position, spool_bytes));
         let kept = plan.slot.server.keep_bytes.map_or(u64::MAX, |bytes| bytes / 2);
-        Pump {
+        let pump = Pump {
             fetcher: Fetcher::new(context.copies.clone(), Detail::Full, context.event_bytes_max),
             wal_bytes_max: plan.decoder.wal.options.wal_bytes_max.min(kept),
             receiver: Receiver::new(context.clone(), (replication, plan.decoder, tracker), position, limit),
             context,
-            unrecorded,
+            unrecorded: unrecorded.clone(),
+            confirmed,
             limit,
             failover_slot: plan.slot.server.has_failover_slots.then_some(plan.slot.name),
             standby_failures: 0,
-            request: None,
-            pages: 0,
+            watch_at: Instant::now(),
             passed: (position, Instant::now()),
             handed_out: 0,
             spool_until: None,
@@ -79,43 +114,48 @@ impl Pump {
             unconfirmed_bytes: u64::MAX,
             reported_waiting: None,
             is_spool_full: false,
-        }
+        };
+        Ok((pump, unrecorded))
     }
 
-    /// Runs until an error ends the lease term.
-    pub(super) async fn run(
-        &mut self,
-        requests: &mut UnboundedReceiver<PageRequest>,
-    ) -> Result<Infallible, SourceError> {
-        let mut watch_at = Instant::now();
+    async fn next(&mut self, demand: &mut Demand<Mark>) -> Result<Read<Position>, SourceError> {
+        let mut wanted = None;
         loop {
-            if watch_at <= Instant::now() {
-                Box::pin(self.watch()).await?;
-                watch_at = Instant::now() + WATCH_INTERVAL;
+            if self.watch_at <= Instant::now() {
+                Box::pin(self.watch(wanted.is_some())).await?;
+                self.watch_at = Instant::now() + WATCH_INTERVAL;
             }
             self.receiver.process().await?;
             if self.problem.is_none() && self.receiver.tracker.problem.is_some() {
-                watch_at = Instant::now(); // before anything else is sent
+                self.watch_at = Instant::now(); // before anything else is sent
                 continue;
             }
-            self.request = self.request.take().or_else(|| requests.try_recv().ok());
-            let has_spooled = Box::pin(self.spool()).await?;
-            if Box::pin(self.serve()).await? || has_spooled {
+            wanted = demand.current();
+            let mut has_progressed = Box::pin(self.spool()).await?;
+            if let Some(events_max) = wanted {
+                match Box::pin(self.read(events_max)).await? {
+                    Some(Read { page, origin: Origin::Spool(_) }) if page.events.is_empty() => has_progressed = true,
+                    Some(read) => return Ok(read),
+                    None => {}
+                }
+            }
+            if has_progressed {
                 continue;
             }
-            let ready_at = self.receiver.ready_at.filter(|_| self.request.is_some() && self.spool_until.is_none());
+            let ready_at = self.receiver.ready_at.filter(|_| wanted.is_some() && self.spool_until.is_none());
             tokio::select! {
                 biased; // the loop does everything that is ready, so the order does not matter
-                Some(request) = requests.recv(), if self.request.is_none() => self.request = Some(request),
+                events_max = demand.wait(), if wanted.is_none() => wanted = Some(events_max),
                 received = self.receiver.wait(), if !self.receiver.is_full() => received?,
-                () = sleep_until(ready_at.map_or(watch_at, |at| at.min(watch_at))) => {}
+                () = sleep_until(ready_at.map_or(self.watch_at, |at| at.min(self.watch_at))) => {}
             }
         }
     }
+}
 
-    /// Answers the engine's request if there is a page. Returns whether anything was read.
-    async fn serve(&mut self) -> Result<bool, SourceError> {
-        let Some((events_max, _)) = self.request else { return Ok(false) };
+impl Pump {
+    /// The next page, if one is ready.
+    async fn read(&mut self, events_max: usize) -> Result<Option<Read<Position>>, SourceError> {
         let (passed, passed_at) = self.passed;
         let end = self.receiver.position;
         let is_ready = match self.receiver.ready_at {
@@ -124,26 +164,15 @@ impl Pump {
                 end > passed && (passed_at.elapsed() >= IDLE_INTERVAL || end.lsn.bytes_since(passed.lsn) >= IDLE_BYTES)
             }
         };
-        let (page, place) = if self.handed_out < passed.events {
-            self.read_spool(events_max).await?
-        } else if is_ready && self.spool_until.is_none() {
-            let committed_at = self.receiver.batch.first().map(|change| change.committed_at);
-            self.handed_out = end.events;
-            (self.take_batch().await?, Place::Wal { end, read_at: Instant::now(), committed_at })
-        } else {
-            return Ok(false);
-        };
-        if page.events.is_empty() && matches!(place, Place::Spool(_)) {
-            return Ok(true);
+        if self.handed_out < passed.events {
+            return self.read_spool(events_max).await.map(Some);
         }
-        self.pages += 1;
-        let mark = Mark { page: self.pages, checkpoint: None, closed: None };
-        let reply = LogPage { events: page.events.clone(), delays: page.delays.clone(), mark };
-        self.unrecorded.push(Read { number: self.pages, page, place });
-        if let Some((_, requester)) = self.request.take() {
-            let _ = requester.send(Ok(reply)); // the receiver lives as long as the term
+        if !is_ready || self.spool_until.is_some() {
+            return Ok(None);
         }
-        Ok(true)
+        let committed_at = self.receiver.batch.first().map(|change| change.committed_at);
+        self.handed_out = end.events;
+        Ok(Some(Read::from_log(self.take_batch().await?, end, committed_at)))
     }
 
     async fn take_batch(&mut self) -> Result<Page, SourceError> {
@@ -152,7 +181,7 @@ impl Pump {
         Ok(self.receiver.decoder.decode(&self.context.reading, changes).await?.finish())
     }
 
-    async fn read_spool(&mut self, events_max: usize) -> Result<(Page, Place), SourceError> {
+    async fn read_spool(&mut self, events_max: usize) -> Result<Read<Position>, SourceError> {
         let Context { copies, config, reading, .. } = &*self.context;
         let sql = format!(
             "SELECT row_key, number, spool_bytes FROM {} AND number > {} ORDER BY number LIMIT {}",
@@ -163,7 +192,7 @@ impl Pump {
         let listed = reading.query("read the spool", sql).await?;
         if listed.is_empty() {
             self.handed_out = self.passed.0.events;
-            return Ok((Page::default(), Place::Spool(0)));
+            return Ok(Read { page: Page::default(), origin: Origin::Spool(0) });
         }
         let keys: Vec<String> = listed.iter().map(|row| row.text(0)).collect();
         let fetch = self.fetcher.fetch(reading, &keys, self.limit.bytes_max).await?;
@@ -175,7 +204,7 @@ impl Pump {
             copy.push(copies, &mut events, (self.handed_out, 0), None);
             bytes += row.int(2).unsigned_abs();
         }
-        Ok((Page { events: events.finish(), delays }, Place::Spool(bytes)))
+        Ok(Read { page: Page { events: events.finish(), delays, ..Page::default() }, origin: Origin::Spool(bytes) })
     }
 
     /// Moves the batch into the spool, if that is due. Returns whether it was.
@@ -223,9 +252,11 @@ impl Pump {
         if self.standby_failures > STANDBY_FAILURES_MAX { checked } else { Ok(()) }
     }
 
-    async fn watch(&mut self) -> Result<(), SourceError> {
+    async fn watch(&mut self, is_engine_waiting: bool) -> Result<(), SourceError> {
         // Read first, so that the baseline's snapshot shows every transaction before the position that is confirmed.
-        let (context, stored) = (self.context.clone(), self.unrecorded.stored());
+        let recorded = self.unrecorded.recorded();
+        let stored = recorded.checkpoint().lsn;
+        let context = self.context.clone();
         self.receiver.refresh().await?;
         self.watch_standbys().await?;
         let sql = format!("SELECT pg_current_wal_flush_lsn(), {}", context.copies.dialect.now());
@@ -237,12 +268,14 @@ impl Pump {
         }
         let waiting = self.unrecorded.waiting().await;
         self.receiver.tracker.baseline.pass(stored);
-        if self.problem.is_none() {
-            self.unrecorded.confirm(stored, &self.receiver.tracker).await?;
+        if self.problem.is_none() && stored.0 > *self.confirmed.borrow() {
+            let baseline = context.store_baseline(&self.receiver.tracker);
+            let durable = self.unrecorded.make_durable(recorded, baseline).await?;
+            self.confirmed.send_replace(durable.into_checkpoint().lsn.0);
         }
         let unconfirmed = current.bytes_since(stored);
         let is_growing = unconfirmed >= std::mem::replace(&mut self.unconfirmed_bytes, unconfirmed);
-        let is_engine_behind = self.request.is_none()
+        let is_engine_behind = !is_engine_waiting
             || self.handed_out < self.passed.0.events
             || waiting.read_at.is_some_and(|at| at.elapsed() >= WATCH_INTERVAL);
         let must_spool = unconfirmed > self.wal_bytes_max && is_growing && is_engine_behind;

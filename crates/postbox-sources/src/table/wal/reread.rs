@@ -4,7 +4,7 @@
 use super::Context;
 use super::baseline::Doubt;
 use super::copies::{Copies, Reason};
-use super::decode::{Decoder, Page};
+use super::decode::Decoder;
 use super::plan::{self, Plan};
 use super::position::{Lsn, Position};
 use super::publication::Coverage;
@@ -12,6 +12,7 @@ use super::receiver::Receiver;
 use super::scan::Scan;
 use super::slot;
 use super::tracker::Tracker;
+use crate::internal::capture::Page;
 use postbox_engine::{ClaimLimit, SourceError};
 use std::collections::HashSet;
 use std::sync::Arc;

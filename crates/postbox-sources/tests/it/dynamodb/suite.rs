@@ -4,12 +4,15 @@
 //! only because DynamoDB Local has a single shard. `shards` tests the order across shards.
 
 use super::{Tables, config};
+use crate::admin_operations::{Administered, History, admin_suite};
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue::{B, N, S};
 use aws_sdk_dynamodb::types::{Put, TransactWriteItem};
+use postbox_sources::admin::Admin;
 use postbox_sources::{BoxSource, SourceConfig};
 use postbox_testkit::brokers::dynamodb::transact;
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use uuid::Uuid;
 
@@ -43,6 +46,16 @@ impl Outbox for Tables {
     }
 }
 
+impl Administered for Tables {
+    fn admin(&self) -> Arc<dyn Admin> {
+        Tables::admin(self)
+    }
+
+    fn history(&self) -> History {
+        History::Held
+    }
+}
+
 /// Follows the item format in the manual, without the Rust helper.
 fn put(table: &str, draft: &Draft, end: End, now: Duration) -> TransactWriteItem {
     let id = draft.event_id.map_or_else(Uuid::now_v7, Uuid::from_bytes).to_string();
@@ -73,3 +86,4 @@ fn put(table: &str, draft: &Draft, end: End, now: Duration) -> TransactWriteItem
 }
 
 postbox_testkit::source_suite!(Local);
+admin_suite!(Local);

@@ -1,39 +1,32 @@
 //! Operators' acts on PostgreSQL.
 
 use super::{Db, acquire, client, on_15_and_18, until};
-use crate::admin_operations;
+use crate::admin_operations::{self, Administered};
 use postbox_sources::acts::{PIECE, Selection, Verb};
+use postbox_sources::admin::Admin;
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
+use postbox_sources::{Location, open_admin};
 use postbox_testkit::services::{PgVersion, Postgres};
+use std::sync::Arc;
 
 on_15_and_18! {
-    case_o3_dead_events_go_again_in_order_with_no_attempt_spent
-    what_is_given_up_in_hand_stays_so
-    case_o8_each_request_sends_each_event_once_more_in_order
-    what_is_brought_back_keeps_its_time
     a_large_act_is_done_in_pieces
     two_commands_at_once_bring_what_was_skipped_once
 }
 
-async fn case_o3_dead_events_go_again_in_order_with_no_attempt_spent(version: PgVersion) {
-    let db = Db::new(version).await;
-    admin_operations::dead_events_go_again_in_order_with_no_attempt_spent(&db, &admin_operations::admin_of(&db.url))
-        .await;
+impl Administered for Db {
+    fn admin(&self) -> Arc<dyn Admin> {
+        let location = Location { url: self.url.clone(), listen_url: None, password: None, schema: "postbox".into() };
+        open_admin(&location, std::time::Duration::from_secs(7 * 86_400)).unwrap()
+    }
 }
 
-async fn what_is_given_up_in_hand_stays_so(version: PgVersion) {
-    let db = Db::new(version).await;
-    admin_operations::what_is_given_up_in_hand_stays_so(&db, &admin_operations::admin_of(&db.url)).await;
+mod suite_on_15 {
+    crate::admin_operations::admin_suite!(crate::postgres::suite::Postgres(super::PgVersion::V15));
 }
 
-async fn case_o8_each_request_sends_each_event_once_more_in_order(version: PgVersion) {
-    let db = Db::new(version).await;
-    admin_operations::each_request_sends_each_event_once_more_in_order(&db, &admin_operations::admin_of(&db.url)).await;
-}
-
-async fn what_is_brought_back_keeps_its_time(version: PgVersion) {
-    let db = Db::new(version).await;
-    admin_operations::what_is_brought_back_keeps_its_time(&db, &admin_operations::admin_of(&db.url)).await;
+mod suite_on_18 {
+    crate::admin_operations::admin_suite!(crate::postgres::suite::Postgres(super::PgVersion::V18));
 }
 
 /// No transaction writes more rows than a piece has, so that no lock is held for long.

@@ -7,7 +7,7 @@ use postbox_testkit::services::PgVersion;
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
 use tokio_postgres::Transaction;
 
-struct Postgres(PgVersion);
+pub(super) struct Postgres(pub(super) PgVersion);
 
 impl Harness for Postgres {
     type Outbox = Db;

@@ -1,25 +1,31 @@
 //! Admin operations on SQLite.
 
 use super::File;
-use crate::admin_operations;
+use crate::admin_operations::{self, Administered};
 use postbox_sources::acts::{Selection, Verb};
+use postbox_sources::admin::Admin;
+use postbox_sources::{Location, open_admin};
+use std::sync::Arc;
 
-macro_rules! on_sqlite {
-    ($($name:ident: $rule:ident)*) => {$(
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn $name() {
-            let file = File::new();
-            admin_operations::$rule(&file, &admin_operations::admin_of(&format!("sqlite:{}", file.path.display()))).await;
-        }
-    )*};
+impl Administered for File {
+    fn admin(&self) -> Arc<dyn Admin> {
+        let location = Location {
+            url: format!("sqlite:{}", self.path.display()),
+            listen_url: None,
+            password: None,
+            schema: "postbox".into(),
+        };
+        open_admin(&location, std::time::Duration::from_secs(7 * 86_400)).unwrap()
+    }
 }
 
-on_sqlite! {
-    case_o3_dead_events_go_again_in_order_with_no_attempt_spent: dead_events_go_again_in_order_with_no_attempt_spent
-    what_is_given_up_in_hand_stays_so: what_is_given_up_in_hand_stays_so
-    case_o8_each_request_sends_each_event_once_more_in_order: each_request_sends_each_event_once_more_in_order
-    what_is_brought_back_keeps_its_time: what_is_brought_back_keeps_its_time
-    a_large_act_is_done_in_pieces: a_large_act_is_done_in_pieces
+admin_operations::admin_suite!(super::suite::Sqlite);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_act_is_done_in_pieces() {
+    let file = File::new();
+    let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
+    admin_operations::a_large_act_is_done_in_pieces(&file, &admin).await;
 }
 
 /// The runtime has one thread. If the operation blocked it, the lock could never be released.

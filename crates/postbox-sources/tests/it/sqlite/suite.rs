@@ -6,7 +6,7 @@ use postbox_sources::sqlite::{Options, SqliteLog};
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
 use rusqlite::{TransactionBehavior, params};
 
-struct Sqlite;
+pub(super) struct Sqlite;
 
 impl Harness for Sqlite {
     type Outbox = File;

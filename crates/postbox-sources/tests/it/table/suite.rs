@@ -1,11 +1,14 @@
 //! The rules that every source must pass, for each kind of table.
 
 use super::{Db, WINDOW, source};
+use crate::admin_operations::{Administered, History, admin_suite};
 use postbox_engine::Group;
+use postbox_sources::admin::Admin;
 use postbox_sources::table::{TableKind, TableOptions};
-use postbox_sources::{BoxSource, Databases, SourceConfig, open_admin};
+use postbox_sources::{BoxSource, Databases, SourceConfig, open_admin, open_table_admin};
 use postbox_testkit::services::PgVersion;
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
+use std::sync::Arc;
 
 pub(super) const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
     payload_binary, content_type, headers, destination, available_at";
@@ -88,6 +91,23 @@ impl Outbox for Source {
     }
 }
 
+impl Administered for Source {
+    fn admin(&self) -> Arc<dyn Admin> {
+        let mut options = TableOptions::new("outbox");
+        match self.kind {
+            Kind::Own => return open_admin(&self.db.location, self.db.config().retention).unwrap(),
+            Kind::EventStore => return open_table_admin(&self.db.table(TableKind::EventStore, options)),
+            Kind::Deleted => (options.done, options.pending) = (Some("delete".into()), Some("true".into())),
+            Kind::Marked => {}
+        }
+        open_table_admin(&self.db.table(TableKind::Outbox, options))
+    }
+
+    fn history(&self) -> History {
+        if self.kind == Kind::Deleted { History::None } else { History::Complete }
+    }
+}
+
 pub(super) fn config(db: &Db, setup: Setup) -> SourceConfig {
     SourceConfig {
         relay: setup.relay.into(),
@@ -114,7 +134,7 @@ pub(super) fn values(draft: &Draft, is_mysql: bool, is_own: bool) -> String {
     let due = draft.delay.map(|delay| match is_own {
         true => format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
         _ if is_mysql => format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
-        _ => format!("clock_timestamp() + interval '{} microseconds'", delay.as_micros()),
+        _ => format!("clock_timestamp() + interval '{} seconds'", delay.as_secs_f64()),
     });
     let values = [
         Some(text(&draft.event_id.map_or_else(uuid::Uuid::now_v7, uuid::Uuid::from_bytes).to_string())),
@@ -139,6 +159,7 @@ macro_rules! suites {
         mod $name {
             use super::*;
             postbox_testkit::source_suite!(Tables(|| $db, Kind::$kind));
+            admin_suite!(Tables(|| $db, Kind::$kind));
         }
     )* };
 }

@@ -2,11 +2,14 @@
 
 use super::suite::{COLUMNS, POSTGRES, config, values};
 use super::{Db, payloads, publish, source};
+use crate::admin_operations::{Administered, History, admin_suite};
 use crate::postgres::tls::with_tls;
+use postbox_sources::admin::Admin;
 use postbox_sources::table::{Table, WalOptions};
 use postbox_sources::{BoxSource, open_table_admin};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Setup};
+use std::sync::Arc;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -91,6 +94,20 @@ impl Outbox for Source {
     }
 }
 
+impl Administered for Source {
+    fn admin(&self) -> Arc<dyn Admin> {
+        open_table_admin(&self.table("main"))
+    }
+
+    fn history(&self) -> History {
+        match self.kind {
+            Kind::Retained => History::Complete,
+            Kind::Deleted => History::HeldAndRemainingRows,
+            Kind::Messages => History::Held,
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_works_over_tls_with_channel_binding() {
     let mut server = Postgres::start(PgVersion::V15).unwrap();
@@ -116,6 +133,7 @@ macro_rules! suites {
         mod $name {
             use super::*;
             postbox_testkit::source_suite!(Wal(PgVersion::$version, Kind::$kind));
+            admin_suite!(Wal(PgVersion::$version, Kind::$kind));
         }
     )* };
 }

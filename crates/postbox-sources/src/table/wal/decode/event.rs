@@ -3,11 +3,12 @@
 use super::change::{Change, Content};
 use super::layout::{Evaluated, Layout, Values};
 use crate::debezium::{Routed, Router};
+use crate::internal::capture::Page;
 use crate::size_limit;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
 use crate::table::wal::keys::{EarlierIds, EarlierIdsByTable};
-use postbox_engine::{Event, EventParts, PageBuilder};
+use postbox_engine::{EventParts, PageBuilder};
 use uuid::Uuid;
 
 /// A [`Page`] whose events can still be adjusted.
@@ -16,27 +17,9 @@ pub(in crate::table) struct Decoded {
     delays: Vec<(u32, i64)>,
 }
 
-#[derive(Default)]
-pub(in crate::table) struct Page {
-    pub(in crate::table) events: Vec<Event>,
-    /// See [`postbox_engine::LogPage::delays`].
-    pub(in crate::table) delays: Vec<(u32, i64)>,
-}
-
 impl Decoded {
     pub(in crate::table) fn finish(mut self) -> Page {
-        Page { events: self.page.finish(), delays: self.delays }
-    }
-}
-
-impl Page {
-    /// Each event, with its due time if it is delayed.
-    pub(in crate::table) fn with_due_times(&self) -> impl Iterator<Item = (&Event, Option<i64>)> {
-        let mut delays = self.delays.iter().peekable();
-        self.events
-            .iter()
-            .zip(0..)
-            .map(move |(event, n)| (event, delays.next_if(|delay| delay.0 == n).map(|delay| delay.1)))
+        Page { events: self.page.finish(), delays: self.delays, ..Page::default() }
     }
 }
 

@@ -11,7 +11,7 @@ mod renames;
 
 pub(in crate::table) use change::{Change, Content};
 pub(in crate::table) use encoding::Encoding;
-pub(in crate::table) use event::{Decoded, Page};
+pub(in crate::table) use event::Decoded;
 pub(in crate::table) use outbox::Outbox;
 
 use super::pgoutput::{Attribute, Relation};
@@ -317,6 +317,6 @@ fn problem_of(connection: &Connection, error: SourceError) -> Result<String, Sou
         return Err(error);
     }
     // The original hint is about the current table, and could break the mapping of all other events.
-    let problem = error.message.split("; hint: ").next().unwrap_or_default();
+    let problem = error.problem();
     Ok(format!("{problem}; hint: correct the writer, or correct [source.wal] and run `postbox events retry`"))
 }

@@ -1,0 +1,276 @@
+//! Lists, shows, traces, retries and discards held events. Nothing records that an event was published, so an event that
+//! is not held is reported as unknown.
+
+use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, Verb, select_streams};
+use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
+use crate::error::refused;
+use crate::internal::erasure::{Erased, Erasure};
+use crate::keyed::state::lease::{self, Stored};
+use crate::keyed::state::operation::{state_name, unpublished};
+use crate::keyed::state::row::Described;
+use crate::keyed::state::store::Store;
+use crate::keyed::{Outbox, now};
+use postbox_engine::SourceError;
+use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+const HELD_STATES: [&str; 6] = ["retry", "waiting", "delayed", "dead", "replay", "discarded"];
+
+/// How many copies are in memory at a time while their headers are compared.
+const COPIES_MAX: usize = 25;
+
+fn only_held(outbox: &Arc<dyn Outbox>) -> String {
+    format!(
+        "a {} source knows only held events, and not which others are pending or published",
+        outbox.wording().product
+    )
+}
+
+/// Restricts a selection to the ids of the stream's held events that match `filter`.
+async fn narrowed(store: &Store, selection: &Selection, filter: &Filter) -> Result<Selection, SourceError> {
+    if filter.headers.is_empty() && filter.error.is_none() {
+        return Ok(selection.clone());
+    }
+    let (mut rows, now) = (Vec::new(), now());
+    let keep = |held: Described| {
+        let has_error =
+            filter.error.as_ref().is_none_or(|wanted| held.error.as_ref().is_some_and(|e| wanted.matches(e)));
+        rows.extend((has_error && held.matches(selection, now)).then_some((held.row, held.event_id)));
+    };
+    store.each_row(keep).await?;
+    // An empty list would select every event.
+    let mut events = vec![uuid::Uuid::nil()];
+    if filter.headers.is_empty() {
+        events.extend(rows.iter().map(|(_, id)| *id));
+        return Ok(Selection { events, ..selection.clone() });
+    }
+    for rows in rows.chunks(COPIES_MAX) {
+        let copies = store.events(&Vec::from_iter(rows.iter().map(|(row, _)| *row))).await?;
+        let matching = copies.iter().filter(|(event, _)| has_headers(event.headers(), &filter.headers));
+        events.extend(matching.map(|(event, _)| uuid::Uuid::from_bytes(event.event_id())));
+    }
+    Ok(Selection { events, ..selection.clone() })
+}
+
+/// A value that is not a string is compared as JSON text, which is how it is sent.
+fn has_headers(json: &str, wanted: &[(String, String)]) -> bool {
+    let headers: Value = serde_json::from_str(json).unwrap_or_default();
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    wanted.iter().all(|(name, value)| headers.get(name).map(text).as_ref() == Some(value))
+}
+
+/// The named stream, or else all streams.
+async fn streams(outbox: &Arc<dyn Outbox>, name: Option<&str>) -> Result<Vec<(Store, Stored)>, SourceError> {
+    let all = lease::all(outbox).await?;
+    let names = select_streams(all.iter().map(|stored| stored.stream.clone()).collect(), name).map_err(refused)?;
+    let selected = all.into_iter().filter(|stored| names.contains(&stored.stream));
+    Ok(selected.map(|stored| (Store::new(outbox, &stored.stream), stored)).collect())
+}
+
+/// For each selected stream, its newest `limit` matching events, without dead letters.
+async fn find(
+    outbox: &Arc<dyn Outbox>,
+    selection: &Selection,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<(Store, Vec<Described>)>, SourceError> {
+    let (mut all, now) = (Vec::new(), now());
+    for (store, stored) in streams(outbox, selection.stream.as_deref()).await? {
+        let (selection, mut found) = (&narrowed(&store, selection, filter).await?, std::collections::VecDeque::new());
+        let keep = |held: Described| {
+            let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
+            if held.row.id.0 <= stored.last_id && held.row.id.1 == 0 && has_state && held.matches(selection, now) {
+                found.push_front(held);
+                found.truncate(limit);
+            }
+        };
+        store.each_row(keep).await?;
+        all.push((store, found.into()));
+    }
+    Ok(all)
+}
+
+/// The event's row in each stream. Fails if no stream holds the event.
+async fn find_one(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<(Store, Option<Described>)>, SourceError> {
+    let id = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
+    let found = find(outbox, &Selection { events: vec![id], ..Selection::default() }, &Filter::default(), 1).await?;
+    if found.iter().all(|(_, rows)| rows.is_empty()) {
+        return Err(not_held(outbox, event_id));
+    }
+    Ok(found.into_iter().map(|(store, mut rows)| (store, rows.pop())).collect())
+}
+
+fn not_held(outbox: &Arc<dyn Outbox>, event_id: &str) -> SourceError {
+    let reason = only_held(outbox);
+    refused(format!("the state of event {event_id} is unknown: {reason}; hint: look for it at the destination"))
+}
+
+pub(super) async fn list(
+    outbox: &Arc<dyn Outbox>,
+    selection: &Selection,
+    filter: &Filter,
+    limit: usize,
+) -> Result<Vec<Listed>, SourceError> {
+    if let Some(state) = selection.states.iter().find(|state| !HELD_STATES.contains(&state.as_str())) {
+        let states = HELD_STATES.join(", ");
+        let reason = only_held(outbox);
+        return Err(refused(format!("cannot list {state} events: {reason}; hint: set --state to one of: {states}")));
+    }
+    let mut all = Vec::new();
+    for (store, rows) in find(outbox, selection, filter, limit).await? {
+        all.extend(rows.into_iter().map(|held| Listed {
+            stream: store.stream.clone(),
+            event_id: held.event_id.to_string(),
+            event_type: held.event_type,
+            aggregate_type: held.aggregate_type,
+            aggregate_id: held.aggregate_id,
+            state: held.row.state.name().into(),
+            attempts: held.row.attempts,
+            written_at: rfc3339(held.created_at),
+            error: held.error,
+        }));
+    }
+    all.sort_by(|a, b| b.written_at.cmp(&a.written_at));
+    all.truncate(limit);
+    Ok(all)
+}
+
+pub(super) async fn trace(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+    let (found, mut traces) = (find_one(outbox, event_id).await?, Vec::new());
+    let created_at = found.iter().find_map(|(_, held)| Some(held.as_ref()?.created_at)).unwrap_or_default();
+    for (store, held) in found {
+        let mut trace = Trace {
+            stream: store.stream.clone(),
+            state: "unknown".into(),
+            written_at: rfc3339(created_at),
+            sent_at: None,
+            published_at: None,
+            relay: None,
+            attempts: 0,
+            error: None,
+            operator: None,
+        };
+        if let Some(Described { row, error, relay, .. }) = held {
+            let batches = if row.operation > 0 { store.batches_after(row.operation - 1).await? } else { Vec::new() };
+            let operator = batches.first().map(|batch| {
+                let why = batch.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+                format!("{} by {}{why}", batch.verb, batch.who)
+            });
+            trace = Trace { state: row.state.name().into(), relay, attempts: row.attempts, error, operator, ..trace };
+        }
+        traces.push(trace);
+    }
+    Ok(traces)
+}
+
+pub(super) async fn show(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Shown, SourceError> {
+    let held = find_one(outbox, event_id).await?.into_iter().find_map(|(store, held)| Some((store, held?.row)));
+    let (store, row) = held.ok_or_else(|| not_held(outbox, event_id))?;
+    let (event, _) = store.events(&[row]).await?.pop().ok_or_else(|| not_held(outbox, event_id))?;
+    let payload = event.payload().map(|bytes| match str::from_utf8(bytes) {
+        Ok(text) if event.content_type().contains("json") => Payload::Json(text.into()),
+        _ => Payload::Binary(bytes.into()),
+    });
+    Ok(Shown {
+        event_id: uuid::Uuid::from_bytes(event.event_id()).to_string(),
+        event_type: event.event_type().into(),
+        aggregate_type: event.aggregate_type().into(),
+        aggregate_id: event.aggregate_id().into(),
+        aggregate_seq: event.aggregate_seq(),
+        schema_version: event.schema_version(),
+        content_type: event.content_type().into(),
+        headers: event.headers().into(),
+        destination: event.destination().map(Into::into),
+        written_at: rfc3339(event.created_at()),
+        payload,
+    })
+}
+
+pub(super) async fn attempts(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+    let found = find_one(outbox, event_id).await?.into_iter();
+    Ok(found.filter_map(|(store, held)| Some(history::parse(&store.stream, &held?.history))).flatten().collect())
+}
+
+pub(super) async fn pauses(outbox: &Arc<dyn Outbox>) -> Result<Vec<Pause>, SourceError> {
+    let mut pauses = Vec::new();
+    for (store, stored) in streams(outbox, None).await? {
+        if let Some(operation) = stored.paused_by {
+            pauses.extend(store.pause(operation).await?);
+        }
+    }
+    Ok(pauses)
+}
+
+pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Vec<Record>, SourceError> {
+    let mut all: Vec<Record> = Vec::new();
+    for (store, _) in streams(outbox, None).await? {
+        let mut batches = store.batches_after(0).await?;
+        batches.sort_by_key(|batch| batch.request);
+        all.extend(batches.chunk_by(|a, b| a.request == b.request).map(|batches| {
+            batches[0].record(&store.stream, batches.iter().map(|batch| batch.rows.len() as i64).sum())
+        }));
+    }
+    all.sort_by_key(|record| Reverse(record.at.clone()));
+    all.truncate(limit);
+    Ok(all)
+}
+
+/// The streams that an operation applies to.
+async fn targets(outbox: &Arc<dyn Outbox>, act: &Act) -> Result<Vec<(Store, Stored)>, SourceError> {
+    if act.verb == Verb::Replay {
+        let (reason, hint) = (only_held(outbox), outbox.wording().instead_of_replay);
+        return Err(refused(format!("replay is not supported: {reason}; hint: {hint}")));
+    }
+    streams(outbox, act.selection.stream.as_deref()).await
+}
+
+pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
+    let mut counts = Counts::new();
+    for (store, stored) in targets(outbox, act).await? {
+        let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
+        let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
+        let affected = selected.affected.iter().map(|row| match state_name(row) {
+            "retry" if act.includes_failed() => crate::acts::INCLUDED_RETRY,
+            state => state,
+        });
+        for state in affected.chain(selected.unaffected.iter().map(state_name)) {
+            *counts.entry(state.into()).or_default() += 1;
+        }
+    }
+    Ok(counts)
+}
+
+pub(super) async fn apply(
+    outbox: &Arc<dyn Outbox>,
+    act: &Act,
+    filter: &Filter,
+    progress: Progress<'_>,
+) -> Result<Done, SourceError> {
+    let mut total = Done::default();
+    for (store, _) in targets(outbox, act).await? {
+        let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
+        let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
+        total.events += done.events;
+        total.record = if total.record == 0 { done.record } else { total.record };
+    }
+    Ok(total)
+}
+
+pub(super) async fn erase(outbox: &Arc<dyn Outbox>, erasure: &Erasure) -> Result<Erased, SourceError> {
+    let out_of_reach = Some(outbox.wording().not_erased.into());
+    let streams = streams(outbox, None).await?;
+    let mut found = Erased { out_of_reach, ..Erased::default() };
+    for (store, _) in &streams {
+        let rows = store.erasable(erasure).await?;
+        found.events += rows.len() as u64;
+        found.unpublished += unpublished(&rows);
+    }
+    if erasure.proceeds(&found)? {
+        for (store, _) in &streams {
+            found.record = found.record.or(store.erase(erasure).await?);
+        }
+    }
+    Ok(found)
+}

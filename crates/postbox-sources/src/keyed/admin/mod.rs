@@ -1,0 +1,145 @@
+//! Implements [`Admin`]. The state knows only held events, so the commands for events see only those.
+
+mod events;
+mod status;
+mod streams;
+
+use super::Outbox;
+use super::state::lease;
+use super::state::store::Store;
+use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::{
+    Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
+};
+use crate::internal::erasure::{Erased, Erasure};
+use crate::internal::{LeaseReport, Scanned, Visit};
+use async_trait::async_trait;
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+/// How many unread events `status` counts.
+const COUNTED_MAX: usize = 10_000;
+/// A running relay polls the status, and needs little more than the oldest unread event.
+const POLLED_MAX: usize = 100;
+
+pub(crate) struct KeyedAdmin(pub(crate) Arc<dyn Outbox>);
+
+impl KeyedAdmin {
+    fn store(&self, stream: &str) -> Store {
+        Store::new(&self.0, stream)
+    }
+}
+
+#[async_trait]
+impl Admin for KeyedAdmin {
+    fn name(&self) -> &'static str {
+        self.0.wording().source
+    }
+
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::all(&self.0, COUNTED_MAX).await
+    }
+
+    async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::all(&self.0, POLLED_MAX).await
+    }
+
+    async fn check(&self) -> Vec<Finding> {
+        self.0.clone().check().await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        let report = |stored: lease::Stored| {
+            Some(LeaseReport { stream: stored.stream, shard: 0, error: stored.error?, is_failed_start: false })
+        };
+        Ok(lease::all(&self.0).await?.into_iter().filter_map(report).collect())
+    }
+
+    async fn routing_samples(&self, _stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        let mut samples = Vec::new();
+        for event in self.0.sample().await?.iter().filter(|event| event.unreadable().is_none()) {
+            let sample = RoutingSample {
+                aggregate_type: event.aggregate_type().into(),
+                event_type: event.event_type().into(),
+                destination: event.destination().map(Into::into),
+            };
+            if !samples.contains(&sample) {
+                samples.push(sample);
+            }
+        }
+        Ok(samples)
+    }
+
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        self.0.scan(&self.store(stream), selection, visit).await
+    }
+
+    async fn event_uuid(&self, original_id: &str) -> Result<Option<uuid::Uuid>, SourceError> {
+        self.0.event_uuid(original_id).await
+    }
+
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        self.0.publish(event).await
+    }
+
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        events::trace(&self.0, event_id).await
+    }
+
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        events::list(&self.0, selection, filter, limit).await
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        events::attempts(&self.0, event_id).await
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        events::pauses(&self.0).await
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        self.store(&change.stream).set_paused(change).await
+    }
+
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        events::show(&self.0, event_id).await.map(Some)
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        events::erase(&self.0, erasure).await
+    }
+
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        events::records(&self.0, limit).await
+    }
+
+    async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
+        events::count(&self.0, act, filter).await
+    }
+
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        events::apply(&self.0, act, filter, progress).await
+    }
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        self.0.migrate(part).await
+    }
+
+    async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
+        streams::plan_recovery(&self.store(stream), resend).await
+    }
+
+    async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        streams::recover(&self.store(stream), resend).await
+    }
+
+    async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
+        streams::retire(&self.store(stream)).await
+    }
+}

@@ -1,0 +1,65 @@
+//! The status of the streams that read an outbox. A change log cannot count its changes, so `pending` is the result of a
+//! short read.
+
+use crate::admin::StreamStatus;
+use crate::keyed::now;
+use crate::keyed::state::lease::{self, Stored};
+use crate::keyed::state::row::Described;
+use crate::keyed::state::store::Store;
+use crate::keyed::{Outbox, ReadError, Unread};
+use postbox_engine::{HeldState, SourceError};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) async fn all(outbox: &Arc<dyn Outbox>, events_max: usize) -> Result<Vec<StreamStatus>, SourceError> {
+    let mut all = Vec::new();
+    for stored in lease::all(outbox).await? {
+        all.push(of_stream(outbox, &stored, events_max).await?);
+    }
+    Ok(all)
+}
+
+async fn of_stream(outbox: &Arc<dyn Outbox>, stored: &Stored, events_max: usize) -> Result<StreamStatus, SourceError> {
+    let (unread, loss) = match outbox.unread(&stored.checkpoint, events_max).await {
+        Ok(unread) => (unread, None),
+        Err(ReadError::Failed(error)) => return Err(error),
+        Err(lost) => {
+            let message = format!("the pending events are unknown: {}", lost.for_stream(&stored.stream));
+            (Unread::default(), Some(message))
+        }
+    };
+    let now = now();
+    let age = |time: i64| Duration::from_micros(now.saturating_sub(time).max(0).unsigned_abs());
+    let mut status = StreamStatus {
+        stream: stored.stream.clone(),
+        owner: stored.live_owner().map(Into::into),
+        oldest_pending: unread.oldest.map(age),
+        pending: unread.events,
+        pending_is_estimate: !unread.is_complete,
+        last_settled: stored.settled_at.map(age),
+        ..StreamStatus::default()
+    };
+    let mut newest_error = None;
+    let count = |Described { row, created_at, error, .. }: Described| {
+        let since = Some(age(if row.id.1 == 0 { created_at } else { row.changed_at }));
+        let (count, oldest, since) = match row.state {
+            _ if row.id.0 > stored.last_id => return,
+            HeldState::Retry => (&mut status.retry, &mut status.oldest_held, since),
+            HeldState::Waiting => (&mut status.waiting, &mut status.oldest_held, since),
+            HeldState::Dead => (&mut status.dead, &mut status.oldest_dead, since),
+            HeldState::Replay => (&mut status.replay, &mut status.oldest_held, None),
+            HeldState::Delayed => {
+                (&mut status.delayed, &mut status.oldest_pending, row.due_at.filter(|due| *due <= now).map(age))
+            }
+            HeldState::Discarded | HeldState::Done => return,
+        };
+        (*count, *oldest) = (*count + 1, since.max(*oldest));
+        if matches!(row.state, HeldState::Retry | HeldState::Dead) {
+            newest_error = newest_error.take().max(error.map(|error| (row.changed_at, error)));
+        }
+    };
+    Store::new(outbox, &stored.stream).each_row(count).await?;
+    status.oldest_unpublished = status.oldest_pending.max(status.oldest_held);
+    status.last_error = loss.or(stored.error.clone()).or(newest_error.map(|(_, error)| error));
+    Ok(status)
+}

@@ -1,0 +1,67 @@
+//! Commands that change a whole stream: `recover` and `retire`.
+
+use crate::admin::Resend;
+use crate::error::refused;
+use crate::keyed::items::{Item, Update, WRITES_MAX, Write, number, text};
+use crate::keyed::state::row::Described;
+use crate::keyed::state::store::Store;
+use postbox_engine::{HeldState, SourceError};
+
+pub(super) async fn plan_recovery(store: &Store, resend: Resend) -> Result<Option<String>, SourceError> {
+    let Store { outbox, stream } = store;
+    let stored = store.existing_lease().await?;
+    outbox.plan_recovery(stream, &stored.checkpoint, resend).await.map_err(|error| error.for_stream(stream))
+}
+
+pub(super) async fn recover(store: &Store, resend: Resend) -> Result<(), SourceError> {
+    let Store { outbox, stream } = store;
+    let stored = store.existing_lease().await?;
+    let plan = outbox.plan_recovery(stream, &stored.checkpoint, resend).await;
+    if plan.map_err(|error| error.for_stream(stream))?.is_none() {
+        return Err(refused(format!("stream {stream} has not lost its position; nothing was changed")));
+    }
+    let start = outbox.restart(&stored.checkpoint, resend).await.map_err(|error| error.for_stream(stream))?;
+    // The holder stays, so that another relay still waits for the lease of one that is sending.
+    let update = store.next_epoch(&stored).set("checkpoint", text(start)).set("error", None);
+    outbox.update(update).await?.map(drop).ok_or_else(|| changed_meanwhile(stream))
+}
+
+fn changed_meanwhile(stream: &str) -> SourceError {
+    refused(format!("a relay used stream {stream} meanwhile; hint: stop its relays, and run the command again"))
+}
+
+pub(super) async fn retire(store: &Store) -> Result<u64, SourceError> {
+    let Some(stored) = store.lease().await? else { return Ok(0) };
+    if let Some(owner) = stored.live_owner() {
+        return Err(refused(format!("stream {} is in use by relay {owner}", store.stream)));
+    }
+    // A new epoch first, so that no former owner can add a row after the count.
+    store.outbox.update(store.next_epoch(&stored)).await?.ok_or_else(|| changed_meanwhile(&store.stream))?;
+    let (last_id, mut unsent) = (store.existing_lease().await?.last_id, 0);
+    let count = |Described { row, .. }: Described| {
+        unsent += u64::from(row.id.0 <= last_id && row.id.1 == 0 && row.state != HeldState::Discarded);
+    };
+    store.each_row(count).await?;
+    if unsent > 0 {
+        return Ok(unsent);
+    }
+    let mut deletions = Vec::new();
+    let everything = ["a".into(), "z".into()];
+    let delete = |item: Item| {
+        deletions.push(Write::Delete(store.key(item.sort)));
+        Ok(())
+    };
+    store.query(everything, delete).await?;
+    // The lease goes last, so that a new stream with this name never finds old rows.
+    let epoch = stored.epoch + 1;
+    let fence = Update::new(store.lease_key()).require("epoch", number(epoch)).set("epoch", number(epoch));
+    for batch in deletions.chunks(WRITES_MAX - 1) {
+        if !store.outbox.transact([batch, &[fence.clone().into()]].concat()).await? {
+            return Err(changed_meanwhile(&store.stream));
+        }
+    }
+    match store.outbox.transact(vec![Write::DeleteLease { key: store.lease_key(), epoch }]).await? {
+        true => Ok(0),
+        false => Err(changed_meanwhile(&store.stream)),
+    }
+}

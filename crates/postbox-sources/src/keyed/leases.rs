@@ -1,0 +1,110 @@
+//! Takes, renews and releases a stream's lease item.
+
+use super::items::{Update, number, short_text, text};
+use super::now;
+use super::state::lease::{Acquired, Stored};
+use super::state::store::Store;
+use crate::error::sink_not_configured;
+use crate::internal::lease::{Attempt, Holder, Lease, LeaseStore, RETRY_PAUSE, Renewal};
+use crate::{SourceConfig, Told, crashes};
+use async_trait::async_trait;
+use postbox_engine::{Crashes, SourceError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+pub(super) struct KeyedLeases {
+    store: Store,
+    /// The epoch and renewal count of another relay's lease, and when this relay first saw them.
+    watched: Mutex<Option<((i64, i64), Instant)>>,
+}
+
+impl KeyedLeases {
+    pub(super) fn new(store: Store) -> KeyedLeases {
+        KeyedLeases { store, watched: Mutex::default() }
+    }
+
+    /// Reads the stream's lease, and creates it for a new stream. `None` if another relay just created it.
+    async fn find_or_register(&self, config: &SourceConfig) -> Result<Option<Stored>, SourceError> {
+        if let Some(stored) = self.store.lease().await? {
+            return Ok(Some(stored));
+        }
+        let start = self.store.outbox.start(config.begin).await.map_err(|error| error.for_stream(&config.stream))?;
+        self.store.register(&start).await
+    }
+
+    /// How much longer another relay may hold the lease. The owner counts from before its request, and this relay from
+    /// after it saw the result, so only the rates of their clocks matter.
+    ///
+    /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
+    fn must_wait(&self, holder: &Holder, stored: &Stored) -> Option<Duration> {
+        let evicts = !stored.has_sink && holder.config.told == Told::Place;
+        stored.holder.as_ref().filter(|other| **other != holder.id && !evicts)?;
+        let seen = (stored.epoch, stored.renewals);
+        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        watched.take_if(|(before, _)| *before != seen);
+        let (_, since) = watched.get_or_insert((seen, Instant::now()));
+        stored.duration.checked_sub(since.elapsed())
+    }
+}
+
+#[async_trait]
+impl LeaseStore for KeyedLeases {
+    type Lease = Acquired;
+
+    async fn try_acquire(&self, holder: &Holder, _: Option<Arc<Acquired>>) -> Result<Attempt<Acquired>, SourceError> {
+        let config = &holder.config;
+        let Some(stored) = self.find_or_register(config).await? else { return Ok(Attempt::Wait(RETRY_PAUSE)) };
+        if stored.has_sink && config.told == Told::Nothing {
+            return Err(sink_not_configured(&config.stream));
+        }
+        if let Some(remaining) = self.must_wait(holder, &stored) {
+            return Ok(Attempt::Wait(remaining));
+        }
+        // A standby can get here before it has noticed that the stream halted.
+        if config.halts && stored.dead > 0 {
+            return Ok(Attempt::Wait(RETRY_PAUSE));
+        }
+        self.store.outbox.unread(&stored.checkpoint, 1).await.map_err(|error| error.for_stream(&config.stream))?;
+        holder.set_may_hold_lease(true);
+        let taken = self.store.take_lease(&stored, config, &holder.id).await?;
+        holder.meter.clock_was(Instant::now(), now());
+        Ok(taken
+            .map_or(Attempt::Wait(RETRY_PAUSE), |taken| Attempt::Acquired(Acquired::new(self.store.clone(), taken))))
+    }
+
+    async fn release(&self, holder: &Holder, _: Option<&Acquired>, error: Option<&str>) -> Result<(), SourceError> {
+        let free = Update::new(self.store.lease_key()).require("holder", text(&holder.id)).set("holder", None);
+        self.store.outbox.update(free.set("error", error.map(short_text))).await.map(drop)
+    }
+
+    async fn has_dead_event(&self, _: &Arc<SourceConfig>) -> Result<bool, SourceError> {
+        Ok(self.store.lease().await?.is_some_and(|stored| stored.dead > 0))
+    }
+}
+
+#[async_trait]
+impl Lease for Acquired {
+    async fn renew(&self, error: Option<&str>, _: Option<Duration>) -> Result<Renewal, SourceError> {
+        let update = self.fenced().add("renewals", 1).set("renewed_at", number(now()));
+        let operation = self.write(update.set("error", error.map(short_text))).await?;
+        Ok(Renewal { operation, now: now() })
+    }
+
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        Ok(self.verify().await?.paused_by.is_some())
+    }
+
+    fn crashes(&self) -> Crashes {
+        let taken = &self.taken;
+        crashes::from_columns(taken.crashes as i32, taken.suspect.as_deref(), taken.blamed as i32)
+    }
+
+    async fn store_suspect(&self, name: Option<&str>, error: Option<&str>) -> Result<(), SourceError> {
+        let mut update = self.fenced().set("in_flight", name.map(text)).set("error", error.map(short_text));
+        if name.is_none() {
+            update = update.set("crashes", None).set("suspect", None).set("blamed", None);
+        }
+        self.write(update).await.map(drop)
+    }
+}

@@ -1,0 +1,132 @@
+//! What a source provides besides its storage. A checkpoint is text that only the source understands.
+
+use super::items::Items;
+use super::state::store::Store;
+use crate::acts::Selection;
+use crate::admin::{Finding, Migrated, Resend, unsupported};
+use crate::error::refused;
+use crate::internal::{Scanned, Visit};
+use async_trait::async_trait;
+use postbox_engine::{Event, SourceError, SourceMeter};
+use std::sync::Arc;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// An outbox table or collection, and its change log.
+#[async_trait]
+#[allow(unused_variables, reason = "the default methods ignore their parameters")]
+pub(crate) trait Outbox: Items {
+    fn wording(&self) -> &'static Wording;
+
+    /// The outbox's name, which cannot contain `#`.
+    fn name(&self) -> &str;
+
+    /// The checkpoint of a new stream, which starts with the events of the last `begin`, or with all.
+    async fn start(&self, begin: Option<Duration>) -> Result<String, ReadError>;
+
+    /// Reads on from a checkpoint.
+    async fn follow(&self, checkpoint: &str, meter: Arc<SourceMeter>) -> Result<Box<dyn Feed>, ReadError>;
+
+    /// Counts about `events_max` of the events after a checkpoint. Fails with `Lost` wherever a relay would.
+    async fn unread(&self, checkpoint: &str, events_max: usize) -> Result<Unread, ReadError>;
+
+    /// See [`Admin::plan_recovery`](crate::admin::Admin::plan_recovery).
+    async fn plan_recovery(&self, stream: &str, checkpoint: &str, resend: Resend) -> Result<Option<String>, ReadError>;
+
+    /// The checkpoint that replaces a lost one.
+    async fn restart(&self, lost: &str, resend: Resend) -> Result<String, ReadError>;
+
+    async fn check(self: Arc<Self>) -> Vec<Finding>;
+
+    /// Some events of the outbox.
+    async fn sample(&self) -> Result<Vec<Event>, SourceError>;
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError>;
+
+    /// Reads the copy of an unreadable event again, in case the configuration has been corrected.
+    fn revise(&self, unreadable: &Event) -> Option<Event> {
+        None
+    }
+
+    async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.wording().source)))
+    }
+
+    async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
+        Ok(None)
+    }
+
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        Err(unsupported("publish", self.wording().source))
+    }
+}
+
+/// The parts of messages that differ between sources.
+pub(crate) struct Wording {
+    /// See [`Admin::name`](crate::admin::Admin::name).
+    pub(crate) source: &'static str,
+    pub(crate) product: &'static str,
+    pub(crate) instead_of_replay: &'static str,
+    /// What an erasure cannot reach.
+    pub(crate) not_erased: &'static str,
+}
+
+/// A position in the change log, and the changes that have been fetched beyond it.
+#[async_trait]
+pub(crate) trait Feed: Send {
+    /// Waits until [`Feed::take`] has an event to return, or a checkpoint to advance.
+    async fn wait(&mut self) -> Result<(), ReadError>;
+
+    /// Advances past the next fetched event, which gets the id that `number` gives to its UUID.
+    fn take(&mut self, number: &mut dyn FnMut(Uuid) -> i64) -> Option<Written>;
+
+    fn checkpoint(&self) -> String;
+}
+
+/// An event as it was written, whatever its size.
+#[derive(Clone)]
+pub(crate) struct Written {
+    pub(crate) event: Event,
+    /// Microseconds since the Unix epoch.
+    pub(crate) available_at: Option<i64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Unread {
+    pub(crate) events: u64,
+    /// When the oldest was written, in microseconds since the Unix epoch.
+    pub(crate) oldest: Option<i64>,
+    /// Whether these are known to be all.
+    pub(crate) is_complete: bool,
+}
+
+impl Unread {
+    pub(crate) fn add(&mut self, written_at: i64) {
+        self.events += 1;
+        self.oldest = Some(self.oldest.map_or(written_at, |oldest| oldest.min(written_at)));
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum ReadError {
+    /// Changes after the checkpoint are gone, or may be. The text says why.
+    Lost(String),
+    Failed(SourceError),
+}
+
+impl From<SourceError> for ReadError {
+    fn from(error: SourceError) -> ReadError {
+        ReadError::Failed(error)
+    }
+}
+
+impl ReadError {
+    pub(crate) fn for_stream(self, stream: &str) -> SourceError {
+        match self {
+            ReadError::Lost(reason) => refused(format!(
+                "stream {stream} has lost its position: {reason}; hint: run `postbox recover {stream}`"
+            )),
+            ReadError::Failed(error) => error,
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The state store of one lease term: its held rows, and the task that removes expired rows.
+
+use super::held::HeldRows;
+use super::now;
+use super::state::lease::Acquired;
+use super::state::row::Row;
+use super::state::store::Store;
+use crate::SourceConfig;
+use crate::acts::{Act, Moment};
+use crate::internal::capture::{Progress, StateStore};
+use crate::internal::lease::Holder;
+use async_trait::async_trait;
+use postbox_engine::{HeldId, HeldPage, HeldQuery, HeldState, Loaded, SourceError, SourceMeter};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+/// The longest time between searches for expired rows. A search that finds none makes no request.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct KeyedStore {
+    holder: Arc<Holder>,
+    rows: Arc<Mutex<HeldRows>>,
+    suspect_id: Option<i64>,
+    /// Aborted when the store is dropped.
+    _expiry: JoinSet<()>,
+}
+
+impl KeyedStore {
+    pub(super) fn new(holder: &Arc<Holder>, lease: &Arc<Acquired>, suspect_id: Option<i64>) -> KeyedStore {
+        let rows = Arc::new(Mutex::new(HeldRows::new(lease.clone(), &holder.config.relay)));
+        let mut expiry = JoinSet::new();
+        expiry.spawn(expire_forever(lease.store.clone(), rows.clone(), holder.config.clone(), holder.meter.clone()));
+        KeyedStore { holder: holder.clone(), rows, suspect_id, _expiry: expiry }
+    }
+}
+
+#[async_trait]
+impl StateStore for KeyedStore {
+    type Checkpoint = String;
+
+    const RENUMBERS: bool = true;
+
+    fn suspect_id(&self) -> Option<i64> {
+        self.suspect_id
+    }
+
+    async fn record(&self, progress: Progress<'_, String>) -> Result<(), SourceError> {
+        self.rows.lock().await.record(progress).await
+    }
+
+    async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
+        let mut rows = self.rows.lock().await;
+        rows.refresh().await?;
+        Ok(rows.index.summary(self.holder.config.policy, known, now()))
+    }
+
+    async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        self.rows.lock().await.page(query, self.holder.event_bytes_max).await
+    }
+}
+
+async fn expire_forever(store: Store, held: Arc<Mutex<HeldRows>>, config: Arc<SourceConfig>, meter: Arc<SourceMeter>) {
+    let interval = EXPIRY_INTERVAL.min(config.retention).min(config.dead_retention.unwrap_or(EXPIRY_INTERVAL));
+    loop {
+        tokio::time::sleep(interval).await;
+        let error = expire(&store, &held, &config).await.err().map(|error| error.message);
+        if let (None, Some(error)) = (meter.retention_is(error.clone()), error) {
+            tracing::warn!(stream = %config.stream, %error, "could not remove expired held events");
+        }
+    }
+}
+
+/// Deletes discarded rows after `retention`, and discards dead ones after `dead_retention`.
+async fn expire(store: &Store, held: &Mutex<HeldRows>, config: &SourceConfig) -> Result<(), SourceError> {
+    let expired = |state: HeldState, age: Duration| {
+        let before = Moment::Ago(age).micros(now());
+        move |row: &Row| row.state == state && row.changed_at <= before
+    };
+    let mut rows = held.lock().await;
+    rows.delete(expired(HeldState::Discarded, config.retention)).await?;
+    let is_due = |age: &Duration| rows.index.rows().any(expired(HeldState::Dead, *age));
+    let Some(age) = config.dead_retention.filter(is_due) else { return Ok(()) };
+    drop(rows);
+    let act = Act::discard_expired_dead(&config.stream, &config.relay, age);
+    act.log_discarded(store.apply(&act, &mut |_| {}).await?);
+    held.lock().await.refresh().await
+}

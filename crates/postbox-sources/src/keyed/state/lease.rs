@@ -1,0 +1,177 @@
+//! A stream's lease item, which also holds its checkpoint, and the conditions that fence a former owner.
+//!
+//! A lease has no expiry time, so it needs no common clock. The owner increments `renewals`, and a standby takes over once
+//! it has seen the same number for a whole lease duration.
+
+use super::store::Store;
+use crate::error::refused;
+use crate::keyed::Outbox;
+use crate::keyed::items::Item;
+use crate::keyed::items::{Update, damaged, number, short_text, text};
+use crate::keyed::{micros, now};
+use crate::{SourceConfig, Told};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The version of the state's layout.
+pub(crate) const VERSION: i32 = 1;
+
+/// A lease item as it was read.
+pub(crate) struct Stored {
+    pub(crate) stream: String,
+    pub(crate) epoch: i64,
+    pub(crate) renewals: i64,
+    /// Identifies the owning process, because two relays may have the same name. `None` if the lease is free.
+    pub(crate) holder: Option<String>,
+    owner: Option<String>,
+    pub(crate) duration: Duration,
+    renewed_at: i64,
+    pub(crate) has_sink: bool,
+    pub(crate) error: Option<String>,
+    pub(crate) checkpoint: String,
+    pub(crate) settled_at: Option<i64>,
+    /// The highest event id that the checkpoint has passed. Held rows with a higher id are not committed.
+    pub(crate) last_id: i64,
+    /// The number of the newest admin operation.
+    pub(crate) operation: i64,
+    /// The admin operation that paused the stream. `None` unless the stream is paused.
+    pub(crate) paused_by: Option<i64>,
+    /// The number of committed dead events, without dead letters.
+    pub(crate) dead: i64,
+    /// See [`postbox_engine::Crashes`]. Events are in their stored form.
+    pub(crate) crashes: u32,
+    pub(crate) suspect: Option<String>,
+    pub(crate) blamed: u32,
+    in_flight: Option<String>,
+}
+
+/// The leases of all streams that read the outbox.
+pub(crate) async fn all(outbox: &Arc<dyn Outbox>) -> Result<Vec<Stored>, SourceError> {
+    let mut all = Vec::new();
+    outbox.query(outbox.name(), None, &mut |item| Stored::parse(&item).map(|stored| all.push(stored))).await?;
+    Ok(all)
+}
+
+impl Store {
+    /// `None` if the stream is new.
+    pub(crate) async fn lease(&self) -> Result<Option<Stored>, SourceError> {
+        self.outbox.get(&self.lease_key()).await?.as_ref().map(Stored::parse).transpose()
+    }
+
+    pub(crate) async fn existing_lease(&self) -> Result<Stored, SourceError> {
+        self.lease().await?.ok_or_else(|| {
+            refused(format!("stream {} does not exist; hint: `postbox status` lists the streams", self.stream))
+        })
+    }
+
+    /// Creates the lease item. `None` if another relay just did.
+    pub(crate) async fn register(&self, start: &str) -> Result<Option<Stored>, SourceError> {
+        let new = Update::new(self.lease_key()).require("version", None).set("version", number(VERSION));
+        let counters = ["epoch", "renewals", "last_id", "operation", "dead"];
+        let new = counters.into_iter().fold(new, |new, name| new.set(name, number(0)));
+        self.outbox.update(new.set("checkpoint", text(start))).await?.as_ref().map(Stored::parse).transpose()
+    }
+
+    /// An update that fails if the lease has been acquired or renewed since `stored` was read, and starts a new epoch.
+    pub(crate) fn next_epoch(&self, stored: &Stored) -> Update {
+        let unchanged = Update::new(self.lease_key()).require("epoch", number(stored.epoch));
+        unchanged.require("renewals", number(stored.renewals)).set("epoch", number(stored.epoch + 1))
+    }
+
+    /// Takes the lease, unless it has changed since `stored` was read. Returns the item as it is afterwards.
+    pub(crate) async fn take_lease(
+        &self,
+        stored: &Stored,
+        config: &SourceConfig,
+        holder: &str,
+    ) -> Result<Option<Stored>, SourceError> {
+        let evicts = !stored.has_sink && config.told == Told::Place;
+        let crashed = stored.holder.as_deref().is_some_and(|before| before != holder) && !evicts;
+        let mut update = (self.next_epoch(stored).require("holder", stored.holder.clone().map(text)))
+            .set("holder", text(holder))
+            .set("owner", short_text(&config.relay))
+            .set("duration", number(micros(config.lease)))
+            .set("renewed_at", number(now()))
+            .set("has_sink", (stored.has_sink || evicts).then(|| number(1)))
+            .set("in_flight", None)
+            .add("crashes", crashed.into());
+        // A crash is blamed on the only event in flight, unless the sink was unavailable: relays are then killed for
+        // unrelated reasons.
+        if let Some(event) = stored.in_flight.as_ref().filter(|_| crashed && stored.error.is_none()) {
+            let blamed = if stored.suspect == stored.in_flight { stored.blamed + 1 } else { 1 };
+            update = update.set("suspect", text(event)).set("blamed", number(blamed));
+        }
+        self.outbox.update(update).await?.as_ref().map(Stored::parse).transpose()
+    }
+}
+
+impl Stored {
+    fn parse(item: &Item) -> Result<Stored, SourceError> {
+        if item.optional("version") != Some(VERSION) {
+            return Err(damaged("version"));
+        }
+        Ok(Stored {
+            stream: item.sort.clone(),
+            epoch: item.required("epoch")?,
+            renewals: item.required("renewals")?,
+            holder: item.optional("holder"),
+            owner: item.optional("owner"),
+            duration: Duration::from_micros(item.optional("duration").unwrap_or(0)),
+            renewed_at: item.optional("renewed_at").unwrap_or(0),
+            has_sink: item.attributes.contains_key("has_sink"),
+            error: item.optional("error"),
+            checkpoint: item.required("checkpoint")?,
+            settled_at: item.optional("settled_at"),
+            last_id: item.required("last_id")?,
+            operation: item.required("operation")?,
+            paused_by: item.optional("paused_by"),
+            dead: item.required("dead")?,
+            crashes: item.optional("crashes").unwrap_or(0),
+            suspect: item.optional("suspect"),
+            blamed: item.optional("blamed").unwrap_or(0),
+            in_flight: item.optional("in_flight"),
+        })
+    }
+
+    /// The relay that holds the lease, judged by comparing its clock with this host's. Only for operators: a relay
+    /// never relies on it.
+    pub(crate) fn live_owner(&self) -> Option<&str> {
+        let is_live = self.holder.is_some() && now() < self.renewed_at.saturating_add(micros(self.duration));
+        self.owner.as_deref().filter(|_| is_live)
+    }
+}
+
+/// An acquired lease.
+pub(crate) struct Acquired {
+    pub(crate) store: Store,
+    /// The item at the start of the term.
+    pub(crate) taken: Stored,
+    /// Held during each write. A write conflicts with a transaction that uses the same item.
+    pub(crate) writing: tokio::sync::Mutex<()>,
+}
+
+impl Acquired {
+    pub(crate) fn new(store: Store, taken: Stored) -> Acquired {
+        Acquired { store, taken, writing: tokio::sync::Mutex::default() }
+    }
+
+    /// An update of the lease item that fails unless this term still owns it.
+    pub(crate) fn fenced(&self) -> Update {
+        let update = Update::new(self.store.lease_key()).require("epoch", number(self.taken.epoch));
+        update.require("holder", self.taken.holder.clone().map(text))
+    }
+
+    /// Applies an update from [`Acquired::fenced`], and returns the number of the newest admin operation.
+    pub(crate) async fn write(&self, update: Update) -> Result<i64, SourceError> {
+        let _writing = self.writing.lock().await;
+        self.store.outbox.update(update).await?.ok_or_else(SourceError::lease_lost)?.required("operation")
+    }
+
+    /// Fails unless this term still owns the lease. Returns the item.
+    pub(crate) async fn verify(&self) -> Result<Stored, SourceError> {
+        let stored = self.store.lease().await?;
+        let owned = stored.filter(|stored| stored.epoch == self.taken.epoch && stored.holder == self.taken.holder);
+        owned.ok_or_else(SourceError::lease_lost)
+    }
+}

@@ -1,0 +1,250 @@
+//! Retries and discards held rows, for an operator or for `dead_retention`, and pauses and resumes the stream.
+//!
+//! Each batch is one transaction that changes the rows, increments the lease's operation number and logs the batch.
+//! A relay's writes require the number that it knows, so it reads the new batches before it writes again.
+
+use super::row::{Described, Row};
+use super::store::Store;
+use crate::acts::{Act, Done, Moment, Record, Verb};
+use crate::admin::{Pause, PauseChange, rfc3339};
+use crate::internal::erasure::{Erased, Erasure};
+use crate::keyed::items::Item;
+use crate::keyed::items::{Update, WRITES_MAX, Write, damaged, number, short_text, text};
+use crate::keyed::now;
+use postbox_engine::{HeldId, HeldState, SourceError};
+use std::collections::HashSet;
+
+/// The lease and the log record take two of a transaction's actions.
+const BATCH_ROWS: usize = WRITES_MAX - 2;
+/// In DynamoDB, a copy has up to four items.
+const ERASED_ROWS: usize = BATCH_ROWS / 4;
+/// An operation gives up after this many consecutive batches whose rows a relay changed first.
+const CONFLICTS_MAX: u32 = 20;
+
+/// The log record of one batch.
+pub(crate) struct Batch {
+    pub(crate) number: i64,
+    /// The number of the operation's first batch.
+    pub(crate) request: i64,
+    /// `retry`, `discard`, `pause` or `resume`. The last two change no rows.
+    pub(crate) verb: String,
+    pub(crate) at: i64,
+    pub(crate) rows: Vec<HeldId>,
+    pub(crate) selection: String,
+    pub(crate) who: String,
+    pub(crate) why: Option<String>,
+}
+
+fn batch_key(number: i64) -> String {
+    format!("operation#{number:019}")
+}
+
+impl Batch {
+    /// The operation's entry in the log of admin operations, if it has changed `events` events in all its batches.
+    pub(crate) fn record(&self, stream: &str, events: i64) -> Record {
+        let (verb, selection, who, why) =
+            (self.verb.clone(), self.selection.clone(), self.who.clone(), self.why.clone());
+        Record { id: self.request, at: rfc3339(self.at), verb, stream: stream.into(), selection, events, who, why }
+    }
+
+    fn parse(item: &Item) -> Result<Batch, SourceError> {
+        let verb =
+            item.optional("verb").filter(|verb: &String| ["retry", "discard", "pause", "resume"].contains(&&**verb));
+        Ok(Batch {
+            number: item.required("number")?,
+            request: item.required("request")?,
+            verb: verb.ok_or_else(|| damaged("verb"))?,
+            at: item.required("at")?,
+            rows: serde_json::from_str(&item.required::<String>("rows")?).map_err(|_| damaged("rows"))?,
+            selection: item.required("selection")?,
+            who: item.required("who")?,
+            why: item.optional("why"),
+        })
+    }
+}
+
+/// The rows that an operation concerns.
+#[derive(Default)]
+pub(crate) struct Selected {
+    /// The rows that it changes, in the order of their ids.
+    pub(crate) affected: Vec<Row>,
+    /// The selected rows in other states.
+    pub(crate) unaffected: Vec<Row>,
+}
+
+/// The state under which an operation selects a row. Discarding `replay` never includes dead letters.
+pub(crate) fn state_name(row: &Row) -> &'static str {
+    if row.state == HeldState::Replay { "letter" } else { row.state.name() }
+}
+
+pub(crate) fn unpublished(rows: &[Row]) -> u64 {
+    rows.iter().filter(|row| row.state != HeldState::Discarded).count() as u64
+}
+
+impl Store {
+    /// The batches after the one with this number, oldest first.
+    pub(crate) async fn batches_after(&self, number: i64) -> Result<Vec<Batch>, SourceError> {
+        let (range, mut batches) = ([batch_key(number + 1), batch_key(i64::MAX)], Vec::new());
+        self.query(range, |item| Batch::parse(&item).map(|batch| batches.push(batch))).await?;
+        Ok(batches)
+    }
+
+    /// Retrying a dead event retries all dead and failed events of its aggregate, which would otherwise block it.
+    /// `revived` collects the keys of those aggregates.
+    pub(crate) async fn select(
+        &self,
+        act: &Act,
+        last_id: i64,
+        revived: &mut HashSet<u64>,
+    ) -> Result<Selected, SourceError> {
+        let (states, now, mut rows) = (act.states(), now(), Vec::new());
+        self.each_row(|described: Described| {
+            let row = described.row;
+            if row.id.0 <= last_id && (row.state != HeldState::Discarded || row.id.1 == 0) {
+                let matches = described.matches(&act.selection, now);
+                let is_old = act.unchanged.is_none_or(|age| row.changed_at <= Moment::Ago(age).micros(now));
+                rows.push((row, matches, matches && is_old && states.iter().any(|state| state == state_name(&row))));
+            }
+        })
+        .await?;
+        let dead = rows.iter().filter(|(row, _, is_selected)| *is_selected && row.state == HeldState::Dead);
+        revived.extend(dead.map(|(row, ..)| row.key).filter(|_| act.verb == Verb::Retry));
+        let mut selected = Selected::default();
+        for (row, matches, is_selected) in rows {
+            if is_selected || revived.contains(&row.key) && matches!(row.state, HeldState::Dead | HeldState::Retry) {
+                selected.affected.push(row);
+            } else if matches {
+                selected.unaffected.push(row);
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Calls `progress` with the number of events changed so far.
+    pub(crate) async fn apply(&self, act: &Act, progress: &mut (dyn FnMut(u64) + Send)) -> Result<Done, SourceError> {
+        let (mut done, mut conflicts) = (Done::default(), 0);
+        let (mut revived, mut changed) = (HashSet::new(), HashSet::new());
+        'select: while conflicts < CONFLICTS_MAX {
+            let lease = self.existing_lease().await?;
+            let mut rows = self.select(act, lease.last_id, &mut revived).await?.affected;
+            rows.retain(|row| !changed.contains(&row.id)); // a retried event may have failed again already
+            for (number, rows) in (lease.operation + 1..).zip(rows.chunks(BATCH_ROWS)) {
+                let request = if done.record == 0 { number } else { done.record };
+                if !self.outbox.transact(self.batch(act, (number, request), rows)).await? {
+                    conflicts += 1;
+                    continue 'select;
+                }
+                changed.extend(rows.iter().map(|row| row.id));
+                (done, conflicts) = (Done { record: request, events: done.events + rows.len() as u64 }, 0);
+                progress(done.events);
+            }
+            return Ok(done);
+        }
+        Err(self.outbox.contended(act.verb.name()))
+    }
+
+    /// Deletes the rows with their copies, and returns the id of the log record. A new epoch makes the relay forget them.
+    pub(crate) async fn erase(&self, erasure: &Erasure) -> Result<Option<i64>, SourceError> {
+        let (mut request, mut conflicts) = (None, 0);
+        while conflicts < CONFLICTS_MAX {
+            let stored = self.existing_lease().await?;
+            let mut rows = self.erasable(erasure).await?;
+            erasure.proceeds(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
+            rows.truncate(ERASED_ROWS);
+            if rows.is_empty() {
+                return Ok(request);
+            }
+            let id = stored.operation + 1;
+            let [lease, record] = self.log(&Batch {
+                number: id,
+                request: request.unwrap_or(id),
+                verb: "discard".into(),
+                at: now(),
+                rows: rows.iter().map(|row| row.id).collect(),
+                selection: erasure.words(),
+                who: erasure.who.clone(),
+                why: erasure.why.clone(),
+            });
+            let dead = rows.iter().map(Row::dead_count).sum::<i64>();
+            // The count of dead events changes if a relay has changed one of these rows since they were read.
+            let lease = lease.require("dead", number(stored.dead)).add("dead", -dead).add("epoch", 1);
+            let deletes = rows.iter().flat_map(|row| row.delete(self));
+            match self.outbox.transact([lease.into(), record.into()].into_iter().chain(deletes).collect()).await? {
+                true => (request, conflicts) = (request.or(Some(id)), 0),
+                false => conflicts += 1,
+            }
+        }
+        Err(self.outbox.contended("erase"))
+    }
+
+    pub(crate) async fn erasable(&self, erasure: &Erasure) -> Result<Vec<Row>, SourceError> {
+        let mut rows = Vec::new();
+        self.each_row(|held| {
+            rows.extend(erasure.matches(&held.aggregate_type, &held.aggregate_id).then_some(held.row))
+        })
+        .await?;
+        Ok(rows)
+    }
+
+    /// The pause that is in force, given the operation number that the lease names for it.
+    pub(crate) async fn pause(&self, operation: i64) -> Result<Option<Pause>, SourceError> {
+        let Some(item) = self.outbox.get(&self.key(batch_key(operation))).await? else { return Ok(None) };
+        Ok(Pause::after(Batch::parse(&item)?.record(&self.stream, 0)))
+    }
+
+    /// See [`Admin::set_paused`](crate::admin::Admin::set_paused).
+    pub(crate) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        for _ in 0..CONFLICTS_MAX {
+            let stored = self.existing_lease().await?;
+            if stored.paused_by.is_some() == change.pauses {
+                return Ok(None);
+            }
+            let (id, verb, who, why) =
+                (stored.operation + 1, change.verb().into(), change.who.clone(), change.why.clone());
+            let batch = Batch {
+                number: id,
+                request: id,
+                verb,
+                at: now(),
+                rows: Vec::new(),
+                selection: String::new(),
+                who,
+                why,
+            };
+            let [lease, record] = self.log(&batch);
+            let lease = lease.set("paused_by", change.pauses.then(|| number(id)));
+            if self.outbox.transact(vec![lease.into(), record.into()]).await? {
+                return Ok(Some(id));
+            }
+        }
+        Err(self.outbox.contended(change.verb()))
+    }
+
+    /// The updates that raise the lease's operation number and store the batch's log record.
+    fn log(&self, batch: &Batch) -> [Update; 2] {
+        let lease = Update::new(self.lease_key())
+            .require("operation", number(batch.number - 1))
+            .set("operation", number(batch.number));
+        let record = Update::new(self.key(batch_key(batch.number)))
+            .set("number", number(batch.number))
+            .set("request", number(batch.request))
+            .set("verb", text(&batch.verb))
+            .set("at", number(batch.at))
+            .set("rows", text(serde_json::to_string(&batch.rows).expect("numbers are JSON")))
+            .set("selection", short_text(&batch.selection))
+            .set("who", short_text(&batch.who))
+            .set("why", batch.why.as_deref().map(short_text));
+        [lease, record]
+    }
+
+    fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
+        let (at, ids) = (now(), Vec::from_iter(rows.iter().map(|row| row.id)));
+        let (verb, selection, who, why) = (act.verb.name().into(), act.words.clone(), act.who.clone(), act.why.clone());
+        let [lease, record] = self.log(&Batch { number: operation, request, verb, at, rows: ids, selection, who, why });
+        let lease = lease.add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
+        let change = |row: &Row| {
+            row.after_operation(act.verb, operation, at).update(self).require("state", text(row.state.name()))
+        };
+        [lease, record].into_iter().chain(rows.iter().map(change)).map(Write::from).collect()
+    }
+}

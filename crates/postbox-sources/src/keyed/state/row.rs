@@ -1,0 +1,231 @@
+//! A held row and its item. A row is deleted when its event is published. Times are microseconds since the Unix epoch.
+
+use super::copy;
+use super::store::Store;
+use crate::acts::{Moment, Selection, Verb};
+use crate::admin::history;
+use crate::admin::search::matches_pattern;
+use crate::keyed::Written;
+use crate::keyed::items::{Item, Update, Value, Write, damaged, number, short_text, text};
+use crate::keyed::micros;
+use postbox_engine::{Event, HeldChange, HeldId, HeldState, Letter, SourceError};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The part of a row that a relay keeps in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Row {
+    pub(crate) id: HeldId,
+    pub(crate) key: u64,
+    pub(crate) state: HeldState,
+    pub(crate) attempts: u32,
+    pub(crate) failing: Duration,
+    pub(crate) due_at: Option<i64>,
+    pub(crate) changed_at: i64,
+    /// The last admin operation that changed the row.
+    pub(crate) operation: i64,
+    available_at: Option<i64>,
+    pub(crate) bytes: u32,
+    parts: u32,
+}
+
+/// A row with the attributes that operators select by and see.
+pub(crate) struct Described {
+    pub(crate) row: Row,
+    pub(crate) event_id: Uuid,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) event_type: String,
+    pub(crate) created_at: i64,
+    pub(crate) error: Option<String>,
+    pub(crate) relay: Option<String>,
+    /// The recent failures, in the form of [`history`].
+    pub(crate) history: String,
+}
+
+/// Each failure is an attribute with this prefix and a slot number, so that recording one needs no read.
+const ATTEMPT_PREFIX: &str = "attempt_";
+
+fn row_key((id, replay): HeldId) -> String {
+    format!("held#{id:019}#{replay}")
+}
+
+impl Row {
+    /// A new row, and the writes that store it with a copy of its event.
+    pub(crate) fn create(
+        store: &Store,
+        Written { event, available_at }: &Written,
+        change: &HeldChange,
+        stamp: (&str, i64),
+    ) -> (Row, Vec<Write>) {
+        let parts = copy::encode(event);
+        let row = Row {
+            id: event.held_id(),
+            key: event.key(),
+            state: change.state,
+            attempts: 0,
+            failing: Duration::ZERO,
+            due_at: None,
+            changed_at: 0,
+            operation: 0,
+            available_at: *available_at,
+            bytes: event.bytes() as u32,
+            parts: parts.len() as u32,
+        };
+        let (row, own) = row.change(store, change, stamp);
+        let own = (own.set("id", number(row.id.0)).set("replay", number(row.id.1)).set("order_key", number(row.key)))
+            .set("available_at", row.available_at.map(number))
+            .set("bytes", number(row.bytes))
+            .set("parts", number(row.parts))
+            .set("event_id", text(Uuid::from_bytes(event.event_id()).to_string()))
+            .set("aggregate_type", short_text(event.aggregate_type()))
+            .set("aggregate_id", short_text(event.aggregate_id()))
+            .set("event_type", short_text(event.event_type()))
+            .set("created_at", number(event.created_at()));
+        let items = [own].into_iter().chain(row.sort_keys().skip(1).map(|sort| Update::new(store.key(sort))));
+        let writes = items.zip(parts).map(|(item, part)| item.set("copy", Value::Bytes(part)).into());
+        (row, writes.collect())
+    }
+
+    /// The row after a change that `relay` makes at `now`, and the write that stores it.
+    pub(crate) fn change(self, store: &Store, change: &HeldChange, (relay, now): (&str, i64)) -> (Row, Update) {
+        let due_at = match change.state {
+            HeldState::Delayed => self.available_at.or(Some(now)),
+            HeldState::Retry | HeldState::Replay => Some(now.saturating_add(micros(change.due))),
+            _ => None,
+        };
+        let HeldChange { state, attempts, failing, .. } = *change;
+        let row = Row { state, attempts, failing, due_at, changed_at: now, ..self };
+        let mut update = row.update(store).set("relay", short_text(relay));
+        if let Some((before, after)) = history::entry(change, Some(relay)) {
+            let slot = attempts as usize % history::ATTEMPTS_MAX;
+            update = update.set(&format!("{ATTEMPT_PREFIX}{slot}"), text(format!("{before}{now}{after}")));
+        }
+        match &change.error {
+            Some(error) => (row, update.set("error", short_text(error))),
+            None => (row, update),
+        }
+    }
+
+    /// The row after an operator's retry or discard.
+    pub(super) fn after_operation(self, verb: Verb, operation: i64, now: i64) -> Row {
+        let row = Row { operation, changed_at: now, due_at: None, ..self };
+        if verb == Verb::Discard {
+            return Row { state: HeldState::Discarded, ..row };
+        }
+        // An event may have been discarded before it was due.
+        let due_at = self.available_at.filter(|due| *due > now);
+        let state = if due_at.is_some() { HeldState::Delayed } else { HeldState::Waiting };
+        Row { state, due_at, attempts: 0, failing: Duration::ZERO, ..row }
+    }
+
+    /// Stores the fields that can change.
+    pub(super) fn update(&self, store: &Store) -> Update {
+        Update::new(store.key(row_key(self.id)))
+            .set("state", text(self.state.name()))
+            .set("attempts", number(self.attempts))
+            .set("failing", number(micros(self.failing)))
+            .set("due_at", self.due_at.map(number))
+            .set("changed_at", number(self.changed_at))
+            .set("operation", number(self.operation))
+    }
+
+    pub(crate) fn delete(&self, store: &Store) -> Vec<Write> {
+        self.sort_keys().map(|sort| Write::Delete(store.key(sort))).collect()
+    }
+
+    /// The row's own item, followed by the other parts of its copy.
+    fn sort_keys(&self) -> impl Iterator<Item = String> + use<> {
+        let (id, replay) = self.id;
+        [row_key(self.id)].into_iter().chain((1..self.parts).map(move |n| format!("part#{id:019}#{replay}#{n}")))
+    }
+
+    /// What the row adds to the lease's count of dead events.
+    pub(crate) fn dead_count(&self) -> i64 {
+        (self.state == HeldState::Dead && self.id.1 == 0).into()
+    }
+}
+
+impl Described {
+    fn parse(item: &Item) -> Result<Described, SourceError> {
+        let row = Row {
+            id: (item.required("id")?, item.required("replay")?),
+            key: item.required("order_key")?,
+            state: item.required::<String>("state")?.parse()?,
+            attempts: item.required("attempts")?,
+            failing: Duration::from_micros(item.required("failing")?),
+            due_at: item.optional("due_at"),
+            changed_at: item.required("changed_at")?,
+            operation: item.required("operation")?,
+            available_at: item.optional("available_at"),
+            bytes: item.required("bytes")?,
+            parts: item.required("parts")?,
+        };
+        Ok(Described {
+            row,
+            event_id: item.required("event_id")?,
+            aggregate_type: item.required("aggregate_type")?,
+            aggregate_id: item.required("aggregate_id")?,
+            event_type: item.required("event_type")?,
+            created_at: item.required("created_at")?,
+            error: item.optional("error"),
+            relay: item.optional("relay"),
+            history: item
+                .attributes
+                .keys()
+                .filter(|name| name.starts_with(ATTEMPT_PREFIX))
+                .filter_map(|name| item.optional::<String>(name))
+                .collect(),
+        })
+    }
+
+    /// Ignores the selection's states and stream.
+    pub(crate) fn matches(&self, selection: &Selection, now: i64) -> bool {
+        let is_aggregate = |aggregate: &String| match aggregate.split_once('/') {
+            Some((kind, id)) => self.aggregate_type == kind && self.aggregate_id == id,
+            None => self.aggregate_type == *aggregate,
+        };
+        let is_after = |moment: Moment| self.created_at >= moment.micros(now);
+        (selection.events.is_empty() || selection.events.contains(&self.event_id))
+            && selection.event_type.as_ref().is_none_or(|pattern| matches_pattern(pattern, &self.event_type))
+            && selection.aggregate.as_ref().is_none_or(is_aggregate)
+            && selection.since.is_none_or(is_after)
+            && !selection.until.is_some_and(is_after)
+    }
+}
+
+impl Store {
+    /// Passes every row to `each`, in the order of their ids. That includes the rows that are not committed.
+    pub(crate) async fn each_row(&self, mut each: impl FnMut(Described) + Send) -> Result<(), SourceError> {
+        self.query(["held#".into(), "held$".into()], |item| Described::parse(&item).map(&mut each)).await
+    }
+
+    /// The events of these rows. A dead letter comes with the error and attempts of its dead event.
+    pub(crate) async fn events(&self, rows: &[Row]) -> Result<Vec<(Event, Option<Letter>)>, SourceError> {
+        let dead_key = |row: &Row| (row.id.1 < 0).then(|| row_key((row.id.0, -1 - row.id.1)));
+        let sorts: BTreeSet<String> = rows.iter().flat_map(|row| row.sort_keys().chain(dead_key(row))).collect();
+        let items = self.get_all(&Vec::from_iter(sorts)).await?;
+        let event = |row: &Row| {
+            let part = |sort: String| items.get(&sort)?.bytes("copy");
+            let parts: Vec<&[u8]> = row.sort_keys().map(part).collect::<Option<_>>().ok_or_else(|| damaged("copy"))?;
+            let letter = |dead: &Item| Letter {
+                reason: dead.optional::<String>("error").unwrap_or_default().into(),
+                attempts: dead.optional("attempts").unwrap_or(0),
+            };
+            let letter = dead_key(row).map(|sort| items.get(&sort).map(letter).unwrap_or_default());
+            Ok((copy::decode(row.id, &parts.concat())?, letter))
+        };
+        rows.iter().map(event).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_star_matches_any_text() {
+        let matches = |pattern| super::matches_pattern(pattern, "order.placed");
+        assert_eq!(["order.placed", "*", "order.*", "*.placed", "o*.*d", "**"].map(matches), [true; 6]);
+        assert_eq!(["order", "*.paid", "order.placed*d", "o*x*d", ""].map(matches), [false; 5]);
+    }
+}

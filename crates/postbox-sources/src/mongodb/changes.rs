@@ -1,0 +1,153 @@
+//! A collection's change stream. It has only the changes that a majority has committed, in commit order.
+
+use super::checkpoint::{Position, Raw, Time};
+use super::client::Connection;
+use super::error::{Context, code, failure};
+use crate::error::refused;
+use crate::keyed::ReadError;
+use mongodb::Collection;
+use mongodb::bson::{self, RawDocument, RawDocumentBuf, Timestamp, doc};
+use mongodb::change_stream::ChangeStream;
+use mongodb::change_stream::event::ResumeToken;
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::time::Duration;
+
+const ACTION: &str = "read the change stream";
+/// `ChangeStreamFatalError` and `ChangeStreamHistoryLost`.
+const LOST_CODES: [i32; 2] = [280, 286];
+/// Bounds the memory for small documents. The server also ends a batch at 16 MB.
+const BATCH_CHANGES: u32 = 4_000;
+/// How long a command waits for a change, because it only looks for the end.
+pub(super) const NO_WAIT: Duration = Duration::from_millis(10);
+
+pub(super) struct Changes(ChangeStream<RawDocumentBuf>);
+
+pub(super) enum Next {
+    Change(Change),
+    /// There is no change up to this position and its time.
+    Idle(Position, Time),
+}
+
+pub(super) struct Change(RawDocumentBuf);
+
+/// Which operations a stream reports. It always reports the end of its collection.
+#[derive(Clone, Copy)]
+pub(super) enum Operations {
+    Inserts,
+    None,
+}
+
+impl Connection {
+    /// `wait` is how long the server waits for a change.
+    pub(super) async fn changes(
+        &self,
+        from: &Position,
+        kind: Operations,
+        wait: Duration,
+    ) -> Result<Changes, ReadError> {
+        let ignored: &[&str] = match kind {
+            Operations::Inserts => &["update", "replace", "delete"],
+            Operations::None => &["update", "replace", "delete", "insert"],
+        };
+        Changes::open(&self.outbox, from, ignored, wait, BATCH_CHANGES).await
+    }
+
+    /// The first change to the state collection from this time on, or a later time before which there is none.
+    pub(super) async fn first_state_change(&self, from: Time) -> Result<Next, ReadError> {
+        let mut changes = Changes::open(&self.state.clone_with_type(), &Position::At(from), &[], NO_WAIT, 1).await?;
+        loop {
+            match changes.next().await? {
+                Next::Idle(_, time) if time <= from => {}
+                next => return Ok(next),
+            }
+        }
+    }
+}
+
+fn read_error(error: mongodb::error::Error) -> ReadError {
+    match code(&error) {
+        Some(code) if LOST_CODES.contains(&code) => {
+            ReadError::Lost("the oplog no longer contains its checkpoint".into())
+        }
+        _ => failure(ACTION, error).into(),
+    }
+}
+
+impl Changes {
+    async fn open(
+        collection: &Collection<RawDocumentBuf>,
+        from: &Position,
+        ignored: &[&str],
+        wait: Duration,
+        batch: u32,
+    ) -> Result<Changes, ReadError> {
+        let pipeline = [
+            doc! { "$match": { "operationType": { "$nin": ignored } } },
+            doc! { "$project": { "operationType": 1, "fullDocument": 1, "clusterTime": 1, "wallTime": 1, "to": 1 } },
+        ];
+        let request = collection.watch().pipeline(pipeline).max_await_time(wait).batch_size(batch);
+        let request = match from {
+            Position::At(time) => request.start_at_operation_time(Timestamp::from(*time)),
+            Position::After(Raw(token)) => {
+                request.resume_after(bson::deserialize_from_slice::<ResumeToken>(token.as_bytes()).context(ACTION)?)
+            }
+        };
+        Ok(Changes(request.await.map_err(read_error)?.with_type()))
+    }
+
+    /// Not cancel-safe.
+    pub(super) async fn next(&mut self) -> Result<Next, ReadError> {
+        if let Some(change) = self.0.next_if_any().await.map_err(read_error)? {
+            return Ok(Next::Change(Change(change)));
+        }
+        let closed = || SourceError::new(SourceErrorKind::Disconnected, "MongoDB has closed the change stream");
+        let token = self.0.resume_token().filter(|_| self.0.is_alive()).ok_or_else(closed)?;
+        let position = Position::After(Raw(bson::serialize_to_raw_document_buf(&token).context(ACTION)?));
+        let time = position.time().ok_or_else(|| {
+            refused("the server's resume tokens have an unknown format; hint: use MongoDB itself, not an imitation")
+        })?;
+        Ok(Next::Idle(position, time))
+    }
+}
+
+impl Change {
+    pub(super) fn bytes(&self) -> usize {
+        self.0.as_bytes().len()
+    }
+
+    fn operation(&self) -> &str {
+        self.0.get_str("operationType").unwrap_or_default()
+    }
+
+    /// The new document. Any other change ends the stream.
+    pub(super) fn inserted(&self) -> Result<&RawDocument, ReadError> {
+        let reason = match (self.operation(), self.0.get_document("fullDocument")) {
+            ("insert", Ok(document)) => return Ok(document),
+            ("drop" | "dropDatabase", _) => "the collection was dropped".into(),
+            ("rename", _) => "the collection was renamed, or replaced by renaming another one".into(),
+            (other, _) => format!("the change stream has reported the operation {other:?}"),
+        };
+        Err(ReadError::Lost(reason))
+    }
+
+    /// Whether the change leaves no collection under this name, so that each later document is a reported insert.
+    pub(super) fn removes(&self, name: &str) -> bool {
+        let renamed_to = self.0.get_document("to").and_then(|to| to.get_str("coll"));
+        self.operation() == "drop" || renamed_to.is_ok_and(|to| to != name)
+    }
+
+    pub(super) fn time(&self) -> Result<Time, SourceError> {
+        Ok(self.0.get_timestamp("clusterTime").context(ACTION)?.into())
+    }
+
+    /// Microseconds since the Unix epoch.
+    pub(super) fn committed_at(&self) -> i64 {
+        let wall_time = self.0.get_datetime("wallTime").map(|time| time.timestamp_millis() * 1_000);
+        wall_time.unwrap_or_else(|_| self.time().map_or(0, Time::micros))
+    }
+
+    /// The position after the change. The driver refuses a change without a token.
+    pub(super) fn position(&self) -> Option<Position> {
+        Some(Position::After(Raw(self.0.get_document("_id").ok()?.to_owned())))
+    }
+}

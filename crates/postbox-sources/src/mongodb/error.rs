@@ -1,0 +1,59 @@
+//! Classifies the driver's errors by their code.
+
+use crate::error::refused;
+use mongodb::error::{Error, ErrorKind, WriteFailure};
+use postbox_engine::{SourceError, SourceErrorKind};
+
+pub(super) const STANDALONE: &str = "MongoDB runs as a standalone server, which has no change streams and no transactions; \
+    hint: restart it with `--replSet rs0` and run `rs.initiate()`, which keeps its data; one member is enough";
+
+const UNAUTHORIZED: i32 = 13;
+pub(super) const NAMESPACE_EXISTS: i32 = 48;
+pub(super) const DUPLICATE_KEY: i32 = 11_000;
+const NO_REPLICA_SET: i32 = 40_573;
+
+pub(super) fn code(error: &Error) -> Option<i32> {
+    match &*error.kind {
+        ErrorKind::Command(failure) => Some(failure.code),
+        ErrorKind::Write(WriteFailure::WriteError(failure)) => Some(failure.code),
+        _ => None,
+    }
+}
+
+pub(super) trait Context<T> {
+    /// `action` completes "cannot".
+    fn context(self, action: &str) -> Result<T, SourceError>;
+}
+
+impl<T, E: Into<Error>> Context<T> for Result<T, E> {
+    fn context(self, action: &str) -> Result<T, SourceError> {
+        self.map_err(|error| failure(action, error.into()))
+    }
+}
+
+pub(super) fn failure(action: &str, error: Error) -> SourceError {
+    use SourceErrorKind::{Refused, Unavailable};
+    let (kind, hint) = match (&*error.kind, code(&error)) {
+        (_, Some(NO_REPLICA_SET)) => return refused(STANDALONE),
+        (_, Some(UNAUTHORIZED)) => (Refused, "put a user into the URL, and give it the role readWrite on the database"),
+        (ErrorKind::Authentication { .. }, _) => (Refused, "check the user, the password and the URL's authSource"),
+        (ErrorKind::InvalidArgument { .. } | ErrorKind::InvalidTlsConfig { .. }, _) => {
+            (Refused, "check the URL's options")
+        }
+        (ErrorKind::IncompatibleServer { .. }, _) => (Refused, "use MongoDB 6.0 or later"),
+        (ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. }, _) => (
+            Unavailable,
+            "check that the URL names a replica set with a primary; if its members' own host names cannot be reached, \
+             as in Docker, add directConnection=true",
+        ),
+        _ => (Unavailable, "check that the replica set has a primary and a majority of its members"),
+    };
+    let reason = match &*error.kind {
+        // The server's message repeats the command, and with it the payloads.
+        ErrorKind::Command(failure) if failure.code == UNAUTHORIZED => "not authorized".into(),
+        ErrorKind::Command(failure) => format!("{} ({})", failure.message, failure.code_name),
+        ErrorKind::Write(WriteFailure::WriteConcernError(failure)) => failure.message.clone(),
+        other => other.to_string(),
+    };
+    SourceError::new(kind, format!("cannot {action} on MongoDB: {reason}; hint: {hint}"))
+}

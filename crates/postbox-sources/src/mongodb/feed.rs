@@ -1,0 +1,150 @@
+//! Reads the existing documents and then the changes in a task, and hands them out one event at a time.
+
+use super::changes::{Change, Next, Operations};
+use super::checkpoint::{Checkpoint, Position};
+use super::client::Connection;
+use super::document::Parser;
+use super::existing::{Existing, Scanner};
+use super::fields::Fields;
+use crate::keyed::{Feed, ReadError, Written, now};
+use async_trait::async_trait;
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+/// How far the task reads ahead, besides the driver's batch.
+const AHEAD_BYTES: usize = 4 << 20;
+/// The server answers as soon as there is a change, and otherwise after this time.
+const WAIT: Duration = Duration::from_secs(1);
+/// An idle stream stores its position this often, so that other collections' changes do not push it out of the oplog.
+const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+
+enum Step {
+    Existing(Existing),
+    Scanned,
+    Inserted(Change),
+    Idle(Position),
+}
+
+type Fetched = Result<(Step, OwnedSemaphorePermit), ReadError>;
+
+pub(super) struct ChangeFeed {
+    parser: Parser,
+    checkpoint: Checkpoint,
+    /// The change that the checkpoint's position has yet to pass. Only the last of a page needs its token read.
+    passed: Option<Change>,
+    steps: mpsc::UnboundedReceiver<Fetched>,
+    next: Option<Fetched>,
+    /// Aborted when the feed is dropped.
+    _task: JoinSet<()>,
+}
+
+struct Fetcher {
+    steps: mpsc::UnboundedSender<Fetched>,
+    room: Arc<Semaphore>,
+}
+
+impl Fetcher {
+    /// Runs until an error.
+    async fn run(&self, connection: &Connection, start: &Checkpoint) -> Result<(), ReadError> {
+        if let Some(scan) = &start.scan {
+            let mut scanner = Scanner::open(connection, start, scan).await?;
+            while let Some(existing) = scanner.next().await? {
+                self.send(existing.bytes(), Step::Existing(existing)).await;
+            }
+            self.send(1, Step::Scanned).await;
+        }
+        let mut changes = connection.changes(&start.position, Operations::Inserts, WAIT).await?;
+        let mut sent_at = Instant::now();
+        loop {
+            match changes.next().await? {
+                Next::Change(change) => {
+                    change.inserted()?;
+                    self.send(change.bytes(), Step::Inserted(change)).await;
+                }
+                Next::Idle(position, _) if sent_at.elapsed() >= IDLE_CHECKPOINT_INTERVAL => {
+                    self.send(1 << 10, Step::Idle(position)).await;
+                    sent_at = Instant::now();
+                }
+                Next::Idle(..) => {}
+            }
+        }
+    }
+
+    async fn send(&self, bytes: usize, step: Step) {
+        let permit = self.room.clone().acquire_many_owned(bytes.min(AHEAD_BYTES) as u32).await;
+        let _ = self.steps.send(Ok((step, permit.expect("the semaphore is never closed")))); // or the task is aborted
+    }
+}
+
+impl ChangeFeed {
+    pub(super) fn start(connection: &Connection, fields: &Arc<Fields>, checkpoint: Checkpoint) -> ChangeFeed {
+        let (sender, steps) = mpsc::unbounded_channel();
+        let fetcher = Fetcher { steps: sender, room: Arc::new(Semaphore::new(AHEAD_BYTES)) };
+        let (connection, start) = (connection.clone(), checkpoint.clone());
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            if let Err(error) = Box::pin(fetcher.run(&connection, &start)).await {
+                let _ = fetcher.steps.send(Err(error));
+            }
+        });
+        let parser = Parser::new(fields, checkpoint.collection);
+        ChangeFeed { parser, checkpoint, passed: None, steps, next: None, _task: task }
+    }
+
+    /// An error stays for `wait`.
+    fn next_step(&mut self) -> Option<Step> {
+        self.next = self.next.take().or_else(|| self.steps.try_recv().ok());
+        self.next.take_if(|next| next.is_ok())?.ok().map(|(step, _)| step)
+    }
+}
+
+#[async_trait]
+impl Feed for ChangeFeed {
+    async fn wait(&mut self) -> Result<(), ReadError> {
+        let next = match self.next.take() {
+            Some(next) => next,
+            None => {
+                let stopped = || SourceError::new(SourceErrorKind::Disconnected, "the reader has stopped");
+                self.steps.recv().await.ok_or_else(stopped)?
+            }
+        };
+        self.next = Some(Ok(next?));
+        Ok(())
+    }
+
+    fn take(&mut self, number: &mut dyn FnMut(Uuid) -> i64) -> Option<Written> {
+        loop {
+            match self.next_step()? {
+                Step::Existing(existing) => {
+                    let scan = self.checkpoint.scan.as_mut().expect("only a scan yields existing documents");
+                    (scan.after, scan.left) = (Some(existing.key()), scan.left.saturating_sub(1));
+                    let document = self.parser.read(existing.document());
+                    if scan.since.zip(document.created_at()).is_none_or(|(since, created)| created >= since) {
+                        return Some(document.event(number(document.event_id()), now()));
+                    }
+                }
+                Step::Scanned => self.checkpoint.scan = None,
+                Step::Inserted(change) => {
+                    let document = self.parser.read(change.inserted().expect("the fetcher sends only inserts"));
+                    let written = document.event(number(document.event_id()), change.committed_at());
+                    self.passed = Some(change);
+                    return Some(written);
+                }
+                Step::Idle(position) => (self.checkpoint.position, self.passed) = (position, None),
+            }
+        }
+    }
+
+    fn checkpoint(&self) -> String {
+        let mut checkpoint = self.checkpoint.clone();
+        if let Some(position) = self.passed.as_ref().and_then(Change::position) {
+            checkpoint.position = position;
+        }
+        checkpoint.encode()
+    }
+}

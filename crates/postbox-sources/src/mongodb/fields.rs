@@ -1,0 +1,139 @@
+//! Finds an event's fields in a document, by their configured or usual names.
+
+use crate::internal::mongodb::MongodbOptions;
+use crate::table::names;
+use mongodb::bson::{RawBsonRef, RawDocument};
+use std::collections::HashMap;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Field {
+    EventId,
+    AggregateType,
+    AggregateId,
+    AggregateSeq,
+    EventType,
+    SchemaVersion,
+    Payload,
+    ContentType,
+    Headers,
+    Destination,
+    CreatedAt,
+    AvailableAt,
+}
+
+/// Each field's configuration key and usual names, in the order of [`Field`].
+const FIELDS: [(&str, &[&str]); 12] = [
+    ("event_id", names::EVENT_ID),
+    ("aggregate_type", names::AGGREGATE_TYPE),
+    ("aggregate_id", names::AGGREGATE_ID),
+    ("aggregate_seq", names::AGGREGATE_SEQ),
+    ("event_type", names::EVENT_TYPE),
+    ("schema_version", names::SCHEMA_VERSION),
+    ("payload", names::PAYLOAD),
+    ("content_type", names::CONTENT_TYPE),
+    ("headers", names::HEADERS),
+    ("destination", names::DESTINATION),
+    ("created_at", names::CREATED_AT),
+    ("available_at", names::AVAILABLE_AT),
+];
+
+impl Field {
+    pub(super) fn key(self) -> &'static str {
+        FIELDS[self as usize].0
+    }
+}
+
+pub(super) struct Fields {
+    pub(super) collection: String,
+    /// Paths with dots. An empty one means that no document has the field.
+    configured: [Option<String>; FIELDS.len()],
+    /// By normalized name: the field's number, and the name's rank among the field's names.
+    usual: HashMap<&'static str, (usize, usize)>,
+}
+
+/// The fields of one document.
+#[derive(Default)]
+pub(super) struct Found<'a> {
+    pub(super) id: Option<RawBsonRef<'a>>,
+    /// Each field's name in the document, and its value.
+    values: [Option<(&'a str, RawBsonRef<'a>)>; FIELDS.len()],
+    /// The first name that no field uses. Libraries add names such as `__v` and `_class`, which do not count.
+    pub(super) unused: Option<&'a str>,
+    /// The document is not valid BSON.
+    pub(super) is_damaged: bool,
+}
+
+impl<'a> Found<'a> {
+    /// Also a null.
+    pub(super) fn entry(&self, field: Field) -> Option<(&'a str, RawBsonRef<'a>)> {
+        self.values[field as usize]
+    }
+
+    pub(super) fn get(&self, field: Field) -> Option<RawBsonRef<'a>> {
+        self.entry(field).map(|(_, value)| value).filter(|value| !matches!(value, RawBsonRef::Null))
+    }
+
+    /// Pairs of a configuration key and a name in the document.
+    pub(super) fn mapping(&self) -> impl Iterator<Item = (&'static str, &'a str)> {
+        FIELDS.iter().zip(self.values).filter_map(|((key, _), entry)| Some((*key, entry?.0)))
+    }
+}
+
+impl Fields {
+    pub(super) fn new(options: &MongodbOptions) -> Fields {
+        let options = options.clone();
+        let configured = [
+            options.event_id,
+            options.aggregate_type,
+            options.aggregate_id,
+            options.aggregate_seq,
+            options.event_type,
+            options.schema_version,
+            options.payload,
+            options.content_type,
+            options.headers,
+            options.destination,
+            options.created_at,
+            options.available_at,
+        ];
+        let mut usual = HashMap::new();
+        for (field, (_, names)) in FIELDS.iter().enumerate().filter(|(field, _)| configured[*field].is_none()) {
+            usual.extend(names.iter().enumerate().map(|(rank, name)| (*name, (field, rank))));
+        }
+        Fields { collection: options.collection, configured, usual }
+    }
+
+    pub(super) fn is_switched_off(&self, field: Field) -> bool {
+        self.configured[field as usize].as_deref() == Some("")
+    }
+
+    pub(super) fn time_field(&self, document: &RawDocument) -> Option<String> {
+        self.find(document).entry(Field::CreatedAt).map(|(name, _)| name.into())
+    }
+
+    pub(super) fn find<'a>(&'a self, document: &'a RawDocument) -> Found<'a> {
+        let mut found = Found::default();
+        let mut ranks = [usize::MAX; FIELDS.len()];
+        for element in document {
+            let Ok((name, value)) = element else { return Found { is_damaged: true, ..found } };
+            let name = name.as_str();
+            if name == "_id" {
+                found.id = Some(value);
+            } else if let Some(&(field, rank)) = self.usual.get(&*names::normalize(name)) {
+                if rank < ranks[field] {
+                    (ranks[field], found.values[field]) = (rank, Some((name, value)));
+                }
+            } else if !name.starts_with('_') && !self.configured.iter().flatten().any(|path| path == name) {
+                found.unused = found.unused.or(Some(name));
+            }
+        }
+        for (field, path) in self.configured.iter().enumerate() {
+            if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
+                let child = |parent: RawBsonRef<'a>, name: &str| parent.as_document()?.get(name).ok()?;
+                let value = path.split('.').try_fold(RawBsonRef::Document(document), child);
+                found.values[field] = value.map(|value| (path, value));
+            }
+        }
+        found
+    }
+}

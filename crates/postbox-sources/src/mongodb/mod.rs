@@ -1,0 +1,24 @@
+//! MongoDB as a source. The application inserts events into a collection, and the relay reads its change stream. A second
+//! collection holds each stream's lease, checkpoint and held events.
+//!
+//! `outbox` and `state` implement the two traits of `keyed`. `feed` reads the `existing` documents and then the `changes`,
+//! `position` tells whether a `checkpoint` is still valid, and `document` turns a document into an event.
+
+mod changes;
+mod check;
+mod checkpoint;
+mod client;
+mod document;
+mod error;
+mod existing;
+mod feed;
+mod fields;
+mod inbox;
+mod json;
+mod outbox;
+mod position;
+mod published;
+mod recovery;
+mod state;
+
+pub(crate) use client::Mongodb;

@@ -1,0 +1,127 @@
+//! The outbox collection and its change stream, as `keyed` needs them.
+
+use super::check;
+use super::checkpoint::Checkpoint;
+use super::client::{Connection, Mongodb};
+use super::document::Parser;
+use super::error::{Context, NAMESPACE_EXISTS, code};
+use super::feed::ChangeFeed;
+use crate::acts::{Moment, Selection};
+use crate::admin::{Finding, Migrated, Resend};
+use crate::error::refused;
+use crate::internal::{Scanned, Visit};
+use crate::keyed::state::lease::VERSION;
+use crate::keyed::state::store::Store;
+use crate::keyed::{Feed, Outbox, ReadError, Unread, Wording, now};
+use async_trait::async_trait;
+use postbox_engine::{Event, SourceError, SourceMeter};
+use std::sync::Arc;
+use std::time::Duration;
+use uuid::Uuid;
+
+const SAMPLED_DOCUMENTS: i64 = 100;
+
+const WORDING: Wording = Wording {
+    source: "MongoDB",
+    product: "MongoDB",
+    instead_of_replay: "add a stream with `begin`, which sends the documents since that time",
+    not_erased: "the documents of the outbox collection, and their inserts in the oplog, which can still be sent",
+};
+
+#[async_trait]
+impl Outbox for Mongodb {
+    fn wording(&self) -> &'static Wording {
+        &WORDING
+    }
+
+    fn name(&self) -> &str {
+        &self.fields.collection
+    }
+
+    async fn start(&self, begin: Option<Duration>) -> Result<String, ReadError> {
+        let connection = self.connect().await?;
+        // Documents have their time in milliseconds.
+        let since = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);
+        let mut start = Checkpoint { begin: since, ..connection.checkpoint_now().await? };
+        if begin != Some(Duration::ZERO) {
+            start.scan = connection.plan_scan(&self.fields, since).await?;
+        }
+        Ok(start.encode())
+    }
+
+    async fn follow(&self, checkpoint: &str, _: Arc<SourceMeter>) -> Result<Box<dyn Feed>, ReadError> {
+        Ok(Box::new(ChangeFeed::start(self.connect().await?, &self.fields, Checkpoint::decode(checkpoint)?)))
+    }
+
+    async fn unread(&self, checkpoint: &str, events_max: usize) -> Result<Unread, ReadError> {
+        self.connect().await?.unread(&Checkpoint::decode(checkpoint)?, events_max).await
+    }
+
+    async fn plan_recovery(&self, stream: &str, checkpoint: &str, resend: Resend) -> Result<Option<String>, ReadError> {
+        self.describe_recovery(stream, &Checkpoint::decode(checkpoint)?, resend).await
+    }
+
+    async fn restart(&self, lost: &str, resend: Resend) -> Result<String, ReadError> {
+        Ok(self.recovered(&Checkpoint::decode(lost)?, resend).await?.encode())
+    }
+
+    async fn check(self: Arc<Self>) -> Vec<Finding> {
+        check::run(self).await
+    }
+
+    async fn sample(&self) -> Result<Vec<Event>, SourceError> {
+        let parser = Parser::new(&self.fields, Uuid::nil());
+        let newest = self.connect().await?.newest(SAMPLED_DOCUMENTS).await?;
+        Ok(newest.iter().map(|document| parser.read(document).event(0, 0).event).collect())
+    }
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        let connection = self.connect().await?;
+        let is_changed = match part {
+            "outbox" => connection.create(connection.state.name()).await? | connection.create(self.name()).await?,
+            "inbox" => connection.create(connection.inbox.name()).await? | connection.expire_inbox().await?,
+            _ => return Err(refused(format!("there is no {part} for MongoDB; hint: migrate outbox or inbox"))),
+        };
+        Ok(Migrated { from: if is_changed { 0 } else { VERSION }, to: VERSION, retention_changed: false })
+    }
+
+    fn revise(&self, unreadable: &Event) -> Option<Event> {
+        Parser::new(&self.fields, Uuid::nil()).revise(unreadable)
+    }
+
+    async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        self.visit_published(store, selection, visit).await.map_err(|error| error.for_stream(&store.stream))
+    }
+
+    async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
+        let collection = self.connect().await?.outbox_id().await?.unwrap_or_default();
+        Ok(Some(Parser::new(&self.fields, collection).uuid(original_id)))
+    }
+
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        const ACTION: &str = "publish the event";
+        let connection = self.connect().await?;
+        connection.existing_outbox_id().await?;
+        let mut session = connection.session().await?;
+        session.start_transaction().await.context(ACTION)?;
+        let outbox = postbox::mongodb::Outbox::new(&connection.database).collection(self.name());
+        match outbox.publish(&mut session, event).await {
+            Ok(_) => session.commit_transaction().await.context(ACTION),
+            Err(postbox::mongodb::Error::Database(error)) => Err(error).context(ACTION),
+            Err(error) => Err(refused(error.to_string())),
+        }
+    }
+}
+
+impl Connection {
+    /// Creates a collection, unless it exists. Returns whether it did.
+    async fn create(&self, name: &str) -> Result<bool, SourceError> {
+        if self.describe(name).await?.is_some() {
+            return Ok(false);
+        }
+        match self.database.create_collection(name).await {
+            Err(error) if code(&error) == Some(NAMESPACE_EXISTS) => Ok(false),
+            created => created.context("create a collection").map(|()| true),
+        }
+    }
+}

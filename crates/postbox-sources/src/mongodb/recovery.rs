@@ -1,0 +1,74 @@
+//! `postbox recover`: says what a stream that has lost its position can still send, and gives it a new one.
+
+use super::checkpoint::{Checkpoint, Position};
+use super::client::{Connection, Mongodb};
+use crate::admin::Resend;
+use crate::keyed::{ReadError, now};
+
+/// The position after a drop or a rename, if the oplog has every insert since then.
+async fn continuation(
+    connection: &Connection,
+    lost: &Checkpoint,
+    resend: Resend,
+) -> Result<Option<Position>, ReadError> {
+    let ending = async {
+        connection.verify(lost).await?;
+        connection.ending(&lost.position).await
+    };
+    match ending.await {
+        Ok(Some(change)) if matches!(resend, Resend::All) && change.removes(connection.outbox.name()) => {
+            Ok(Some(Position::At(change.time()?.next())))
+        }
+        Ok(_) | Err(ReadError::Lost(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+impl Mongodb {
+    pub(super) async fn describe_recovery(
+        &self,
+        stream: &str,
+        lost: &Checkpoint,
+        resend: Resend,
+    ) -> Result<Option<String>, ReadError> {
+        let connection = self.connect().await?;
+        let reason = match connection.unread(lost, 1).await {
+            Ok(_) => return Ok(None),
+            Err(ReadError::Lost(reason)) => reason,
+            Err(error) => return Err(error),
+        };
+        connection.existing_outbox_id().await?;
+        let name = connection.outbox.namespace();
+        let scan = |documents: &str, also_missed: &str| {
+            format!(
+                "The relay will send {documents} of {name} again, in the order of their times, and then the new inserts. \
+                 Such an event can follow later events of its aggregate.\n\
+                 Not recoverable: missed events whose document is no longer in the collection{also_missed}. MongoDB does \
+                 not tell how many there are."
+            )
+        };
+        let plan = match (continuation(connection, lost, resend).await?, resend) {
+            (Some(_), _) => format!(
+                "Every insert into the old collection has been read. The relay will send every insert into the new {name}, \
+                 in commit order, so no event is missed."
+            ),
+            (None, Resend::All) => scan("all documents", ""),
+            (None, Resend::Since(_)) => scan("the documents since that time", ", or is older than that time"),
+            (None, Resend::Nothing) => "Only new inserts will be sent, so every missed event stays undelivered.".into(),
+        };
+        Ok(Some(format!("Stream {stream} has lost its position: {reason}.\n{plan}\nHeld events are kept.")))
+    }
+
+    pub(super) async fn recovered(&self, lost: &Checkpoint, resend: Resend) -> Result<Checkpoint, ReadError> {
+        let connection = self.connect().await?;
+        let continued = continuation(connection, lost, resend).await?;
+        let start = Checkpoint { begin: lost.begin, ..connection.checkpoint_now().await? };
+        let since = match (continued, resend) {
+            (Some(position), _) => return Ok(Checkpoint { position, witness: lost.witness, ..start }),
+            (None, Resend::Nothing) => return Ok(start),
+            (None, Resend::All) => None,
+            (None, Resend::Since(moment)) => Some(moment.micros(now())),
+        };
+        Ok(Checkpoint { scan: connection.plan_scan(&self.fields, since).await?, ..start })
+    }
+}

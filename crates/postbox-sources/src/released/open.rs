@@ -1,0 +1,121 @@
+//! One function per source, for programs that open a source themselves. The relay uses `registry` instead.
+
+use crate::admin::Admin;
+use crate::boxed::BoxGroup;
+use crate::config::SourceConfig;
+#[cfg(feature = "dynamodb")]
+use crate::dynamodb::DynamodbOptions;
+use crate::error::refused;
+use crate::location::{Database, Location};
+#[cfg(feature = "postgres")]
+use crate::postgres;
+use crate::registry::{Databases, OwnOutbox, SourceOptions};
+use crate::released::source::AnyGroup;
+#[cfg(feature = "postgres")]
+use crate::table::{Table, TableAdmin};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Creates the admin interface of an outbox, without connecting. `retention` is how long published events are kept.
+///
+/// # Errors
+/// The location is invalid, or names a database that this build lacks.
+pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Admin>, SourceError> {
+    OwnOutbox { location: location.clone(), retention }.admin()
+}
+
+/// Creates the admin interface of an existing outbox table or event store, without connecting.
+#[cfg(feature = "postgres")]
+pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
+    Arc::new(TableAdmin::new(table))
+}
+
+/// Creates the admin interface of a DynamoDB outbox, without connecting.
+#[cfg(feature = "dynamodb")]
+pub fn open_dynamodb_admin(options: &DynamodbOptions) -> Arc<dyn Admin> {
+    Arc::new(crate::keyed::KeyedAdmin(crate::dynamodb::outbox(options)))
+}
+
+impl Databases {
+    /// Creates a stream's source, without connecting. An event larger than `event_bytes_max` becomes dead.
+    ///
+    /// # Errors
+    /// See [`Databases::stream`].
+    pub fn open(&mut self, config: &SourceConfig, event_bytes_max: usize) -> Result<BoxGroup, SourceError> {
+        OwnOutbox { location: config.location.clone(), retention: config.retention }.group(
+            self,
+            config,
+            event_bytes_max,
+        )
+    }
+
+    /// Like [`Databases::open`], for an existing outbox table or event store. `config.location` is not used.
+    ///
+    /// # Errors
+    /// The stream needs something that a table cannot do, such as several shards or an archive.
+    #[cfg(feature = "postgres")]
+    pub fn open_table(
+        &mut self,
+        table: &Table,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        table.group(self, config, event_bytes_max)
+    }
+
+    /// Like [`Databases::open`], for a DynamoDB outbox. `config.location` is not used.
+    ///
+    /// # Errors
+    /// The stream has several shards or an archive.
+    #[cfg(feature = "dynamodb")]
+    pub fn open_dynamodb(
+        &mut self,
+        options: &DynamodbOptions,
+        config: &SourceConfig,
+        event_bytes_max: usize,
+    ) -> Result<BoxGroup, SourceError> {
+        options.group(self, config, event_bytes_max)
+    }
+
+    /// Creates this process's member of a stream's relay group. It connects on first use.
+    ///
+    /// # Errors
+    /// Fails only for invalid configuration: a malformed URL, a database that this build lacks, an unreadable password
+    /// or certificate file, an invalid schema name, or several shards on a database other than PostgreSQL.
+    pub fn stream(&mut self, config: &SourceConfig) -> Result<AnyGroup, SourceError> {
+        match config.location.database()? {
+            #[cfg(feature = "postgres")]
+            Database::Postgres(url) => {
+                let options = postgres::PostgresOptions {
+                    listen_url: config.location.listen_url.as_deref().map(|url| config.location.with_password(url)),
+                    schema: config.location.schema.clone(),
+                    stream: config.stream.as_str().into(),
+                    relay: config.relay.as_str().into(),
+                    ttl: config.lease,
+                    retention: config.retention,
+                    archive: config.archive.clone(),
+                    dead_retention: config.dead_retention,
+                    begin: config.begin,
+                    dead: config.policy,
+                    told: config.told,
+                    ..postgres::PostgresOptions::new(url)
+                };
+                let group = postgres::PostgresGroup::beside(&mut self.shared, options, config.shards);
+                let group = group.halting(config.halts);
+                Ok(AnyGroup::Postgres(Box::new(group), config.clone(), self.in_flight.clone()))
+            }
+            #[cfg(not(feature = "postgres"))]
+            database @ Database::Postgres(_) => Err(database.not_built_error()),
+            #[cfg(not(feature = "sqlite"))]
+            database @ Database::Sqlite(_) => Err(database.not_built_error()),
+            Database::MySql => Err(refused("`AnyGroup` does not support MySQL; hint: use `Databases::open`")),
+            _ if config.shards.is_some_and(|shards| shards != 1) => Err(refused(format!(
+                "stream.{}.shards: SQLite has one writer and supports only one shard; hint: remove the key, or \
+                 use PostgreSQL",
+                config.stream
+            ))),
+            _ => Ok(AnyGroup::Undivided(config.clone(), self.in_flight.clone())),
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! A lease term's access to the held events of a table, and the maintenance that runs beside it.
+
+use super::leases::TableLease;
+use super::maintenance::Maintenance;
+use super::read::Shared;
+use super::rows::{Detail, Fetcher};
+use super::state::held::HeldRows;
+use crate::internal::lease::Holder;
+use crate::{orphans, size_limit};
+use postbox_engine::{HeldId, HeldPage, HeldQuery, Loaded, SourceError};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+pub(super) struct HeldEvents {
+    lease: Arc<TableLease>,
+    fetcher: Fetcher,
+    orphans: mpsc::Sender<Vec<HeldId>>,
+    _maintenance: JoinSet<()>,
+}
+
+impl HeldEvents {
+    pub(super) fn start(holder: &Holder, lease: &Arc<TableLease>) -> HeldEvents {
+        let (orphans, reported) = mpsc::channel(1);
+        let mut task = JoinSet::new();
+        task.spawn(Maintenance::new(lease.mapping.clone(), lease.config.clone()).run(reported, holder.meter.clone()));
+        let fetcher = Fetcher::new(lease.mapping.clone(), Detail::Full, size_limit::clamp(holder.event_bytes_max));
+        HeldEvents { lease: lease.clone(), fetcher, orphans, _maintenance: task }
+    }
+
+    fn rows(&self) -> HeldRows<'_> {
+        let TableLease { reading, mapping, config, .. } = &*self.lease;
+        HeldRows { connection: reading, mapping, stream: &config.stream }
+    }
+
+    pub(super) async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
+        self.rows().load(self.lease.config.policy, known).await
+    }
+
+    /// `polled` knows which rows of a polled table may be impossible to mark.
+    pub(super) async fn page(&self, query: &HeldQuery, polled: Option<&Shared>) -> Result<HeldPage, SourceError> {
+        let obstacles = |keys: Vec<String>| async move {
+            let Some(Shared { rehearsals, .. }) = polled else { return Ok(Default::default()) };
+            let doubted = rehearsals.doubted(keys.iter().map(String::as_str));
+            rehearsals.obstacles(&self.lease.reading, doubted).await
+        };
+        let (mut page, orphans) = Box::pin(self.rows().page(&self.fetcher, query, obstacles)).await?;
+        if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
+            page.next_due = Some(page.next_due.map_or(orphans::INTERVAL, |due| due.min(orphans::INTERVAL)));
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,91 @@
+//! The WAL source's state in the side tables and in `wal_event`.
+//!
+//! The commits that move the checkpoint do not wait for the disk. A later commit makes them durable, and only then does the
+//! server learn the position.
+
+use super::Context;
+use super::copies::{Copies, Reason, spool_bytes};
+use super::decode::Decoder;
+use super::position::Position;
+use crate::internal::capture::{Origin, Page, Progress, Read, SpoolStore, StateStore};
+use crate::table::held_events::HeldEvents;
+use crate::table::state::record::HeldWriter;
+use async_trait::async_trait;
+use postbox_engine::{HeldId, HeldPage, HeldQuery, HeldState, Loaded, SourceError};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+pub(in crate::table) struct WalStore {
+    pub(super) context: Arc<Context>,
+    pub(super) held: HeldEvents,
+}
+
+impl WalStore {
+    fn copies(&self) -> Copies<'_> {
+        Copies { mapping: &self.context.copies, stream: &self.context.config.stream }
+    }
+}
+
+#[async_trait]
+impl StateStore for WalStore {
+    type Checkpoint = Position;
+
+    async fn record(&self, progress: Progress<'_, Position>) -> Result<(), SourceError> {
+        let Progress { passed, checkpoint, changes } = progress;
+        let copies = self.copies();
+        let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
+        let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
+        let mut statements = Vec::new();
+        let mut due_times = HashMap::new();
+        for Read { page, origin } in passed {
+            let held = || page.with_due_times().filter(|(event, _)| held.contains(&event.id()));
+            due_times.extend(page.delays.iter().map(|(n, due)| (page.events[*n as usize].id(), *due)));
+            match (origin, page.events.first().zip(page.events.last())) {
+                (Origin::Log { .. }, _) => statements.extend(copies.insert(held(), Reason::Held)),
+                (Origin::Spool(_), Some((first, last))) => {
+                    let held: Vec<&str> = held().filter_map(|(event, _)| event.origin()).collect();
+                    statements.extend(copies.unspool(first.id(), last.id(), &held));
+                }
+                (Origin::Spool(_), None) => {}
+            }
+        }
+        let done = first_deliveries().filter(|change| change.state == HeldState::Done);
+        let done = Vec::from_iter(done.filter_map(|change| change.event.origin()));
+        statements.extend(copies.mapping.mark_published(&done));
+        let relay = Some(self.context.config.relay.as_str());
+        let writer = HeldWriter { mapping: copies.mapping, stream: copies.stream, relay };
+        statements.extend(writer.upsert(&changes.held, &due_times));
+        let has_events = changes.events > 0;
+        self.context.write_progress("record delivery progress", checkpoint.copied(), has_events, statements).await
+    }
+
+    async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
+        self.held.load(known).await
+    }
+
+    /// An unreadable event is decoded again, in case the configuration has been corrected.
+    async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        let mut page = self.held.page(query, None).await?;
+        if page.events.iter().any(|held| held.event.unreadable().is_some() && held.event.dead_id().is_none()) {
+            let Context { reading, copies, event_bytes_max, .. } = &*self.context;
+            Decoder::open(reading, copies, *event_bytes_max).await?.revise(reading, &mut page.events).await?;
+        }
+        Ok(page)
+    }
+}
+
+#[async_trait]
+impl SpoolStore for WalStore {
+    /// The statement that stores the stream's baseline.
+    type Note = Option<String>;
+
+    async fn flush(&self, baseline: Option<String>) -> Result<(), SourceError> {
+        self.context.write("flush the checkpoint", None, baseline.into_iter().collect()).await
+    }
+
+    async fn spool(&self, page: &Page, end: &Position) -> Result<u64, SourceError> {
+        let insert = self.copies().insert(page.with_due_times(), Reason::Spooled);
+        self.context.write_progress("write to the spool", Some(*end), false, insert.into_iter().collect()).await?;
+        Ok(page.events.iter().map(spool_bytes).sum())
+    }
+}

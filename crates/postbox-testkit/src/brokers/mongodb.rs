@@ -1,0 +1,113 @@
+//! MongoDB from conda-forge: a replica set of one member that tests share, and servers that a test controls.
+
+use crate::services::shared::{Address, Shared, keep_running};
+use crate::services::supervisor::Supervisor;
+use crate::services::{cache, free_port};
+use anyhow::{Result, anyhow, ensure};
+use mongodb::Client;
+use mongodb::bson::{Document, doc};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+pub(crate) static SHARED: Shared = Shared::new("MongoDB", start_shared);
+
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+fn program() -> Result<PathBuf> {
+    let folder = cache::once("mongodb-8.0", |folder| {
+        let mut install = Command::new("micromamba");
+        install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "mongodb=8.0", "-p"]);
+        cache::run(install.arg(folder.join("env")), "install micromamba")
+    })?;
+    Ok(folder.join("env/bin/mongod"))
+}
+
+fn start_shared() -> Result<Address> {
+    let Mongod { server, port } = Mongod::replica_set(1, &[])?.remove(0);
+    let address = server.address(&[port]);
+    keep_running(server);
+    Ok(address)
+}
+
+/// The URL of a new database on the shared replica set.
+pub fn shared_database() -> Result<String> {
+    Ok(url(&SHARED.address()?.ports, &format!("test_{}", uuid::Uuid::now_v7().simple())))
+}
+
+/// The URL of a database on the members with these ports.
+pub fn url(ports: &[u16], database: &str) -> String {
+    let hosts = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+    format!("mongodb://{}/{database}", hosts.join(","))
+}
+
+/// Runs a future on a thread of its own, so that both synchronous and asynchronous tests can call it.
+fn block_on<T: Send>(future: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future);
+    std::thread::scope(|scope| scope.spawn(run).join()).map_err(|_| anyhow!("a MongoDB command has panicked"))?
+}
+
+/// A running server. Dropping it kills it and removes its folder.
+pub struct Mongod {
+    server: Supervisor,
+    pub port: u16,
+}
+
+impl Mongod {
+    /// A server with these further arguments. Without `--replSet`, it is standalone.
+    pub fn start(arguments: &[&str]) -> Result<Mongod> {
+        let port = free_port()?;
+        let program = program()?.display().to_string();
+        let usual = format!(
+            "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 0.25 \
+             --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1"
+        );
+        let command = Vec::from_iter([&*program].into_iter().chain(usual.split(' ')).chain(arguments.iter().copied()));
+        let mut server = Supervisor::in_folder("MongoDB", &command, Vec::new())?;
+        server.start_on(port)?;
+        Ok(Mongod { server, port })
+    }
+
+    /// The members of a new replica set that has a primary.
+    pub fn replica_set(members: usize, arguments: &[&str]) -> Result<Vec<Mongod>> {
+        let arguments = [&["--replSet", "rs0"], arguments].concat();
+        let all: Vec<Mongod> = (0..members).map(|_| Mongod::start(&arguments)).collect::<Result<_>>()?;
+        let member = |(id, member): (i32, &Mongod)| doc! { "_id": id, "host": format!("127.0.0.1:{}", member.port) };
+        let members = Vec::from_iter((0..).zip(&all).map(member));
+        let settings = doc! { "electionTimeoutMillis": 3_000 };
+        all[0].run(doc! { "replSetInitiate": { "_id": "rs0", "members": members, "settings": settings } })?;
+        Mongod::primary(&all)?;
+        Ok(all)
+    }
+
+    /// Waits for a primary, and returns its index.
+    pub fn primary(members: &[Mongod]) -> Result<usize> {
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let is_primary = |member: &Mongod| {
+            let hello = member.server.running().then(|| member.run(doc! { "hello": 1 }));
+            hello.is_some_and(|hello| hello.is_ok_and(|hello| hello.get_bool("isWritablePrimary").unwrap_or(false)))
+        };
+        loop {
+            if let Some(primary) = members.iter().position(is_primary) {
+                return Ok(primary);
+            }
+            ensure!(Instant::now() < deadline, "no primary was elected:\n{}", members[0].server.log_tail());
+            std::thread::sleep(Duration::from_millis(100)); // the step of a wait with a deadline
+        }
+    }
+
+    /// Runs a command on this server's `admin` database.
+    pub fn run(&self, command: Document) -> Result<Document> {
+        let url = url(&[self.port], "admin?directConnection=true");
+        block_on(async move { Ok(Client::with_uri_str(url).await?.database("admin").run_command(command).await?) })
+    }
+
+    pub fn kill(&mut self) -> Result<()> {
+        self.server.kill()
+    }
+
+    /// Starts a killed server again, on the same data.
+    pub fn restart(&mut self) -> Result<()> {
+        self.server.start_on(self.port)
+    }
+}
