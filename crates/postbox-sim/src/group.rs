@@ -2,13 +2,13 @@
 //! run.
 
 use crate::Kind;
-use crate::log::{Connection, SimLog};
+use crate::log::Connection;
 use crate::plan::{between, pick};
 use crate::process::{Process, Running};
 use crate::watch::CheckedSource;
 use crate::world::{HeldRow, Lease, Mark, Shard, Shared, World, millis};
 use postbox_engine::planted::{self, Bug};
-use postbox_engine::{ClaimLimit, Closed, DeadPolicy, Group, Hands, HeldState, LogSource, SourceError, View};
+use postbox_engine::{ClaimLimit, Closed, DeadPolicy, Group, Hands, HeldState, Log, LogSource, SourceError, View};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -16,31 +16,39 @@ use tokio::time::sleep;
 /// Twice the group polling interval for a stream that halts on dead events.
 const HALTS_WITHIN: Duration = Duration::from_secs(1);
 
+pub(crate) type NewLog<L> = fn(Connection, Shard, ClaimLimit) -> L;
+
 /// One process's membership in the stream's group.
-pub(crate) struct SimGroup {
+pub(crate) struct SimGroup<L> {
+    new_log: NewLog<L>,
     connection: Connection,
     policy: DeadPolicy,
     hands: Arc<Hands>,
 }
 
-impl SimGroup {
-    pub(crate) fn new(shared: Arc<Shared>, process: Arc<Process>, policy: DeadPolicy) -> SimGroup {
-        SimGroup { connection: Connection::new(shared, process), policy, hands: Arc::default() }
+impl<L> SimGroup<L> {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        process: Arc<Process>,
+        policy: DeadPolicy,
+        new_log: NewLog<L>,
+    ) -> SimGroup<L> {
+        SimGroup { new_log, connection: Connection::new(shared, process), policy, hands: Arc::default() }
     }
 }
 
-impl Group for SimGroup {
-    type Source = CheckedSource;
+impl<L: Log> Group for SimGroup<L> {
+    type Source = CheckedSource<L>;
 
     async fn look(&self) -> Result<View, SourceError> {
         let instance = self.connection.process.instance;
         self.connection.call(move |world| Ok(world.look(instance))).await
     }
 
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> CheckedSource {
+    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> CheckedSource<L> {
         let Connection { shared, process, .. } = &self.connection;
         let shard = Shard { number: shard.into(), of: shards.into() };
-        let log = SimLog::new(Connection::new(shared.clone(), process.clone()), shard);
+        let log = (self.new_log)(Connection::new(shared.clone(), process.clone()), shard, hand);
         let source = LogSource::new(log, self.policy).for_hand(hand).beside(self.hands.clone());
         CheckedSource::new(source, shard.number, shared.clone(), process.clone())
     }

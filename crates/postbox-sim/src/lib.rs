@@ -1,5 +1,6 @@
 //! A deterministic simulator for the relay engine. It runs the real [`postbox_engine::Relay`] and
-//! [`postbox_engine::LogSource`] against an in-memory database and broker, in virtual time.
+//! [`postbox_engine::LogSource`] against an in-memory database and broker, in virtual time. Some runs put the real
+//! `CaptureLog` of the WAL, MongoDB and DynamoDB sources between the two.
 //!
 //! Each seed produces one run in two phases. The fault phase injects crashes, pauses, partial failures, outages and
 //! poison events, and tests safety: no invariant may be violated. The recovery phase stops the faults and tests
@@ -9,6 +10,7 @@
 
 #![allow(missing_docs, reason = "internal test crate: self-explanatory items are undocumented")]
 
+mod capture;
 mod check;
 mod group;
 mod log;
@@ -105,6 +107,8 @@ pub struct Stats {
     pub mistaken_takeovers: u64,
     /// Events that a relay claimed after its lease was taken early.
     pub stale_claims: u64,
+    /// Lease terms that ran on `CaptureLog`.
+    pub captured_terms: u64,
     pub virtual_seconds: u64,
 }
 
@@ -129,6 +133,7 @@ impl Stats {
         self.early_takeovers += other.early_takeovers;
         self.mistaken_takeovers += other.mistaken_takeovers;
         self.stale_claims += other.stale_claims;
+        self.captured_terms += other.captured_terms;
         self.virtual_seconds += other.virtual_seconds;
     }
 }

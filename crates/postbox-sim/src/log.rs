@@ -24,7 +24,7 @@ pub(crate) struct Connection {
 
 /// The log of one shard.
 pub(crate) struct SimLog {
-    connection: Connection,
+    pub(crate) connection: Connection,
     shard: Shard,
     /// The epoch of the last lease acquired, until it is released.
     taken: Mutex<Option<u64>>,
@@ -138,17 +138,17 @@ impl SimLog {
     fn process(&self) -> &Process {
         &self.connection.process
     }
-    fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.process().epoch(self.shard.number)
     }
     fn took(&self, epoch: Option<u64>) -> Option<u64> {
         std::mem::replace(&mut self.taken.lock().unwrap_or_else(PoisonError::into_inner), epoch)
     }
-    fn at(&self) -> std::sync::MutexGuard<'_, Mark> {
+    pub(crate) fn at(&self) -> std::sync::MutexGuard<'_, Mark> {
         self.at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
+    pub(crate) async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
         let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
         let renew = move |world: &mut World| {
             let renewed = world.renew(instance, shard, epoch, out)?;

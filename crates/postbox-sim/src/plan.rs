@@ -62,6 +62,8 @@ pub(crate) struct Plan {
     /// Whether the database supports early takeover.
     pub(crate) early_takeover: bool,
     pub(crate) takeover_bug: Option<TakeoverBug>,
+    /// Present if the outbox is read as a change log. True if that log is held, like the WAL.
+    pub(crate) capture: Option<bool>,
     pub(crate) retry_base: Duration,
     pub(crate) retry_pause_max: Duration,
     pub(crate) attempts_max: u32,
@@ -113,6 +115,7 @@ impl Plan {
             lease: millis(rng, 1_500, 10_000),
             early_takeover: false,
             takeover_bug: None,
+            capture: None,
             retry_base: millis(rng, 5, 300),
             retry_pause_max: millis(rng, 100, 5_000),
             attempts_max: u32::try_from(between(rng, 1, 5)).expect("at most five"),
@@ -173,6 +176,12 @@ impl Plan {
         }
         let faults = Faults { crash: 0, pause: 0, database: 0, ..self.faults };
         Plan { killers: between(&mut rng, 5, 40), faults, database_down: Vec::new(), ..self }
+    }
+
+    /// Reads the outbox as a change log in half of the runs that have one shard throughout.
+    pub(crate) fn with_capture(self, seed: u64) -> Plan {
+        let is_possible = self.shards == 1 && self.divisions == 0 && self.takeover_bug.is_none();
+        Plan { capture: (is_possible && seed % 4 < 2).then_some(seed % 4 == 1), ..self }
     }
 }
 

@@ -1,13 +1,16 @@
 //! Runs one seed: starts the writers, relays and operator, injects process faults during the fault phase, then waits
 //! for all events to settle and stops the relays.
 
+use crate::capture;
 use crate::check::Violation;
-use crate::group::SimGroup;
+use crate::group::{NewLog, SimGroup};
+use crate::log::SimLog;
 use crate::plan::{Plan, between, chance};
 use crate::process::{Process, Running};
 use crate::sink::SimSink;
 use crate::world::{EventKind, Shared, World};
 use crate::{Bug, Failure, Kind, Stats, TakeoverBug};
+use postbox_engine::Log;
 use postbox_engine::{
     Event, EventParts, RelayOptions, Retry, Rng, Route, Rule, SourceError, Stopped, Stream, StreamCounters, planted,
 };
@@ -34,7 +37,7 @@ async fn simulate(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>
     let plan = Plan::new(&mut rng);
     // Skip these variations for planted bugs, so that the known seeds of rare bugs stay valid.
     let plan = if bug.is_none() {
-        plan.with_killers(seed).with_slow_keys(seed).with_early_takeover(seed, takeover_bug)
+        plan.with_killers(seed).with_slow_keys(seed).with_early_takeover(seed, takeover_bug).with_capture(seed)
     } else {
         plan
     };
@@ -233,6 +236,15 @@ struct Incarnation {
 }
 
 fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
+    let capture = shared.world().plan.capture;
+    match capture {
+        None => start_on(shared, instance, |connection, shard, _| SimLog::new(connection, shard)),
+        Some(false) => start_on(shared, instance, capture::log::<false>),
+        Some(true) => start_on(shared, instance, capture::log::<true>),
+    }
+}
+
+fn start_on<L: Log>(shared: &Arc<Shared>, instance: u64, new_log: NewLog<L>) -> Incarnation {
     let (options, policy, dies_at) = {
         let mut world = shared.world();
         let crash = world.plan.faults.crash;
@@ -255,7 +267,7 @@ fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
         (options, plan.policy, dies_at)
     };
     let process = Arc::new(Process::new(instance, dies_at));
-    let group = SimGroup::new(shared.clone(), process.clone(), policy);
+    let group = SimGroup::new(shared.clone(), process.clone(), policy, new_log);
     let sink = Arc::new(SimSink::new(shared.clone(), process.clone()));
     let ignore = Rule { event_type: Some("order.noted".into()), ignore: true, ..Rule::default() };
     let rule = Rule { topic: "events".into(), ..Rule::default() };

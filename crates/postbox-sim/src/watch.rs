@@ -2,19 +2,18 @@
 //! no event of a key. Each claimed event gets one verdict, and `Published` requires an actual delivery.
 
 use crate::TakeoverBug;
-use crate::log::SimLog;
 use crate::process::Process;
 use crate::world::{Shared, World};
 use postbox_engine::{
-    Claim, ClaimLimit, DeadPolicy, LogSource, Settlement, Source, SourceError, Verdict, repeated_max,
+    Claim, ClaimLimit, DeadPolicy, Log, LogSource, Settlement, Source, SourceError, Verdict, repeated_max,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub(crate) struct CheckedSource {
-    inner: LogSource<SimLog>,
+pub(crate) struct CheckedSource<L: Log> {
+    inner: LogSource<L>,
     shared: Arc<Shared>,
     process: Arc<Process>,
     shard: usize,
@@ -31,13 +30,13 @@ struct Claims {
     renewal_failed: bool,
 }
 
-impl CheckedSource {
+impl<L: Log> CheckedSource<L> {
     pub(crate) fn new(
-        inner: LogSource<SimLog>,
+        inner: LogSource<L>,
         shard: usize,
         shared: Arc<Shared>,
         process: Arc<Process>,
-    ) -> CheckedSource {
+    ) -> CheckedSource<L> {
         CheckedSource { inner, shared, process, shard, claims: Mutex::default() }
     }
 
@@ -132,7 +131,7 @@ impl Claims {
     }
 }
 
-impl Source for CheckedSource {
+impl<L: Log> Source for CheckedSource<L> {
     async fn acquire(&self) -> Result<Duration, SourceError> {
         *self.claims() = Claims::default();
         self.process.asks(self.shard);

@@ -13,7 +13,7 @@ fn three_hundred_seeds_pass() {
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
     assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
     assert!(stats.mistaken_takeovers > 50 && stats.early_takeovers > stats.mistaken_takeovers + 20, "{stats:?}");
-    assert!(stats.stale_claims > 0, "{stats:?}");
+    assert!(stats.stale_claims > 0 && stats.captured_terms > 100, "{stats:?}");
 }
 
 #[test]

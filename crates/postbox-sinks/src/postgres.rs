@@ -17,7 +17,7 @@ use crate::link::Link;
 use crate::outcome::{Outcome, doubtful, held};
 use async_trait::async_trait;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
-use postbox_sources::postgres::Connection;
+use postbox_postgres::internal::address::Connection;
 use std::collections::HashSet;
 use std::sync::Arc;
 use table::{Row, Table};

@@ -7,11 +7,9 @@
 
 pub mod acts;
 pub mod admin;
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-mod archive;
 mod boxed;
+mod common;
 mod config;
-mod crashes;
 #[cfg(feature = "postgres")]
 pub mod debezium;
 #[cfg(feature = "dynamodb")]
@@ -21,21 +19,17 @@ mod error;
 pub mod internal;
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]
 mod keyed;
-mod ledger;
 mod location;
 pub mod memory;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 pub mod mysql;
-mod orphans;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod registry;
 mod released;
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 pub mod sandbox;
-mod scheme;
-mod size_limit;
 #[cfg(feature = "postgres")]
 mod sql;
 #[cfg(feature = "sqlite")]

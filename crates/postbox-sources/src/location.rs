@@ -1,8 +1,8 @@
 //! Parses a database URL, whose scheme selects the source.
 
 use crate::error::refused;
-use crate::scheme::{self, Product, SplitUrl};
 use postbox_engine::SourceError;
+use postbox_input::internal::scheme::{self, Product, SplitUrl};
 use std::path::PathBuf;
 
 /// The database and schema of an outbox.

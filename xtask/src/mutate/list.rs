@@ -15,7 +15,7 @@ const SQL: &str = "crates/postbox-sources/src/postgres/log/read_sql.rs";
 const HELD_SQL: &str = "crates/postbox-sources/src/postgres/state/held.rs";
 const SETTLE_SQL: &str = "crates/postbox-sources/src/postgres/state/settle.rs";
 const KEPT: &str = "crates/postbox-sources/src/postgres/retention/held_events.rs";
-const SQLITE: &str = "crates/postbox-sources/src/sqlite/lease.rs";
+const SQLITE: &str = "crates/postbox-sources/src/sqlite/log/lease.rs";
 const SCHEMA: &str = "crates/postbox/schema/postgres/0001_log.sql";
 
 pub(crate) const MUTATIONS: &[Mutation] = &[

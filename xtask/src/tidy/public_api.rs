@@ -7,6 +7,7 @@ const PUBLIC_ITEMS: &[(&str, usize)] = &[
     ("postbox-auth", 28),
     ("postbox-engine", 214),
     ("postbox-input", 23),
+    ("postbox-postgres", 0),
     ("postbox-sinks", 126),
     ("postbox-sources", 193),
 ];

@@ -6,7 +6,7 @@ use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
-use postbox_sources::postgres::Address;
+use postbox_postgres::internal::address::Address;
 use secrecy::{ExposeSecret, SecretString};
 use serde::Deserialize;
 use std::path::PathBuf;

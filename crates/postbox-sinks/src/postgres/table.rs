@@ -8,7 +8,7 @@ use crate::outcome::{Outcome, failed, invalid_topic, rejected, unavailable, unkn
 use crate::portable;
 use async_trait::async_trait;
 use postbox_engine::{Message, SendError};
-use postbox_sources::postgres::{Address, Connection};
+use postbox_postgres::internal::address::{Address, Connection};
 use std::collections::BTreeMap;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};

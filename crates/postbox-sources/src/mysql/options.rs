@@ -2,9 +2,9 @@
 //! anywhere.
 
 use crate::error::refused;
-use crate::scheme::{Product, after_slashes};
 use postbox_engine::SourceError;
 use postbox_input::choice::normalize;
+use postbox_input::internal::scheme::{Product, after_slashes};
 use std::path::PathBuf;
 
 const URL_HINT: &str = "use mysql://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode special characters";

@@ -1,8 +1,8 @@
 //! The `Source` and `Group` of the built-in outbox log, on any database.
 
+use crate::common::size_limit::{self, UNLIMITED};
 use crate::config::SourceConfig;
 use crate::location::Database;
-use crate::size_limit::{self, UNLIMITED};
 use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
 use std::sync::Arc;
 use std::time::Duration;

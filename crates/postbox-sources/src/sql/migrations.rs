@@ -1,7 +1,7 @@
 //! Reads the table `migration` on either server.
 
 use super::{Connection, Dialect};
-use crate::ledger::Applied;
+use crate::common::ledger::Applied;
 use postbox::schema::{Migration, Part};
 use postbox_engine::SourceError;
 

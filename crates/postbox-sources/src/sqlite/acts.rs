@@ -3,11 +3,11 @@
 //! Both functions block the calling thread. They dispatch to `operation` for events in the outbox, and to
 //! `archive_replay` for archived events.
 
-use super::archive_replay::ArchiveReplay;
-use super::operation;
-use super::schema::open_outbox;
 use crate::acts::{Act, Counts, Done};
 use crate::admin::Filter;
+use crate::sqlite::admin::archive_replay::ArchiveReplay;
+use crate::sqlite::schema::open_outbox;
+use crate::sqlite::state::operation;
 use postbox_engine::SourceError;
 use std::path::Path;
 

@@ -1,13 +1,13 @@
 //! The read-only queries of `postbox events` on SQLite, and the translation of a selection into SQL. See
 //! [`crate::acts`](mod@crate::acts) for the types.
 
-use super::connection::{Database, clock};
-use super::error::Failure;
-use super::pause;
-use super::schema::{has_operations, with_outbox};
 use crate::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
 use crate::admin::search::aggregate_splits;
 use crate::admin::{Attempt, ErrorMatch, Filter, RoutingSample, history, sample};
+use crate::sqlite::admin::pause;
+use crate::sqlite::connection::error::Failure;
+use crate::sqlite::connection::{Database, clock};
+use crate::sqlite::schema::{has_operations, with_outbox};
 use postbox_engine::SourceError;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row, params_from_iter};
@@ -112,7 +112,7 @@ pub(super) fn state_in(stream: &str) -> String {
 pub(super) fn streams(database: &Database, c: &Connection, name: Option<&str>) -> Result<Vec<String>, Failure> {
     let mut statement = c.prepare(&database.sql("SELECT stream FROM \"postbox_lease\" ORDER BY 1"))?;
     let all = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    Ok(crate::acts::select_streams(all, name).map_err(super::error::refused)?)
+    Ok(crate::acts::select_streams(all, name).map_err(crate::sqlite::connection::error::refused)?)
 }
 
 pub(super) const RFC3339: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', @ / 1000.0, 'unixepoch')";

@@ -5,7 +5,7 @@ use postbox_engine::DeadPolicy;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Settings of a [`SqliteLog`](super::SqliteLog): the database, the stream and the relay.
+/// Settings of a [`SqliteLog`](crate::sqlite::SqliteLog): the database, the stream and the relay.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The database file.

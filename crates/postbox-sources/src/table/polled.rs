@@ -11,8 +11,8 @@ use super::read::{Mark, Numbering, PAGE_BYTES_MAX, ReadRow, Reader, Shared, Unre
 use super::rows::{Detail, Fetcher};
 use super::state::held::HeldRows;
 use super::state::record::{HeldWriter, write_back_failures};
+use crate::common::size_limit;
 use crate::internal::lease::{Holder, Requests, Term};
-use crate::size_limit;
 use crate::sql::{join, table_changed};
 use async_trait::async_trait;
 use postbox_engine::{Changes, HeldId, HeldPage, HeldQuery, HeldState, Loaded, LogPage, SourceError, SourceErrorKind};

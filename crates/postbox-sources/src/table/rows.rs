@@ -2,8 +2,8 @@
 //! event, which routing makes dead. It neither fails the other rows nor disappears.
 
 use super::mapping::{Field, Mapping};
+use crate::common::size_limit;
 use crate::error::refused;
-use crate::size_limit;
 use crate::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use bytes::Bytes;
 use postbox_engine::internal::ID_HEADER_MARK;

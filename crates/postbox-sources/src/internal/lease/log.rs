@@ -1,7 +1,8 @@
 //! The engine's [`Log`] for any [`Term`].
 
 use super::{Attempt, Holder, Lease, LeaseOf, LeaseStore, Term};
-use crate::{SourceConfig, crashes};
+use crate::SourceConfig;
+use crate::common::crashes;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, NO_SUSPECT, SourceError,
     SourceErrorKind, SourceMeter,

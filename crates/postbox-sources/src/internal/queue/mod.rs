@@ -16,8 +16,8 @@ pub use inlet::{Inlet, Policy, Report, Reread};
 pub use status::ConsumerStatus;
 
 use crate::admin::find_part;
+use crate::common::ledger;
 use crate::error::refused;
-use crate::ledger;
 use crate::location::Location;
 use crate::sql::{Connection, Dialect, Purpose, Row, Server};
 use postbox::schema;

@@ -3,7 +3,7 @@
 use super::{assert_refused, target};
 use crate::mysql::options::{Options, SslMode};
 use crate::mysql::target::check_version;
-use crate::scheme::{Product, after_slashes};
+use postbox_input::internal::scheme::{Product, after_slashes};
 
 #[test]
 fn urls_of_other_drivers_are_understood() {

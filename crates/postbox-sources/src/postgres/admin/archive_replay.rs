@@ -5,7 +5,7 @@
 use super::batch::{Progress, ReplayEvent, begin_batch, commit_batch, queue_replays, replay_event};
 use super::session::{AdminSession, Parameters, Rows};
 use crate::acts::{Act, Counts, Done, PIECE};
-use crate::archive::{Lines, files};
+use crate::common::archive::{Lines, files};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::connection::pooler::pooler_error;
 use crate::postgres::connection::values::literal;

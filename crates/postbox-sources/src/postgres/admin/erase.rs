@@ -4,7 +4,7 @@ use super::pool::Pool;
 use super::session::{AdminSession, Parameters, equals};
 use crate::acts::Selection;
 use crate::admin::Filter;
-use crate::archive::{self, LOCK_CLASS};
+use crate::common::archive::{self, LOCK_CLASS};
 use crate::internal::erasure::{Erased, Erasure, FINISHED_SQL, inbox_dead_sql};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use crate::postgres::connection::values::literal;

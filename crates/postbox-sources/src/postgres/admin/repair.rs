@@ -2,7 +2,7 @@
 //! `renumber` make every pending event readable again. It never deletes an event.
 
 use super::renumber;
-use crate::ledger;
+use crate::common::ledger;
 use crate::postgres::connection::error::{failed, refused};
 use crate::postgres::connection::session::{Role, Session, connect};
 use crate::postgres::connection::values::literal;

@@ -3,7 +3,7 @@
 use super::pool::Pool;
 use super::session::rfc3339;
 use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
-use crate::crashes::LeaseError;
+use crate::common::crashes::LeaseError;
 use crate::internal::{HeldLease, LeaseReport};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::presence::{takeover, takeover_sql};

@@ -1,21 +1,17 @@
 //! Plain connections for code outside the source, with the source's URL syntax, TLS defaults and error hints.
 
-use super::session::{Role, Session, connect_target};
-use super::target::Target;
 use postbox_engine::SourceError;
+use postbox_postgres::internal::address;
 
 /// A validated PostgreSQL URL or key/value connection string.
 ///
 /// ```
 /// assert!(postbox_sources::postgres::Address::new("postgres://me@localhost/shop", None).is_ok());
 /// ```
-pub struct Address {
-    url: String,
-    password: Option<String>,
-}
+pub struct Address(address::Address);
 
 /// An open connection with the server's default settings. Dropping it closes the connection.
-pub struct Connection(Session);
+pub struct Connection(address::Connection);
 
 impl Address {
     /// `password` overrides the password in the URL.
@@ -23,8 +19,7 @@ impl Address {
     /// # Errors
     /// The URL is invalid, or a file that it names cannot be used.
     pub fn new(url: &str, password: Option<&str>) -> Result<Address, SourceError> {
-        Target::parse(url)?.check()?;
-        Ok(Address { url: url.into(), password: password.map(Into::into) })
+        address::Address::new(url, password).map(Address)
     }
 
     /// Connects to the first suitable host.
@@ -32,11 +27,7 @@ impl Address {
     /// # Errors
     /// No host accepts the connection or the credentials.
     pub async fn connect(&self) -> Result<Connection, SourceError> {
-        let mut target = Target::parse(&self.url)?;
-        if let Some(password) = &self.password {
-            target.config.password(password);
-        }
-        Ok(Connection(connect_target(target, Role::Sink, |_| ()).await?.0))
+        self.0.connect().await.map(Connection)
     }
 }
 

@@ -6,7 +6,7 @@
 use super::error::{STATEMENT_TIMEOUT, with_timeout};
 use super::session::Session;
 use super::values::literal;
-use crate::crashes::blames_no_event_sql;
+use crate::common::crashes::blames_no_event_sql;
 use crate::internal::Takeover;
 use postbox_engine::SourceError;
 

@@ -8,7 +8,8 @@ use super::read_sql::ReadSql;
 use super::reader::{Reader, ReaderContext};
 use super::resources::SharedResources;
 use super::shared_reader::{Pages, PendingJoin, SharingKey};
-use crate::crashes::{self, LeaseError};
+use crate::common::crashes::{self, LeaseError};
+use crate::common::size_limit::UNLIMITED;
 use crate::postgres::connection::clock;
 use crate::postgres::connection::error::{refused, unavailable, with_timeout};
 use crate::postgres::connection::listener::Subscription;
@@ -23,7 +24,6 @@ use crate::postgres::state::identity::{Identity, verify_identity};
 use crate::postgres::state::lease::{self, LeaseSql};
 use crate::postgres::state::orphans;
 use crate::postgres::state::settle::{self, LeaseTerm, SettleSql};
-use crate::size_limit::UNLIMITED;
 use postbox::schema::quote;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, DeadPolicy, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError,

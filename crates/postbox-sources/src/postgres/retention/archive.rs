@@ -2,7 +2,7 @@
 //! advisory lock on a dedicated connection until the rows are removed. It reads in pages, because a long statement
 //! would hold back vacuum.
 
-use crate::archive::{ArchiveBatch, LOCK_CLASS};
+use crate::common::archive::{ArchiveBatch, LOCK_CLASS};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::{Role, Session, connect};
 use crate::postgres::connection::values::raw_columns;

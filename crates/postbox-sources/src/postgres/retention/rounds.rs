@@ -3,7 +3,7 @@
 //! `NOWAIT` and retries later, so other sessions never queue behind the request. Each round also runs `prune`.
 
 use super::task::{BUSY_INTERVAL, RetentionTask};
-use crate::crashes::LeaseError;
+use crate::common::crashes::LeaseError;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;

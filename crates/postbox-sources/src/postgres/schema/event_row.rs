@@ -1,7 +1,7 @@
 //! Selects an event's columns from the outbox and decodes them into a page. Columns are slices of the connection's read
 //! buffer in PostgreSQL's binary format, so no intermediate string or object is allocated.
 
-use crate::size_limit::{self, content_sql, name_sql};
+use crate::common::size_limit::{self, content_sql, name_sql};
 use postbox_engine::{EventParts, PageBuilder};
 use std::borrow::Cow;
 

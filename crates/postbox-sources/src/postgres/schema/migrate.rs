@@ -6,7 +6,7 @@
 
 use super::{objects, partitions};
 use crate::admin::Migrated;
-use crate::ledger::{self, Applied};
+use crate::common::ledger::{self, Applied};
 use crate::postgres::connection::values::literal;
 use postbox::schema::{Migration, POSTGRES, Part, quote};
 use postbox_engine::{SourceError, SourceErrorKind};

@@ -8,7 +8,7 @@
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
 use crate::Told;
-use crate::crashes::{self, count_crash_sql, set_in_flight_sql};
+use crate::common::crashes::{self, count_crash_sql, set_in_flight_sql};
 use crate::postgres::connection::clock::NOW_US;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
 use crate::postgres::connection::pooler::require_own_backend;

@@ -1,7 +1,7 @@
-//! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See [`crate::orphans`].
+//! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See [`crate::common::orphans`].
 
 use super::held::event_exists_sql;
-use crate::orphans::{self, INTERVAL, REASON, ROWS_MAX};
+use crate::common::orphans::{self, INTERVAL, REASON, ROWS_MAX};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use crate::postgres::connection::session::Session;
 use crate::postgres::options::PostgresOptions;

@@ -3,8 +3,8 @@
 use super::{Session, rfc3339};
 use crate::acts::{Listed, Payload, Selection, Shown};
 use crate::admin::{Attempt, Preview, RoutingSample, Trace, history};
+use crate::common::size_limit::UNLIMITED;
 use crate::error::refused;
-use crate::size_limit::UNLIMITED;
 use crate::sql::Row;
 use crate::table::read::pending;
 use crate::table::rows::{Detail, Fetcher};

@@ -1,8 +1,8 @@
 //! Installs the side tables, and checks that they are there before a table is mapped.
 
 use crate::admin::{Migrated, find_part};
+use crate::common::ledger;
 use crate::error::refused;
-use crate::ledger;
 use crate::sql::{Connection, Dialect, Server};
 use crate::table::definition::Table;
 use crate::table::mapping::{Known, Mapping};

@@ -5,7 +5,7 @@ use super::super::check::{
 };
 use super::super::{Session, backlog};
 use crate::admin::Finding;
-use crate::size_limit::UNLIMITED;
+use crate::common::size_limit::UNLIMITED;
 use crate::table::definition::{Table, Wal};
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::state::schema;

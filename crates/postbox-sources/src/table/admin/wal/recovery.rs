@@ -3,8 +3,8 @@
 
 use super::super::Session;
 use crate::admin::Resend;
+use crate::common::size_limit::UNLIMITED;
 use crate::error::refused;
-use crate::size_limit::UNLIMITED;
 use crate::sql::Dialect;
 use crate::table::wal::plan::Plan;
 use crate::table::wal::{scan, slot};

@@ -2,9 +2,9 @@
 
 use super::change::{Change, Content};
 use super::layout::{Evaluated, Layout, Values};
+use crate::common::size_limit;
 use crate::debezium::{Routed, Router};
 use crate::internal::capture::Page;
-use crate::size_limit;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
 use crate::table::wal::keys::{EarlierIds, EarlierIdsByTable};

@@ -1,0 +1,130 @@
+//! Listens for the writers' notifications on one connection, and wakes every reader that has subscribed.
+
+use super::error::with_timeout;
+use super::session::{Role, Session, connect, listen};
+use postbox_engine::SourceError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+
+/// One reader's subscription to the writers' notifications.
+#[derive(Debug)]
+pub struct Subscription {
+    pub notified: Arc<Notify>,
+    listener: Arc<Listener>,
+}
+
+impl Subscription {
+    pub fn new(listener: Arc<Listener>) -> Arc<Subscription> {
+        let notified = Arc::new(Notify::new());
+        let mut readers = listener.readers();
+        readers.retain(|reader| reader.strong_count() > 0);
+        readers.push(Arc::downgrade(&notified));
+        drop(readers);
+        Arc::new(Subscription { notified, listener })
+    }
+
+    /// How many readers of this process share the database.
+    pub fn readers(&self) -> u32 {
+        let live = self.listener.readers().iter().filter(|reader| reader.strong_count() > 0).count();
+        u32::try_from(live).unwrap_or(u32::MAX)
+    }
+
+    /// Whether notifications are being received. A reader may stop polling only while this is true.
+    pub fn is_listening(&self) -> bool {
+        self.listener.listening.load(Relaxed)
+    }
+}
+
+/// The delay before the listener reconnects. Readers poll in the meantime.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
+
+/// The `LISTEN` connection that all readers of this process share. It closes when the last subscription is dropped. If
+/// the connection is lost, the readers fall back to polling.
+#[derive(Debug, Default)]
+pub struct Listener {
+    listening: AtomicBool,
+    readers: Mutex<Vec<Weak<Notify>>>,
+    task: OnceLock<AbortHandle>,
+}
+
+impl Listener {
+    pub fn start(url: String, channel: String) -> Arc<Listener> {
+        let listener = Arc::new(Listener::default());
+        let task = tokio::spawn(listen_loop(Arc::downgrade(&listener), url, channel));
+        listener.task.set(task.abort_handle()).expect("the task is set only once");
+        listener
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Vec<Weak<Notify>>> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wake_all(&self) {
+        self.readers().retain(|reader| reader.upgrade().map(|reader| reader.notify_one()).is_some());
+    }
+
+    fn set_listening(&self, listening: bool) {
+        self.listening.store(listening, Relaxed);
+        self.wake_all(); // each reader must decide again whether to poll or to sleep
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.task.get().inspect(|task| task.abort());
+    }
+}
+
+async fn listen_loop(listener: Weak<Listener>, url: String, channel: String) {
+    let set_listening = |listening| listener.upgrade().inspect(|listener| listener.set_listening(listening));
+    loop {
+        let lost = Arc::new(Notify::new());
+        match connect_and_listen(&url, &channel, &listener, &lost).await {
+            Ok(Some(session)) => {
+                set_listening(true);
+                lost.notified().await;
+                drop(session);
+                set_listening(false);
+            }
+            Ok(None) => {
+                tracing::debug!("writers do not send notifications on this server, polling instead");
+                return;
+            }
+            Err(error) => tracing::warn!(%error, "cannot listen for notifications, polling instead"),
+        }
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Connects and runs `LISTEN`. Returns `None` if writers do not notify. That is the default on a server with prepared
+/// transactions enabled, because a transaction that has run `NOTIFY` cannot be prepared.
+async fn connect_and_listen(
+    url: &str,
+    channel: &str,
+    listener: &Weak<Listener>,
+    lost: &Arc<Notify>,
+) -> Result<Option<Session>, SourceError> {
+    let (listener, lost) = (listener.clone(), lost.clone());
+    let session = connect(url, Role::Listener, move |notice| match notice {
+        Some(()) => drop(listener.upgrade().inspect(|listener| listener.wake_all())),
+        None => lost.notify_one(),
+    })
+    .await?;
+    if !writers_notify(&session).await? {
+        return Ok(None);
+    }
+    listen(&session, channel).await?;
+    Ok(Some(session))
+}
+
+/// Whether the outbox's trigger would send notifications for a writer with this session's settings.
+pub async fn writers_notify(session: &Session) -> Result<bool, SourceError> {
+    let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')";
+    Ok(with_timeout(RECONNECT_DELAY, "check whether writers send notifications", session.query_one(sql, &[]))
+        .await?
+        .get(0))
+}

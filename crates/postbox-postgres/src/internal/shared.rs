@@ -1,0 +1,44 @@
+//! A connection that several tasks share, and that is reopened on demand after it is lost.
+
+use super::session::{Role, Session, connect};
+use postbox_engine::SourceError;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// Opens a connection on first use, and again after the connection is closed or discarded.
+pub struct SharedSession {
+    role: Role,
+    session: tokio::sync::Mutex<Weak<Session>>,
+    /// Keeps the connection open between uses, because heartbeats continue without a lease. The retention connection is
+    /// not pinned, so it closes with the last lease.
+    pinned: Mutex<Option<Arc<Session>>>,
+}
+
+impl SharedSession {
+    pub fn new(role: Role) -> SharedSession {
+        SharedSession { role, session: tokio::sync::Mutex::default(), pinned: Mutex::default() }
+    }
+
+    pub async fn get(&self, url: &str) -> Result<Arc<Session>, SourceError> {
+        let mut shared = self.session.lock().await;
+        if let Some(session) = shared.upgrade().filter(|session| !session.is_closed()) {
+            return Ok(session);
+        }
+        let session = Arc::new(connect(url, self.role, |_| ()).await?);
+        *shared = Arc::downgrade(&session);
+        self.pin((self.role != Role::Retention).then(|| session.clone()));
+        Ok(session)
+    }
+
+    /// Makes the next `get` open a new connection, unless `session` has already been replaced.
+    pub async fn discard(&self, session: &Arc<Session>) {
+        let mut shared = self.session.lock().await;
+        if shared.ptr_eq(&Arc::downgrade(session)) {
+            *shared = Weak::new();
+            self.pin(None);
+        }
+    }
+
+    fn pin(&self, session: Option<Arc<Session>>) {
+        *self.pinned.lock().unwrap_or_else(PoisonError::into_inner) = session;
+    }
+}

@@ -1,0 +1,236 @@
+//! Turns a URL or a keyword string into the driver's configuration and the TLS settings, which `session` uses.
+//!
+//! Errors never include the URL, which may contain a password.
+
+use super::conninfo::ConnInfo;
+use super::error::refused;
+use super::tls::{Reach, TlsMode, TlsOptions};
+use super::{defaults, foreign, passfile};
+use postbox_engine::SourceError;
+use rustls::ClientConfig;
+use std::error::Error as _;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode};
+
+/// Unlike libpq's default socket, this works wherever the server keeps its sockets.
+const DEFAULT_HOST: &str = "127.0.0.1";
+
+/// The connection settings, parsed from a URL or a key/value string.
+pub struct Target {
+    pub config: Config,
+    tls_mode: TlsMode,
+    tls: TlsOptions,
+    passfile: Option<PathBuf>,
+    has_default_host: bool,
+}
+
+impl Target {
+    /// # Errors
+    /// `Refused` if the URL is invalid or its password file cannot be read. The message never contains the password.
+    pub fn parse(url: &str) -> Result<Target, SourceError> {
+        let unreadable = || {
+            refused(
+                "invalid database URL; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE, with characters \
+                 such as @ : / % in the password percent-encoded",
+            )
+        };
+        let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
+        defaults::apply(&mut info)?;
+        foreign::reduce(&mut info)?;
+        let (tls, password_file) = (TlsOptions::take_from(&mut info), info.take("password_file"));
+        let passfile = info.take("passfile").map(PathBuf::from).or_else(|| defaults::home_file(".pgpass"));
+        let password = info.take_bytes("password");
+        let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
+            // The driver's error quotes an option name, which could be part of a password that has an unencoded @.
+            Some(option) if url.contains("://") && url.matches('@').count() <= 1 => refused(format!(
+                "invalid database URL: {option}; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE"
+            )),
+            _ => unreadable(),
+        })?;
+        password.map(|password| config.password(password));
+        if let Some(file) = password_file {
+            let password = postbox_input::text::read_value(&file);
+            let password =
+                password.map_err(|e| refused(format!("cannot read the database password file {file}: {e}")))?;
+            config.password(password);
+        }
+        let addresses = config.get_hostaddrs().to_vec();
+        if config.get_hosts().is_empty() {
+            addresses.iter().for_each(|address| _ = config.host(address.to_string()));
+        }
+        let has_default_host = config.get_hosts().is_empty();
+        if has_default_host {
+            config.host(DEFAULT_HOST);
+        }
+        let (hosts, ports) = (config.get_hosts().len(), config.get_ports().len());
+        if !addresses.is_empty() && addresses.len() != hosts {
+            return Err(refused(format!(
+                "the database URL has {hosts} hosts and {} addresses; hint: give one hostaddr per host",
+                addresses.len()
+            )));
+        }
+        if ports > 1 && ports != hosts {
+            return Err(refused(format!(
+                "the database URL has {hosts} hosts and {ports} ports; hint: give one port per host, or one for \
+                 all"
+            )));
+        }
+        let tls_mode = tls.mode(reach(&config))?;
+        config.ssl_mode(if tls_mode == TlsMode::Plain { SslMode::Disable } else { SslMode::Require });
+        Ok(Target { config, tls_mode, tls, passfile, has_default_host })
+    }
+
+    /// # Errors
+    /// `Refused` if a certificate or key file cannot be used.
+    pub fn check(&self) -> Result<(), SourceError> {
+        if self.tls_mode == TlsMode::Plain { Ok(()) } else { self.tls.check() }
+    }
+
+    /// The TLS settings, or `None` for plain text.
+    pub fn tls(&self) -> Result<Option<ClientConfig>, SourceError> {
+        (self.tls_mode != TlsMode::Plain).then(|| self.tls.client_config(self.tls_mode)).transpose()
+    }
+
+    /// The entry of the password file for one of the hosts.
+    fn stored_password(&self, one: &Config) -> Option<String> {
+        let path = self.passfile.as_deref()?;
+        let user = one.get_user().map(str::to_owned).or_else(|| whoami::username().ok())?;
+        let port = one.get_ports().first().unwrap_or(&5432).to_string();
+        let find = |host: &str| passfile::password(path, [host, &port, one.get_dbname().unwrap_or(&user), &user]);
+        match one.get_hosts().first()? {
+            Host::Tcp(_) if self.has_default_host => find("localhost"),
+            Host::Tcp(name) => find(name),
+            // libpq looks up its default socket folder as localhost, and that folder depends on how it was built.
+            Host::Unix(folder) => find(&folder.to_string_lossy()).or_else(|| find("localhost")),
+        }
+    }
+
+    /// Returns a separate configuration for each host.
+    pub fn hosts(&self) -> Vec<Config> {
+        let all = &self.config;
+        let one = |n: usize| {
+            let mut one = Config::new();
+            all.get_user().map(|user| one.user(user));
+            all.get_password().map(|password| one.password(password));
+            all.get_dbname().map(|name| one.dbname(name));
+            all.get_options().map(|options| one.options(options));
+            all.get_application_name().map(|name| one.application_name(name));
+            match &all.get_hosts()[n] {
+                Host::Tcp(name) => one.host(name),
+                #[cfg(unix)]
+                Host::Unix(directory) => one.host_path(directory),
+            };
+            all.get_hostaddrs().get(n).map(|address| one.hostaddr(*address));
+            all.get_ports().get(n).or(all.get_ports().first()).map(|port| one.port(*port));
+            all.get_connect_timeout().map(|time| one.connect_timeout(*time));
+            all.get_tcp_user_timeout().map(|time| one.tcp_user_timeout(*time));
+            all.get_keepalives_interval().map(|time| one.keepalives_interval(time));
+            all.get_keepalives_retries().map(|retries| one.keepalives_retries(retries));
+            one.keepalives(all.get_keepalives()).keepalives_idle(all.get_keepalives_idle());
+            one.ssl_mode(all.get_ssl_mode()).ssl_negotiation(all.get_ssl_negotiation());
+            one.load_balance_hosts(all.get_load_balance_hosts());
+            one.channel_binding(all.get_channel_binding()).target_session_attrs(all.get_target_session_attrs());
+            if one.get_password().is_none() {
+                self.stored_password(&one).map(|password| one.password(password));
+            }
+            one
+        };
+        (0..all.get_hosts().len()).map(one).collect()
+    }
+
+    /// The path of the Unix socket, if the only host is a socket directory.
+    pub fn socket(&self) -> Option<PathBuf> {
+        let port = self.config.get_ports().first().unwrap_or(&5432);
+        match self.config.get_hosts() {
+            [Host::Unix(directory)] => Some(directory.join(format!(".s.PGSQL.{port}"))),
+            _ => None,
+        }
+    }
+
+    /// Formats the hosts and ports for messages.
+    pub fn endpoints(&self) -> String {
+        let ports = self.config.get_ports();
+        let endpoint = |(n, host): (usize, &Host)| {
+            let port = ports.get(n).or(ports.first()).unwrap_or(&5432);
+            match host {
+                Host::Tcp(name) => format!("{name}:{port}"),
+                Host::Unix(directory) => format!("{} (port {port})", directory.display()),
+            }
+        };
+        self.config.get_hosts().iter().enumerate().map(endpoint).collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn reach(config: &Config) -> Reach {
+    let (hosts, addresses) = (config.get_hosts(), config.get_hostaddrs());
+    if addresses.is_empty() && hosts.iter().all(|host| matches!(host, Host::Unix(_))) {
+        Reach::UnixSocket
+    } else if hosts.iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback) {
+        Reach::Loopback
+    } else {
+        Reach::Remote
+    }
+}
+
+fn is_local(host: &Host) -> bool {
+    match host {
+        Host::Tcp(name) => {
+            name == "localhost" || name.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+        }
+        #[cfg(unix)]
+        Host::Unix(_) => true,
+    }
+}
+
+/// Returns the hosts, ports and database name of a URL, which identify the database regardless of the credentials.
+pub fn database_address(url: &str) -> Option<String> {
+    let target = Target::parse(url).ok()?;
+    let database = target.config.get_dbname().or(target.config.get_user()).unwrap_or_default();
+    Some(format!("{}/{database}", target.endpoints()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tls_mode(url: &str) -> TlsMode {
+        Target::parse(url).map(|t| t.tls_mode).unwrap()
+    }
+
+    #[test]
+    fn case_t1_tls_is_verified_in_full_unless_the_url_says_otherwise() {
+        assert_eq!(tls_mode("postgres://u@db.example.org/shop"), TlsMode::VerifyFull);
+        assert_eq!(tls_mode("host=db.example.org user=u sslmode=require"), TlsMode::Require);
+        assert_eq!(tls_mode("postgres://u@db/shop?sslmode=require&sslrootcert=%2Fca.pem"), TlsMode::VerifyCa);
+        assert_eq!(tls_mode("postgres://u@db/shop?sslmode=disable"), TlsMode::Plain);
+        assert_eq!(tls_mode("postgres://u@127.0.0.1:5433/shop"), TlsMode::Plain);
+        assert_eq!(tls_mode("postgres://u@127.0.0.1/shop?sslmode=verify-full"), TlsMode::VerifyFull);
+        // These modes never fall back to plain text over a network.
+        for mode in ["prefer", "allow"] {
+            assert_eq!(tls_mode(&format!("postgres://u@db/shop?sslmode={mode}")), TlsMode::Require);
+            assert_eq!(tls_mode(&format!("postgres://u@127.0.0.1/shop?sslmode={mode}")), TlsMode::Plain);
+        }
+    }
+
+    #[test]
+    fn case_t2_a_bad_url_is_explained_without_its_password() {
+        for (url, expected) in [
+            ("postgres://u:p@ss:/%word@h/d", "percent-encoded"),
+            ("postgres://u:p@x?hunter2=1@h/d", "percent-encoded"),
+            ("host=h port=x password=hunter2", "percent-encoded"),
+            ("postgres://u:hunter2@h:port/d", "invalid value for option `port`"),
+            ("postgres://u:hunter2@h/d?sslmod=require", "unknown option `sslmod`"),
+        ] {
+            let error = Target::parse(url).err().unwrap();
+            assert!(!error.message.contains("hunter2") && !error.message.contains("word@"), "{error}");
+            assert!(error.message.contains(expected), "{error}");
+        }
+        assert_eq!(
+            Target::parse("postgres://u:p%40ss%3A%2F%25word@h/d").unwrap().config.get_password(),
+            Some(&b"p@ss:/%word"[..])
+        );
+    }
+}

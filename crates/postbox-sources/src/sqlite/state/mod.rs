@@ -1,0 +1,4 @@
+//! Changes to held rows that both the relay and the commands make.
+
+pub(super) mod operation;
+pub(super) mod orphans;
