@@ -193,6 +193,11 @@ def test_a_batch_reaches_the_change_stream_in_order(app, mongo):
     assert app.publish() == []
 
 
+def test_generated_ids_increase(app):
+    event_ids = app.publish(*[EVENT] * 50)
+    assert event_ids == sorted(set(event_ids))
+
+
 def test_a_rollback_discards_the_event_and_the_inbox_record(app, mongo):
     for ending, expected in [("abort_transaction", (0, 0, 0)), ("commit_transaction", (1, 1, 1))]:
         with app.transaction() as tx:

@@ -149,6 +149,7 @@ test("a batch is one insert, and keeps its order", async (t) => {
   });
   assert.equal(insertMany.mock.callCount(), 1);
   assert.deepEqual(await storedField(db, "_id"), ids);
+  assert.deepEqual([...ids].sort(), ids);
   assert.deepEqual(await storedField(db, "payload"), Object.keys(events));
 });
 

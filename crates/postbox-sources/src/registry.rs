@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The settings of one source. Neither method connects, so both fail only for invalid settings.
+#[doc(hidden)]
 pub trait SourceOptions {
     /// The interface for commands and monitoring.
     fn admin(&self) -> Result<Arc<dyn Admin>, SourceError>;
@@ -32,6 +33,7 @@ pub trait SourceOptions {
 }
 
 /// postbox's own outbox on PostgreSQL, MySQL or SQLite.
+#[doc(hidden)]
 pub struct OwnOutbox {
     /// The URL's scheme selects the database.
     pub location: Location,
@@ -116,6 +118,7 @@ impl MongodbOptions {
     ///
     /// # Errors
     /// See [`MongodbOptions::validate`]. The URL must also be valid.
+    #[doc(hidden)]
     pub fn source(&self, location: &Location) -> Result<Box<dyn SourceOptions>, SourceError> {
         #[cfg(feature = "mongodb")]
         return Ok(Box::new(Mongodb::new(location, self)?));

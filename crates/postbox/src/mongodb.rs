@@ -2,21 +2,6 @@
 //!
 //! MongoDB does not make a transaction wait for a concurrent one. It fails it with a transient error instead, which
 //! [`Error::into_driver_error`] passes to the driver's retry loop.
-//!
-//! ```no_run
-//! use mongodb::bson::doc;
-//!
-//! # async fn place(client: mongodb::Client) -> Result<(), Box<dyn std::error::Error>> {
-//! let shop = client.database("shop");
-//! let outbox = postbox::mongodb::Outbox::new(&shop);
-//! let mut session = client.start_session().await?;
-//! session.start_transaction().await?;
-//! shop.collection("orders").insert_one(doc! { "_id": 42, "total": 10 }).session(&mut session).await?;
-//! let event = postbox::Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#);
-//! outbox.publish(&mut session, &event).await?;
-//! session.commit_transaction().await?;
-//! # Ok(()) }
-//! ```
 
 use crate::{Event, EventError, EventId, PAYLOAD_BYTES_MAX};
 use mongodb::bson::spec::BinarySubtype;
@@ -25,6 +10,21 @@ use mongodb::error::ErrorKind;
 use mongodb::{ClientSession, Database};
 
 /// The collection that the relay reads.
+///
+/// ```no_run
+/// use mongodb::bson::doc;
+///
+/// # async fn place(client: mongodb::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let shop = client.database("shop");
+/// let outbox = postbox::mongodb::Outbox::new(&shop);
+/// let mut session = client.start_session().await?;
+/// session.start_transaction().await?;
+/// shop.collection("orders").insert_one(doc! { "_id": 42, "total": 10 }).session(&mut session).await?;
+/// let event = postbox::Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#);
+/// outbox.publish(&mut session, &event).await?;
+/// session.commit_transaction().await?;
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Outbox {
     database: Database,

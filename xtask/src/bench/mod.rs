@@ -7,6 +7,7 @@ mod delayed;
 mod drain;
 mod end_to_end;
 mod idle;
+mod mongodb;
 mod operations;
 mod peers;
 mod receive;
@@ -47,6 +48,8 @@ pub(crate) enum Scenario {
     Sinks,
     /// Drain rate into Kafka as Avro, Protobuf and JSON Schema, compared with plain JSON
     Registry,
+    /// Drain rate from MongoDB, compared with the driver's own reading of the change stream.
+    Mongodb,
     /// The rate of receiving, compared with COPY, and of applying, compared with an unordered queue
     Receive,
     /// Time and memory of `postbox reconcile`, compared with the drain of the same events
@@ -142,6 +145,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Consumer => consumer::from_kafka(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
         Scenario::Registry => registry::run(scale).await,
+        Scenario::Mongodb => Box::pin(mongodb::run(scale)).await,
         Scenario::Receive => receive::run(scale).await,
         Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Operations => operations::run(scale).await,

@@ -5,7 +5,7 @@ use super::Tree;
 /// The number of `pub` declarations in each internal crate. Change one only for an item that users need.
 const PUBLIC_ITEMS: &[(&str, usize)] = &[
     ("postbox-auth", 28),
-    ("postbox-engine", 214),
+    ("postbox-engine", 216),
     ("postbox-input", 23),
     ("postbox-postgres", 0),
     ("postbox-sinks", 126),

@@ -22,6 +22,7 @@ pub(crate) use nextest::with_shared_servers;
 const COMMON_RUNS: &[&str] = &[
     "crash --matrix",
     "bench sinks --small",
+    "bench mongodb --small",
     "bench receive --small",
     "bench reconcile --small",
     "bench end-to-end --small",

@@ -2,6 +2,7 @@
 
 import os
 import re
+import threading
 import time
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -162,8 +163,16 @@ def _microseconds(span: timedelta) -> int:
     return max(span // timedelta(microseconds=1), 0)
 
 
+_stamp_lock = threading.Lock()
+_last_stamp = 0
+
+
 def _uuid7() -> str:
-    raw = bytearray((time.time_ns() // 1_000_000).to_bytes(6) + os.urandom(10))
+    """Ids of one process increase, because MongoDB's relay sorts existing documents of the same time by them."""
+    global _last_stamp
+    with _stamp_lock:
+        _last_stamp = stamp = max(time.time_ns() // 1_000_000 << 12, _last_stamp + 1)
+    raw = bytearray((stamp >> 12).to_bytes(6) + (stamp & 0xFFF).to_bytes(2) + os.urandom(8))
     raw[6] = 0x70 | raw[6] & 0x0F
     raw[8] = 0x80 | raw[8] & 0x3F
     return str(UUID(bytes=bytes(raw)))

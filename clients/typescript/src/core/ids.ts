@@ -34,9 +34,16 @@ export function toEventId(id: unknown): string {
   return parseUuid(text) ?? uuidOf(createHash("sha256").update(text).digest(), 8);
 }
 
+/** Milliseconds since the Unix epoch, followed by a counter of 12 bits. */
+let lastStamp = 0n;
+
+/** Ids of one process increase, because MongoDB's relay sorts existing documents of the same time by them. */
 export function uuid7(): string {
+  const now = BigInt(Date.now()) << 12n;
+  lastStamp = now > lastStamp ? now : lastStamp + 1n;
   const bytes = randomBytes(16);
-  bytes.writeUIntBE(Date.now(), 0, 6);
+  bytes.writeUIntBE(Number(lastStamp >> 12n), 0, 6);
+  bytes.writeUInt16BE(Number(lastStamp & 0xfffn), 6);
   return uuidOf(bytes, 7);
 }
 

@@ -144,6 +144,12 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
     let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };
+    if database.section.mongodb.is_some() {
+        return match from {
+            0 => notice(format!("created the collections of the {part}{next}")),
+            _ => notice(format!("the collections of the {part} exist already; nothing to do")),
+        };
+    }
     let part = if part == "outbox" && !database.is_own_outbox() { "side" } else { part };
     match from {
         0 => notice(format!("created the {part} tables at version {to}{next}")),

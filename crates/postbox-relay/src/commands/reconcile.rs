@@ -90,7 +90,12 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Fail
         };
         result.warning.iter().for_each(|warning| console::warning(warning));
         if !args.format.json {
-            print(&text(&result, args.resend))?;
+            let can_replay = service
+                .settings
+                .stream
+                .get(stream)
+                .is_some_and(|stream| service.settings.database_of(stream).product_without_sql().is_none());
+            print(&text(&result, can_replay && !args.resend))?;
         }
         results.push(result);
     }
@@ -165,7 +170,7 @@ fn written_at(event: &Sought) -> Option<String> {
         .map(|time| format!("{time:.6}"))
 }
 
-fn text(result: &Reconciliation, will_resend: bool) -> String {
+fn text(result: &Reconciliation, suggests_resend: bool) -> String {
     let Reconciliation { stream, expected, found, .. } = result;
     let (count, mut text) = (result.missing_count(), String::new());
     if count > 0 {
@@ -176,7 +181,7 @@ fn text(result: &Reconciliation, will_resend: bool) -> String {
             &table(&["MISSING EVENT", "TOPIC", "WRITTEN"], &Vec::from_iter(missing(result).take(LISTED_MAX).map(row)));
         text.extend((count > LISTED_MAX).then(|| format!("and {} more, which --json lists\n", count - LISTED_MAX)));
     }
-    let hint = if will_resend { "" } else { "; hint: add --resend to send them again" };
+    let hint = if suggests_resend { "; hint: add --resend to send them again" } else { "" };
     text += &match verdict(result) {
         Verdict::Complete => format!("{stream}: complete: found {found} of {expected} events\n"),
         Verdict::NotVerifiable => format!("{stream}: not verifiable: found {found} of {expected} events\n"),

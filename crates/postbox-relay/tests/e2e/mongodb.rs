@@ -124,6 +124,9 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     crate::erase::erase_unpublished(&shop.folder, "order/1");
     shop.publish("1", "order.paid");
     crate::once::once(&shop.folder, 0, 1);
+    shop.publish("1", "order.shipped");
+    shop.runtime.block_on(shop.database.collection::<Document>("outbox").drop().into_future()).unwrap();
+    crate::once::once(&shop.folder, 3, 1);
 }
 
 #[test]

@@ -98,6 +98,8 @@ pub(crate) struct Unread {
     pub(crate) oldest: Option<i64>,
     /// Whether these are known to be all.
     pub(crate) is_complete: bool,
+    /// Whether the stream has yet to scan the outbox, or is too far behind for the count to reach any event.
+    pub(crate) has_uncounted: bool,
 }
 
 impl Unread {

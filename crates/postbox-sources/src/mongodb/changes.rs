@@ -20,7 +20,11 @@ const BATCH_CHANGES: u32 = 4_000;
 /// How long a command waits for a change, because it only looks for the end.
 pub(super) const NO_WAIT: Duration = Duration::from_millis(10);
 
-pub(super) struct Changes(ChangeStream<RawDocumentBuf>);
+pub(super) struct Changes {
+    stream: ChangeStream<RawDocumentBuf>,
+    /// The last token's `_data`, which sorts in the order of the stream.
+    last_token: String,
+}
 
 pub(super) enum Next {
     Change(Change),
@@ -92,21 +96,37 @@ impl Changes {
                 request.resume_after(bson::deserialize_from_slice::<ResumeToken>(token.as_bytes()).context(ACTION)?)
             }
         };
-        Ok(Changes(request.await.map_err(read_error)?.with_type()))
+        Ok(Changes { stream: request.await.map_err(read_error)?.with_type(), last_token: String::new() })
     }
 
     /// Not cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Next, ReadError> {
-        if let Some(change) = self.0.next_if_any().await.map_err(read_error)? {
+        if let Some(change) = self.stream.next_if_any().await.map_err(read_error)? {
+            self.advance(change.get_document("_id").context(ACTION)?)?;
             return Ok(Next::Change(Change(change)));
         }
         let closed = || SourceError::new(SourceErrorKind::Disconnected, "MongoDB has closed the change stream");
-        let token = self.0.resume_token().filter(|_| self.0.is_alive()).ok_or_else(closed)?;
-        let position = Position::After(Raw(bson::serialize_to_raw_document_buf(&token).context(ACTION)?));
+        let token = self.stream.resume_token().filter(|_| self.stream.is_alive()).ok_or_else(closed)?;
+        let token = bson::serialize_to_raw_document_buf(&token).context(ACTION)?;
+        self.advance(&token)?;
+        let position = Position::After(Raw(token));
         let time = position.time().ok_or_else(|| {
             refused("the server's resume tokens have an unknown format; hint: use MongoDB itself, not an imitation")
         })?;
         Ok(Next::Idle(position, time))
+    }
+
+    /// If the driver must resume twice in a row, as during an election, it forgets its token and starts over.
+    fn advance(&mut self, token: &RawDocument) -> Result<(), SourceError> {
+        let token = token.get_str("_data").context(ACTION)?;
+        if token < self.last_token.as_str() {
+            return Err(SourceError::new(
+                SourceErrorKind::Disconnected,
+                "the change stream has gone back to its start",
+            ));
+        }
+        token.clone_into(&mut self.last_token);
+        Ok(())
     }
 }
 

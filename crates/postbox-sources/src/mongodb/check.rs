@@ -4,6 +4,7 @@ use super::changes::{NO_WAIT, Operations};
 use super::checkpoint::Position;
 use super::client::{Connection, Mongodb};
 use super::error::Context;
+use super::existing::NEWEST;
 use crate::admin::{Finding, finding};
 use crate::error::refused;
 use crate::keyed::state::{self, lease};
@@ -23,10 +24,8 @@ pub(super) async fn run(source: Arc<Mongodb>) -> Vec<Finding> {
 async fn each(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let outbox: Arc<dyn Outbox> = source.clone();
     let connection = source.connect().await?;
-    findings.push(finding(Ok(match connection.deployment().await? {
-        Some(name) => format!("MongoDB: replica set {name} has a primary"),
-        None => "warning: postbox is tested on replica sets, and this is a sharded cluster".into(),
-    })));
+    let name = connection.replica_set_name().await?;
+    findings.push(finding(Ok(format!("MongoDB: replica set {name} has a primary"))));
     state::try_requests(&outbox).await?;
     findings.push(finding(Ok(format!("collection {}: can be read and written", connection.state.namespace()))));
     let leases = lease::all(&outbox).await?;
@@ -60,7 +59,7 @@ async fn change_stream(connection: &Connection) -> Result<String, SourceError> {
 async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, SourceError> {
     let events = source.sample().await?;
     let problems = Vec::from_iter(events.iter().filter_map(|event| event.unreadable()));
-    let newest = connection.newest(1).await?;
+    let newest = connection.sample(NEWEST).await?;
     match (problems.first(), newest.first()) {
         (_, None) => Ok("the collection is empty, so its fields cannot be checked".into()),
         (Some(problem), _) if problems.len() == events.len() => {
@@ -68,7 +67,7 @@ async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, 
             Err(refused(format!("none of the {} newest documents is an event: {problem}", events.len())))
         }
         (Some(problem), _) => {
-            Ok(format!("warning: {} of the newest documents are not events: {problem}", problems.len()))
+            Ok(format!("warning: {} of the newest documents are not events, for example: {problem}", problems.len()))
         }
         (None, Some(document)) => {
             let found = source.fields.find(document);
@@ -80,7 +79,7 @@ async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, 
 
 async fn first_start(connection: &Connection) -> Result<Option<Finding>, SourceError> {
     let count = connection.outbox.estimated_document_count().await.context("count the documents")?;
-    let newest = connection.newest(100).await?;
+    let newest = connection.sample(NEWEST).await?;
     let mut names =
         newest.iter().flat_map(|document| document.iter().map_while(Result::ok)).map(|(name, _)| name.as_str());
     let what = format!("a new stream first sends the {count} existing documents, unless it has `begin`");

@@ -36,8 +36,8 @@ pub(super) enum Position {
 
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Scan {
-    /// The field that orders the documents, before their `_id`.
-    pub(super) time_field: Option<String>,
+    /// The names under which documents have their time and their sequence number, which order them before their `_id`.
+    pub(super) sort_fields: [Vec<String>; 2],
     /// The sort keys of the last document read, and of the last one to read.
     pub(super) after: Option<Raw>,
     pub(super) last: Raw,

@@ -2,6 +2,7 @@
 
 use super::error::{Context, STANDALONE};
 use super::fields::Fields;
+use super::patience::Patience;
 use crate::error::refused;
 use crate::internal::mongodb::MongodbOptions;
 use crate::{Location, Password};
@@ -23,6 +24,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub(crate) struct Mongodb {
     location: Location,
+    url: String,
+    pub(super) patience: Patience,
     database: String,
     pub(super) fields: Arc<Fields>,
     connection: OnceCell<Connection>,
@@ -42,8 +45,9 @@ impl Mongodb {
     /// Does not connect.
     pub(crate) fn new(location: &Location, options: &MongodbOptions) -> Result<Mongodb, SourceError> {
         options.validate(location)?;
+        let text = without_client_tuning(scheme::unquoted(&location.url));
         // The driver's error can quote the URL, and with it the password.
-        let url = ConnectionString::parse(scheme::unquoted(&location.url)).map_err(|_| {
+        let url = ConnectionString::parse(&text).map_err(|_| {
             refused(
                 "the MongoDB URL is invalid; hint: write it like mongodb://USER:PASSWORD@HOST:PORT/DATABASE?replicaSet=NAME, \
                  percent-encode the password, and check the options",
@@ -53,16 +57,22 @@ impl Mongodb {
             refused("the MongoDB URL names no database; hint: add /DATABASE after the hosts, or set database in [source.mongodb]")
         })?;
         let fields = Arc::new(Fields::new(options));
-        Ok(Mongodb { location: location.clone(), database, fields, connection: OnceCell::new() })
+        Ok(Mongodb {
+            location: location.clone(),
+            url: text,
+            patience: Patience::default(),
+            database,
+            fields,
+            connection: OnceCell::new(),
+        })
     }
 
     pub(super) async fn connect(&self) -> Result<&Connection, SourceError> {
-        self.connection.get_or_try_init(|| Box::pin(self.open())).await
+        self.connection.get_or_try_init(|| self.patience.wait(Box::pin(self.open()))).await
     }
 
     async fn open(&self) -> Result<Connection, SourceError> {
-        let mut options =
-            ClientOptions::parse(scheme::unquoted(&self.location.url)).await.context("find the servers")?;
+        let mut options = ClientOptions::parse(&self.url).await.context("find the servers")?;
         if let Some(password) = &self.location.password {
             options.credential.get_or_insert_default().password = Some(read_password(password)?);
         }
@@ -84,9 +94,21 @@ impl Mongodb {
             database,
             written_at: Arc::default(),
         };
-        connection.deployment().await?;
+        connection.replica_set_name().await?;
         Ok(connection)
     }
+}
+
+/// Removes options that the application's driver knows and ours refuses, so that both can share a URL.
+fn without_client_tuning(url: &str) -> String {
+    let Some((address, options)) = url.rsplit_once('?') else { return url.into() };
+    let is_kept = |option: &&str| {
+        let name = option.split('=').next().unwrap_or_default();
+        !["timeoutMS", "socketTimeoutMS", "compressors", "zlibCompressionLevel"]
+            .iter()
+            .any(|own| own.eq_ignore_ascii_case(name))
+    };
+    format!("{address}?{}", Vec::from_iter(options.split('&').filter(is_kept)).join("&")).trim_end_matches('?').into()
 }
 
 fn read_password(password: &Password) -> Result<String, SourceError> {
@@ -100,12 +122,15 @@ fn read_password(password: &Password) -> Result<String, SourceError> {
 }
 
 impl Connection {
-    /// The name of the replica set, or `None` for a sharded cluster. Refuses a standalone server.
-    pub(super) async fn deployment(&self) -> Result<Option<String>, SourceError> {
+    /// Refuses any other deployment than a replica set.
+    pub(super) async fn replica_set_name(&self) -> Result<String, SourceError> {
         let hello = self.database.run_command(doc! { "hello": 1 }).await.context("connect")?;
         match (hello.get_str("setName"), hello.get_str("msg")) {
-            (Ok(name), _) => Ok(Some(name.into())),
-            (_, Ok("isdbgrid")) => Ok(None),
+            (Ok(name), _) => Ok(name.into()),
+            (_, Ok("isdbgrid")) => Err(refused(
+                "the URL names a sharded cluster, whose change stream can reorder the events of a transaction; hint: keep the \
+                 service's data and its outbox on a replica set",
+            )),
             _ => Err(refused(STANDALONE)),
         }
     }

@@ -242,6 +242,11 @@ mod tests {
 
     #[test]
     fn an_unreadable_mongodb_document_is_read_again_with_other_options() {
+        let own_names = event(
+            "aggregate_id = 'order.number'",
+            &rawdoc! { "_id": 1, "aggregate_id": "7", "key": "other", "payload": "" },
+        );
+        assert_eq!((own_names.aggregate_id(), own_names.unreadable()), ("7", None));
         let dead = event("", &rawdoc! { "_id": 1, "order": { "number": 42 }, "body": "{}" });
         assert!(dead.unreadable().unwrap().contains("set aggregate_id in"));
         let revised = parser("aggregate_id = 'order.number'").revise(&dead).unwrap();

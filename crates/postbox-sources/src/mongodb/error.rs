@@ -16,12 +16,13 @@ pub(super) fn code(error: &Error) -> Option<i32> {
     match &*error.kind {
         ErrorKind::Command(failure) => Some(failure.code),
         ErrorKind::Write(WriteFailure::WriteError(failure)) => Some(failure.code),
+        ErrorKind::InsertMany(failure) => Some(failure.write_errors.as_ref()?.first()?.code),
         _ => None,
     }
 }
 
 pub(super) trait Context<T> {
-    /// `action` completes "cannot".
+    /// `action` completes "could not".
     fn context(self, action: &str) -> Result<T, SourceError>;
 }
 
@@ -35,7 +36,10 @@ pub(super) fn failure(action: &str, error: Error) -> SourceError {
     use SourceErrorKind::{Refused, Unavailable};
     let (kind, hint) = match (&*error.kind, code(&error)) {
         (_, Some(NO_REPLICA_SET)) => return refused(STANDALONE),
-        (_, Some(UNAUTHORIZED)) => (Refused, "put a user into the URL, and give it the role readWrite on the database"),
+        (_, Some(UNAUTHORIZED)) => {
+            (Refused, "check the URL's user and database; the user needs the role readWrite on it")
+        }
+        (_, Some(DUPLICATE_KEY)) => (Refused, "use another id"),
         (ErrorKind::Authentication { .. }, _) => (Refused, "check the user, the password and the URL's authSource"),
         (ErrorKind::InvalidArgument { .. } | ErrorKind::InvalidTlsConfig { .. }, _) => {
             (Refused, "check the URL's options")
@@ -43,7 +47,7 @@ pub(super) fn failure(action: &str, error: Error) -> SourceError {
         (ErrorKind::IncompatibleServer { .. }, _) => (Refused, "use MongoDB 6.0 or later"),
         (ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. }, _) => (
             Unavailable,
-            "check that the URL names a replica set with a primary; if its members' own host names cannot be reached, \
+            "check that the URL names a replica set with a primary, and not a standalone server; if its members' own host names cannot be reached, \
              as in Docker, add directConnection=true",
         ),
         _ => (Unavailable, "check that the replica set has a primary and a majority of its members"),
@@ -53,7 +57,10 @@ pub(super) fn failure(action: &str, error: Error) -> SourceError {
         ErrorKind::Command(failure) if failure.code == UNAUTHORIZED => "not authorized".into(),
         ErrorKind::Command(failure) => format!("{} ({})", failure.message, failure.code_name),
         ErrorKind::Write(WriteFailure::WriteConcernError(failure)) => failure.message.clone(),
+        ErrorKind::InsertMany(_) if code(&error) == Some(DUPLICATE_KEY) => "a document with this id exists".into(),
+        // The rest of the message describes the topology in the driver's own terms.
+        ErrorKind::ServerSelection { .. } => "no primary was found".into(),
         other => other.to_string(),
     };
-    SourceError::new(kind, format!("cannot {action} on MongoDB: {reason}; hint: {hint}"))
+    SourceError::new(kind, format!("MongoDB: could not {action}: {}; hint: {hint}", reason.trim_end_matches('.')))
 }

@@ -1,18 +1,23 @@
-//! Reads the documents that precede a stream's start. Their commit order is unknown, so they are sorted by their time
-//! field, and then by `_id`.
+//! Reads the documents that precede a stream's start. Their commit order is unknown, so they are sorted by their time,
+//! their sequence number and their `_id`.
 
 use super::checkpoint::{Checkpoint, Raw, Scan};
 use super::client::Connection;
 use super::error::Context;
-use super::fields::Fields;
+use super::fields::{Field, Fields};
 use crate::keyed::ReadError;
 use mongodb::bson::{Bson, Document, RawDocument, RawDocumentBuf, doc};
 use mongodb::options::Collation;
 use mongodb::{ClientSession, SessionCursor};
 use postbox_engine::SourceError;
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 const ACTION: &str = "read the existing documents";
+const SAMPLED_DOCUMENTS: i64 = 100;
+/// The ends of the collection, as sort directions.
+const OLDEST: i32 = 1;
+pub(super) const NEWEST: i32 = -1;
 const BATCH_DOCUMENTS: u32 = 2_000;
 pub(super) const INTERRUPTED: &str =
     "the collection was dropped or renamed before all its existing documents were sent";
@@ -28,29 +33,36 @@ pub(super) struct Scanner {
 }
 
 /// Sorting and comparing such subdocuments use one order, whichever types their values have.
-fn sort_key(time_field: Option<&str>) -> Document {
-    let time = time_field.map_or(Bson::Null, |name| doc! { "$ifNull": [format!("${name}"), null] }.into());
-    doc! { "$let": { "vars": {}, "in": { "time": time, "id": "$_id" } } }
+fn sort_key(fields: &[Vec<String>; 2]) -> Document {
+    let first_present = |names: &Vec<String>| {
+        names.iter().rev().fold(Bson::Null, |other, name| doc! { "$ifNull": [format!("${name}"), other] }.into())
+    };
+    let [time, seq] = fields.each_ref().map(first_present);
+    doc! { "$let": { "vars": {}, "in": { "time": time, "seq": seq, "id": "$_id" } } }
 }
 
 impl Connection {
     /// Plans a scan of the documents that exist now. `None` if there are none.
     pub(super) async fn plan_scan(&self, fields: &Fields, since: Option<i64>) -> Result<Option<Scan>, SourceError> {
-        let newest = self.newest(1).await?;
-        let time_field = newest.first().and_then(|document| fields.time_field(document));
-        let group =
-            doc! { "_id": null, "last": { "$max": sort_key(time_field.as_deref()) }, "count": { "$sum": 1_i64 } };
+        let sample = [self.sample(OLDEST).await?, self.sample(NEWEST).await?].concat();
+        let sort_fields = [Field::CreatedAt, Field::AggregateSeq].map(|field| {
+            let names = sample.iter().filter_map(|document| Some(fields.find(document).entry(field)?.0));
+            BTreeSet::from_iter(names).into_iter().map(String::from).collect()
+        });
+        let group = doc! { "_id": null, "last": { "$max": sort_key(&sort_fields) }, "count": { "$sum": 1_i64 } };
         let mut session = self.session().await?;
         let mut cursor = self.aggregate(vec![doc! { "$group": group }], &mut session).await?;
         let Some(all) = cursor.next(&mut session).await.transpose().context(ACTION)? else { return Ok(None) };
         let last = Raw(all.get_document("last").context(ACTION)?.to_owned());
         let left = all.get_i64("count").context(ACTION)?.unsigned_abs();
-        Ok(Some(Scan { time_field, after: None, last, left, since }))
+        Ok(Some(Scan { sort_fields, after: None, last, left, since }))
     }
 
-    pub(super) async fn newest(&self, count: i64) -> Result<Vec<RawDocumentBuf>, SourceError> {
-        let cursor = self.outbox.find(doc! {}).sort(doc! { "$natural": -1 }).limit(count).await.context(ACTION)?;
-        futures_util::TryStreamExt::try_collect(cursor).await.context(ACTION)
+    pub(super) async fn sample(&self, end: i32) -> Result<Vec<RawDocumentBuf>, SourceError> {
+        let mut session = self.session().await?;
+        let request = self.outbox.find(doc! {}).sort(doc! { "$natural": end }).limit(SAMPLED_DOCUMENTS);
+        let mut cursor = request.session(&mut session).await.context(ACTION)?;
+        futures_util::TryStreamExt::try_collect(cursor.stream(&mut session)).await.context(ACTION)
     }
 
     async fn aggregate(
@@ -76,7 +88,7 @@ impl Scanner {
         let mut bounds = vec![compare("$lte", &scan.last)?];
         bounds.extend(scan.after.as_ref().map(|after| compare("$gt", after)).transpose()?);
         let pipeline = vec![
-            doc! { "$project": { "_id": 0, "key": sort_key(scan.time_field.as_deref()), "document": "$$ROOT" } },
+            doc! { "$project": { "_id": 0, "key": sort_key(&scan.sort_fields), "document": "$$ROOT" } },
             doc! { "$match": { "$expr": { "$and": bounds } } },
             doc! { "$sort": { "key": 1 } },
         ];

@@ -6,6 +6,7 @@ use super::client::Connection;
 use super::document::Parser;
 use super::existing::{Existing, Scanner};
 use super::fields::Fields;
+use super::patience::Patience;
 use crate::keyed::{Feed, ReadError, Written, now};
 use async_trait::async_trait;
 use postbox_engine::{SourceError, SourceErrorKind};
@@ -46,22 +47,23 @@ pub(super) struct ChangeFeed {
 struct Fetcher {
     steps: mpsc::UnboundedSender<Fetched>,
     room: Arc<Semaphore>,
+    patience: Patience,
 }
 
 impl Fetcher {
     /// Runs until an error.
     async fn run(&self, connection: &Connection, start: &Checkpoint) -> Result<(), ReadError> {
         if let Some(scan) = &start.scan {
-            let mut scanner = Scanner::open(connection, start, scan).await?;
-            while let Some(existing) = scanner.next().await? {
+            let mut scanner = self.patience.wait(Box::pin(Scanner::open(connection, start, scan))).await?;
+            while let Some(existing) = self.patience.wait(scanner.next()).await? {
                 self.send(existing.bytes(), Step::Existing(existing)).await;
             }
             self.send(1, Step::Scanned).await;
         }
-        let mut changes = connection.changes(&start.position, Operations::Inserts, WAIT).await?;
+        let mut changes = self.patience.wait(connection.changes(&start.position, Operations::Inserts, WAIT)).await?;
         let mut sent_at = Instant::now();
         loop {
-            match changes.next().await? {
+            match self.patience.wait(changes.next()).await.map_err(only_disconnected)? {
                 Next::Change(change) => {
                     change.inserted()?;
                     self.send(change.bytes(), Step::Inserted(change)).await;
@@ -81,10 +83,25 @@ impl Fetcher {
     }
 }
 
+/// The driver may have resumed at an older position. The next term tells whether the checkpoint itself is lost.
+fn only_disconnected(error: ReadError) -> ReadError {
+    match error {
+        ReadError::Lost(_) => {
+            SourceError::new(SourceErrorKind::Disconnected, "the change stream could not resume").into()
+        }
+        error => error,
+    }
+}
+
 impl ChangeFeed {
-    pub(super) fn start(connection: &Connection, fields: &Arc<Fields>, checkpoint: Checkpoint) -> ChangeFeed {
+    pub(super) fn start(
+        connection: &Connection,
+        fields: &Arc<Fields>,
+        patience: Patience,
+        checkpoint: Checkpoint,
+    ) -> ChangeFeed {
         let (sender, steps) = mpsc::unbounded_channel();
-        let fetcher = Fetcher { steps: sender, room: Arc::new(Semaphore::new(AHEAD_BYTES)) };
+        let fetcher = Fetcher { steps: sender, patience, room: Arc::new(Semaphore::new(AHEAD_BYTES)) };
         let (connection, start) = (connection.clone(), checkpoint.clone());
         let mut task = JoinSet::new();
         task.spawn(async move {
@@ -128,7 +145,12 @@ impl Feed for ChangeFeed {
                         return Some(document.event(number(document.event_id()), now()));
                     }
                 }
-                Step::Scanned => self.checkpoint.scan = None,
+                Step::Scanned => {
+                    if let Some(documents) = self.checkpoint.scan.take().map(|scan| scan.left).filter(|left| *left > 0)
+                    {
+                        tracing::warn!(documents, "existing documents were deleted before they could be sent");
+                    }
+                }
                 Step::Inserted(change) => {
                     let document = self.parser.read(change.inserted().expect("the fetcher sends only inserts"));
                     let written = document.event(number(document.event_id()), change.committed_at());

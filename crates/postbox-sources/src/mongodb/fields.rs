@@ -57,7 +57,7 @@ pub(super) struct Found<'a> {
     pub(super) id: Option<RawBsonRef<'a>>,
     /// Each field's name in the document, and its value.
     values: [Option<(&'a str, RawBsonRef<'a>)>; FIELDS.len()],
-    /// The first name that no field uses. Libraries add names such as `__v` and `_class`, which do not count.
+    /// The first name that no field uses. Libraries add names such as `__v`, `_class` and `updatedAt`, which do not count.
     pub(super) unused: Option<&'a str>,
     /// The document is not valid BSON.
     pub(super) is_damaged: bool,
@@ -97,18 +97,18 @@ impl Fields {
             options.available_at,
         ];
         let mut usual = HashMap::new();
-        for (field, (_, names)) in FIELDS.iter().enumerate().filter(|(field, _)| configured[*field].is_none()) {
-            usual.extend(names.iter().enumerate().map(|(rank, name)| (*name, (field, rank))));
+        for (field, (key, names)) in FIELDS.iter().enumerate() {
+            let own = names::normalize(key);
+            // postbox's own name still counts beside a configured one, because the libraries write it.
+            let counts = |name: &str| configured[field].as_ref().is_none_or(|path| !path.is_empty() && name == own);
+            let ranked = names.iter().enumerate().filter(|(_, name)| counts(name));
+            usual.extend(ranked.map(|(rank, name)| (*name, (field, rank))));
         }
         Fields { collection: options.collection, configured, usual }
     }
 
     pub(super) fn is_switched_off(&self, field: Field) -> bool {
         self.configured[field as usize].as_deref() == Some("")
-    }
-
-    pub(super) fn time_field(&self, document: &RawDocument) -> Option<String> {
-        self.find(document).entry(Field::CreatedAt).map(|(name, _)| name.into())
     }
 
     pub(super) fn find<'a>(&'a self, document: &'a RawDocument) -> Found<'a> {
@@ -123,7 +123,10 @@ impl Fields {
                 if rank < ranks[field] {
                     (ranks[field], found.values[field]) = (rank, Some((name, value)));
                 }
-            } else if !name.starts_with('_') && !self.configured.iter().flatten().any(|path| path == name) {
+            } else if !name.starts_with('_')
+                && name != "updatedAt"
+                && !self.configured.iter().flatten().any(|path| path == name)
+            {
                 found.unused = found.unused.or(Some(name));
             }
         }
@@ -131,7 +134,7 @@ impl Fields {
             if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
                 let child = |parent: RawBsonRef<'a>, name: &str| parent.as_document()?.get(name).ok()?;
                 let value = path.split('.').try_fold(RawBsonRef::Document(document), child);
-                found.values[field] = value.map(|value| (path, value));
+                found.values[field] = value.map(|value| (path, value)).or(found.values[field]);
             }
         }
         found

@@ -16,9 +16,11 @@ mod fields;
 mod inbox;
 mod json;
 mod outbox;
+mod patience;
 mod position;
 mod published;
 mod recovery;
+mod start;
 mod state;
 
 pub(crate) use client::Mongodb;

@@ -5,21 +5,20 @@ use super::checkpoint::Checkpoint;
 use super::client::{Connection, Mongodb};
 use super::document::Parser;
 use super::error::{Context, NAMESPACE_EXISTS, code};
+use super::existing::NEWEST;
 use super::feed::ChangeFeed;
-use crate::acts::{Moment, Selection};
+use crate::acts::Selection;
 use crate::admin::{Finding, Migrated, Resend};
 use crate::error::refused;
 use crate::internal::{Scanned, Visit};
 use crate::keyed::state::lease::VERSION;
 use crate::keyed::state::store::Store;
-use crate::keyed::{Feed, Outbox, ReadError, Unread, Wording, now};
+use crate::keyed::{Feed, Outbox, ReadError, Unread, Wording};
 use async_trait::async_trait;
 use postbox_engine::{Event, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
-
-const SAMPLED_DOCUMENTS: i64 = 100;
 
 const WORDING: Wording = Wording {
     source: "MongoDB",
@@ -39,22 +38,21 @@ impl Outbox for Mongodb {
     }
 
     async fn start(&self, begin: Option<Duration>) -> Result<String, ReadError> {
-        let connection = self.connect().await?;
-        // Documents have their time in milliseconds.
-        let since = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);
-        let mut start = Checkpoint { begin: since, ..connection.checkpoint_now().await? };
-        if begin != Some(Duration::ZERO) {
-            start.scan = connection.plan_scan(&self.fields, since).await?;
-        }
-        Ok(start.encode())
+        Ok(self.patience.wait(Box::pin(self.first_checkpoint(begin))).await?.encode())
     }
 
     async fn follow(&self, checkpoint: &str, _: Arc<SourceMeter>) -> Result<Box<dyn Feed>, ReadError> {
-        Ok(Box::new(ChangeFeed::start(self.connect().await?, &self.fields, Checkpoint::decode(checkpoint)?)))
+        Ok(Box::new(ChangeFeed::start(
+            self.connect().await?,
+            &self.fields,
+            self.patience.clone(),
+            Checkpoint::decode(checkpoint)?,
+        )))
     }
 
     async fn unread(&self, checkpoint: &str, events_max: usize) -> Result<Unread, ReadError> {
-        self.connect().await?.unread(&Checkpoint::decode(checkpoint)?, events_max).await
+        let checkpoint = Checkpoint::decode(checkpoint)?;
+        self.patience.wait(Box::pin(self.connect().await?.unread(&checkpoint, events_max))).await
     }
 
     async fn plan_recovery(&self, stream: &str, checkpoint: &str, resend: Resend) -> Result<Option<String>, ReadError> {
@@ -71,14 +69,19 @@ impl Outbox for Mongodb {
 
     async fn sample(&self) -> Result<Vec<Event>, SourceError> {
         let parser = Parser::new(&self.fields, Uuid::nil());
-        let newest = self.connect().await?.newest(SAMPLED_DOCUMENTS).await?;
+        let newest = self.connect().await?.sample(NEWEST).await?;
         Ok(newest.iter().map(|document| parser.read(document).event(0, 0).event).collect())
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         let connection = self.connect().await?;
         let is_changed = match part {
-            "outbox" => connection.create(connection.state.name()).await? | connection.create(self.name()).await?,
+            "outbox" => {
+                let is_created =
+                    connection.create(connection.state.name()).await? | connection.create(self.name()).await?;
+                self.store_origin().await?;
+                is_created
+            }
             "inbox" => connection.create(connection.inbox.name()).await? | connection.expire_inbox().await?,
             _ => return Err(refused(format!("there is no {part} for MongoDB; hint: migrate outbox or inbox"))),
         };

@@ -91,6 +91,7 @@ impl Connection {
         let mut unread = Unread::default();
         if let Some(scan) = &checkpoint.scan {
             (unread.events, unread.oldest) = (scan.left.max(1), Some(checkpoint.witness.micros()));
+            unread.has_uncounted = true;
         }
         let deadline = Instant::now() + COUNTING_TIME_MAX;
         let mut changes = self.changes(&checkpoint.position, Operations::Inserts, NO_WAIT).await?;
@@ -101,7 +102,7 @@ impl Connection {
                     Next::Idle(_, time) if time >= end => {
                         return Ok(Unread { is_complete: checkpoint.scan.is_none(), ..unread });
                     }
-                    Next::Idle(..) if Instant::now() > deadline => return Ok(unread),
+                    Next::Idle(..) if Instant::now() > deadline => return Ok(Unread { has_uncounted: true, ..unread }),
                     Next::Idle(..) => {}
                 }
             };

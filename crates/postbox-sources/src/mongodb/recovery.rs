@@ -41,7 +41,7 @@ impl Mongodb {
         let name = connection.outbox.namespace();
         let scan = |documents: &str, also_missed: &str| {
             format!(
-                "The relay will send {documents} of {name} again, in the order of their times, and then the new inserts. \
+                "The relay will send {documents} again, in the order of their times, and then the new inserts. \
                  Such an event can follow later events of its aggregate.\n\
                  Not recoverable: missed events whose document is no longer in the collection{also_missed}. MongoDB does \
                  not tell how many there are."
@@ -52,8 +52,10 @@ impl Mongodb {
                 "Every insert into the old collection has been read. The relay will send every insert into the new {name}, \
                  in commit order, so no event is missed."
             ),
-            (None, Resend::All) => scan("all documents", ""),
-            (None, Resend::Since(_)) => scan("the documents since that time", ", or is older than that time"),
+            (None, Resend::All) => scan(&format!("all documents of {name}"), ""),
+            (None, Resend::Since(_)) => {
+                scan(&format!("the documents of {name} since that time"), ", or is older than that time")
+            }
             (None, Resend::Nothing) => "Only new inserts will be sent, so every missed event stays undelivered.".into(),
         };
         Ok(Some(format!("Stream {stream} has lost its position: {reason}.\n{plan}\nHeld events are kept.")))
@@ -64,7 +66,12 @@ impl Mongodb {
         let continued = continuation(connection, lost, resend).await?;
         let start = Checkpoint { begin: lost.begin, ..connection.checkpoint_now().await? };
         let since = match (continued, resend) {
-            (Some(position), _) => return Ok(Checkpoint { position, witness: lost.witness, ..start }),
+            (Some(position), _) => {
+                // A collection in between needs an id of its own, or its event ids could equal those of the newest.
+                let collection =
+                    if connection.ending(&position).await?.is_some() { uuid::Uuid::now_v7() } else { start.collection };
+                return Ok(Checkpoint { collection, position, witness: lost.witness, ..start });
+            }
             (None, Resend::Nothing) => return Ok(start),
             (None, Resend::All) => None,
             (None, Resend::Since(moment)) => Some(moment.micros(now())),

@@ -79,8 +79,9 @@ impl Items for Mongodb {
     async fn get(&self, key: &Key) -> Result<Option<Item>, SourceError> {
         let connection = self.connect().await?;
         let mut session = connection.session().await?;
-        let found = connection.state.find_one(doc! { "_id": id(key) }).session(&mut session).await;
-        found.context(READ)?.map(to_item).transpose()
+        let found =
+            async { connection.state.find_one(doc! { "_id": id(key) }).session(&mut session).await.context(READ) };
+        self.patience.wait(Box::pin(found)).await?.map(to_item).transpose()
     }
 
     async fn get_all(&self, keys: &[Key]) -> Result<Vec<Item>, SourceError> {
@@ -89,23 +90,27 @@ impl Items for Mongodb {
             found.push(item);
             Ok(())
         };
-        self.connect().await?.find(doc! { "$in": Vec::from_iter(keys.iter().map(id)) }, &mut keep).await?;
+        let request = self.connect().await?.find(doc! { "$in": Vec::from_iter(keys.iter().map(id)) }, &mut keep);
+        self.patience.wait(Box::pin(request)).await?;
         Ok(found)
     }
 
     async fn query(&self, partition: &str, range: Option<[String; 2]>, each: EachItem<'_>) -> Result<(), SourceError> {
         let [first, last] = range.map_or([Bson::MinKey, Bson::MaxKey], |range| range.map(Bson::String));
         let ids = doc! { "$gte": { "pk": partition, "sk": first }, "$lte": { "pk": partition, "sk": last } };
-        self.connect().await?.find(ids, each).await
+        self.patience.wait(Box::pin(self.connect().await?.find(ids, each))).await
     }
 
     async fn update(&self, update: Update) -> Result<Option<Item>, SourceError> {
         let connection = self.connect().await?;
         let mut session = connection.session().await?;
+        let own = session.id().clone();
         let Statement { filter, change, upsert } = Statement::new(&update);
         let request = connection.state.find_one_and_update(filter, change).upsert(upsert);
         let request = request.return_document(ReturnDocument::After).session(&mut session);
-        let updated = connection.past_abandoned_transactions(request.into_future()).await;
+        let update =
+            async { Ok::<_, SourceError>(connection.past_abandoned_transactions(&own, request.into_future()).await) };
+        let updated = self.patience.wait(Box::pin(update)).await?;
         connection.note_write(&session);
         match updated {
             Err(error) if code(&error) == Some(DUPLICATE_KEY) => Ok(None), // the item exists, and fails a condition
@@ -119,6 +124,7 @@ impl Items for Mongodb {
         }
         let connection = self.connect().await?;
         let mut session = connection.session().await?;
+        let own = session.id().clone();
         let attempts = async {
             for millis in PAUSES_MS {
                 pause(millis).await;
@@ -129,7 +135,7 @@ impl Items for Mongodb {
             }
             Err(self.contended("transaction"))
         };
-        let applied = connection.past_abandoned_transactions(Box::pin(attempts)).await;
+        let applied = self.patience.wait(connection.past_abandoned_transactions(&own, Box::pin(attempts))).await;
         connection.note_write(&session);
         applied
     }
@@ -204,11 +210,15 @@ impl Connection {
     }
 
     /// Runs a write. MongoDB keeps the transaction of a killed relay open for a minute, and the write would wait for it.
-    async fn past_abandoned_transactions<T>(&self, mut write: impl Future<Output = T> + Unpin) -> T {
+    async fn past_abandoned_transactions<T>(
+        &self,
+        own_session: &Document,
+        mut write: impl Future<Output = T> + Unpin,
+    ) -> T {
         let clean_up = async {
             loop {
                 tokio::time::sleep(ABANDONED_AFTER).await;
-                if let Err(error) = self.abort_abandoned_transactions().await {
+                if let Err(error) = self.abort_abandoned_transactions(own_session).await {
                     tracing::debug!(%error, "could not look for abandoned transactions");
                 }
             }
@@ -220,13 +230,14 @@ impl Connection {
     }
 
     /// A user needs no privilege for its own sessions. Aborting the transaction of a relay that is only slow is safe.
-    async fn abort_abandoned_transactions(&self) -> mongodb::error::Result<()> {
+    async fn abort_abandoned_transactions(&self, own_session: &Document) -> mongodb::error::Result<()> {
         let admin = self.database.client().database("admin");
         let idle = doc! { "$gte": ABANDONED_AFTER.as_micros() as i64 };
         let pipeline = [
             doc! { "$currentOp": { "idleSessions": true, "localOps": true } },
             doc! { "$match": { "type": "idleSession", "appName": APP_NAME, "transaction.timeInactiveMicros": idle } },
             doc! { "$project": { "id": "$lsid.id" } },
+            doc! { "$match": { "id": { "$ne": own_session.get("id") } } },
         ];
         let request = admin.aggregate(pipeline).read_concern(mongodb::options::ReadConcern::local());
         let sessions: Vec<Document> = request.await?.try_collect().await?;

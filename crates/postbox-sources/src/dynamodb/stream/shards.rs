@@ -166,7 +166,8 @@ pub(in crate::dynamodb) async fn peek(aws: &Aws, checkpoint: &Checkpoint, limit:
     if let Some(reason) = checkpoint.loss(now()) {
         return Err(ReadError::Lost(reason));
     }
-    let (shards, mut unread) = (Shards { aws, checkpoint: &checkpoint }, Unread::default());
+    let shards = Shards { aws, checkpoint: &checkpoint };
+    let mut unread = Unread { has_uncounted: checkpoint.scan.is_some(), ..Unread::default() };
     let readable = Vec::from_iter(checkpoint.readable());
     for group in readable.chunks(CONCURRENT_SHARDS) {
         let reads = Vec::from_iter(group.iter().map(|shard| shards.first_records(*shard, limit)));

@@ -4,9 +4,9 @@ mod events;
 mod status;
 mod streams;
 
-use super::Outbox;
 use super::state::lease;
 use super::state::store::Store;
+use super::{Outbox, ReadError};
 use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
@@ -46,6 +46,17 @@ impl Admin for KeyedAdmin {
 
     async fn check(&self) -> Vec<Finding> {
         self.0.clone().check().await
+    }
+
+    /// The log has no numbers, so the position is only before its end, or at it. The status counts the usual unread events.
+    async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
+        let Some(stored) = self.store(stream).lease().await? else { return Ok(Some((0, 1))) };
+        let is_behind = match self.0.unread(&stored.checkpoint, 1).await {
+            Ok(unread) => unread.has_uncounted,
+            Err(ReadError::Lost(_)) => true,
+            Err(ReadError::Failed(error)) => return Err(error),
+        };
+        Ok(Some(((!is_behind).into(), 1)))
     }
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {

@@ -4,7 +4,7 @@ mod position;
 mod suite;
 
 use crate::change_log::{DEADLINE, WINDOW, config};
-use mongodb::bson::{Document, doc};
+use mongodb::bson::{DateTime, Document, doc};
 use mongodb::{Client, Collection, Database};
 use postbox_engine::{Group, Source};
 use postbox_sources::admin::Admin;
@@ -31,8 +31,15 @@ impl Shop {
         Shop::at(shared_database().unwrap()).await
     }
 
+    /// A collection that postbox has not seen empty, so that a new stream scans it.
+    async fn without_origin() -> Shop {
+        let shop = Shop::new().await;
+        shop.database.collection::<Document>("postbox_state").delete_many(doc! {}).await.unwrap();
+        shop
+    }
+
     async fn at(url: String) -> Shop {
-        let database = Client::with_uri_str(&url).await.unwrap().default_database().unwrap();
+        let database = Client::with_uri_str(url.split('?').next().unwrap()).await.unwrap().default_database().unwrap();
         let shop = Shop { url, database };
         shop.admin().migrate("outbox").await.unwrap();
         shop
@@ -58,7 +65,8 @@ impl Shop {
 
     /// Inserts one document for each name such as `a1`: the aggregate `a`, and the payload 1.
     async fn write(&self, names: &str) {
-        let document = |name: &str| doc! { "aggregateId": &name[..1], "payload": &name[1..] };
+        let document =
+            |name: &str| doc! { "aggregateId": &name[..1], "payload": &name[1..], "created_at": DateTime::now() };
         self.outbox().insert_many(names.split(' ').map(document)).await.unwrap();
     }
 }

@@ -31,7 +31,7 @@ impl Shop {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn existing_documents_come_by_time_and_a_restart_continues_among_them() {
-    let shop = Shop::new().await;
+    let shop = Shop::without_origin().await;
     let ids = [doc! { "n": 1 }.into(), "z".into(), mongodb::bson::Bson::from(7), "$a".into()];
     let at = |n: usize| DateTime::from_millis(1_700_000_000_000 + n as i64);
     let document = |(n, id)| doc! { "_id": id, "key": "a", "payload": format!("{n}"), "createdAt": at(n) };
@@ -46,6 +46,61 @@ async fn existing_documents_come_by_time_and_a_restart_continues_among_them() {
     shop.write("a4").await;
     sent.extend(publish(&shop.acquired().await, 5 - sent.len()).await);
     assert_eq!(sent, ["a0", "a1", "a2", "a3", "a4"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn existing_documents_come_by_any_of_their_time_fields_and_then_by_sequence_number() {
+    let shop = Shop::without_origin().await;
+    let document = |(id, n, name, time): (i32, i32, &str, i64)| {
+        doc! { "_id": id, "key": "a", "payload": n.to_string(), "seq": n, name: DateTime::from_millis(time) }
+    };
+    let documents = [(3, 0, "createdAt", 1), (2, 1, "created_at", 2), (1, 2, "createdAt", 2)];
+    shop.outbox().insert_many(documents.map(document)).await.unwrap();
+    assert_eq!(publish(&shop.acquired().await, 3).await, ["a0", "a1", "a2"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_stream_reads_every_insert_since_the_migration_in_commit_order() {
+    let shop = Shop::new().await;
+    shop.outbox().insert_many((1..4).map(|n| doc! { "_id": -n, "key": "a", "payload": n.to_string() })).await.unwrap();
+    shop.outbox().delete_many(doc! {}).await.unwrap();
+    shop.admin().migrate("outbox").await.unwrap();
+    assert_eq!(publish(&shop.acquired().await, 3).await, ["a1", "a2", "a3"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_driver_that_starts_over_repeats_no_event() {
+    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let shop = Shop::at(url(&[server.port], "shop?timeoutMS=5000&compressors=zstd")).await;
+    let source = shop.acquired().await;
+    shop.write("a1 a2").await;
+    publish(&source, 2).await;
+    let stepped_down = doc! { "failCommands": ["getMore", "aggregate"], "errorCode": 189, "errorLabels": ["ResumableChangeStreamError"] };
+    server.run(doc! { "configureFailPoint": "failCommand", "mode": { "times": 2 }, "data": stepped_down }).unwrap();
+    assert!(claim(&source).await.is_err_and(|error| error.kind == SourceErrorKind::Disconnected));
+    source.release().await.unwrap();
+    shop.write("a3").await;
+    assert_eq!(publish(&shop.acquired().await, 1).await, ["a3"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_ids_in_successive_collections_are_different_events() {
+    let shop = Shop::new().await;
+    shop.start_and_stop().await;
+    for _ in 0..2 {
+        shop.outbox().drop().await.unwrap();
+        shop.outbox().insert_one(doc! { "_id": 1, "key": "a", "payload": "1" }).await.unwrap();
+    }
+    let mut ids = Vec::new();
+    for _ in 0..2 {
+        shop.admin().recover("main", Resend::All).await.unwrap();
+        let source = shop.acquired().await;
+        let claimed = take(&source, 1).await;
+        settle(&source, &claimed, &Verdict::Published).await;
+        source.release().await.unwrap();
+        ids.push(claimed[0].event.event_id());
+    }
+    assert_ne!(ids[0], ids[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,7 +169,7 @@ async fn a_collection_that_is_renamed_onto_the_outbox_is_scanned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_collection_that_is_dropped_during_the_scan_is_a_loss() {
-    let shop = Shop::new().await;
+    let shop = Shop::without_origin().await;
     shop.write("a1").await;
     shop.start_and_stop().await;
     shop.outbox().drop().await.unwrap();
@@ -131,6 +186,7 @@ async fn a_restore_without_the_oplog_is_a_loss() {
     let copy = Shop::at(url(&[server.port], "shop")).await;
     let state = |shop: &Shop| shop.database.collection::<Document>("postbox_state");
     let items: Vec<Document> = state(&shop).find(doc! {}).await.unwrap().try_collect().await.unwrap();
+    state(&copy).delete_many(doc! {}).await.unwrap();
     state(&copy).insert_many(items).await.unwrap();
     assert!(copy.lost("without its oplog", Resend::Nothing).await.contains("stays undelivered"));
 }

@@ -5,7 +5,6 @@ use crate::admin_operations::{Administered, History, admin_suite};
 use crate::change_log::config;
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{Binary, Bson, DateTime, Document, doc};
-use postbox_engine::Source;
 use postbox_sources::admin::Admin;
 use postbox_sources::{BoxSource, SourceConfig};
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup};
@@ -14,8 +13,8 @@ use uuid::Uuid;
 
 #[derive(Clone, Copy)]
 enum Start {
-    /// The streams have started before the first insert.
-    BeforeInserts,
+    /// `postbox migrate` has seen the empty collection.
+    AtOrigin,
     /// A stream first sends the documents that exist.
     WithExisting,
 }
@@ -24,12 +23,10 @@ impl Harness for Start {
     type Outbox = Shop;
 
     async fn outbox(&self) -> Shop {
-        let shop = Shop::new().await;
-        if let Start::BeforeInserts = self {
-            let source = shop.acquired().await;
-            source.release().await.unwrap();
+        match self {
+            Start::AtOrigin => Shop::new().await,
+            Start::WithExisting => Shop::without_origin().await,
         }
-        shop
     }
 }
 
@@ -86,8 +83,8 @@ fn document(draft: &Draft, now: DateTime) -> Document {
     }
 }
 
-postbox_testkit::source_suite!(Start::BeforeInserts);
-admin_suite!(Start::BeforeInserts);
+postbox_testkit::source_suite!(Start::AtOrigin);
+admin_suite!(Start::AtOrigin);
 
 mod existing_full_tier {
     postbox_testkit::source_suite!(super::Start::WithExisting);

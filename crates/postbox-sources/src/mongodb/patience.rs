@@ -1,0 +1,47 @@
+//! Limits the time of a request. The driver has no such limit, and would wait forever on a connection that has gone silent.
+
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
+
+const FIRST_LIMIT: Duration = Duration::from_secs(30);
+const DOUBLINGS_MAX: u32 = 10;
+
+/// The limit doubles with each timeout, because a healthy server can need long to sort documents or to search
+/// its oplog.
+#[derive(Clone, Default)]
+pub(super) struct Patience(Arc<AtomicU32>);
+
+impl Patience {
+    pub(super) async fn wait<T, E: From<SourceError>>(
+        &self,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let timeouts = self.0.load(Relaxed);
+        let limit = FIRST_LIMIT * (1 << timeouts);
+        tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
+            self.0.store(DOUBLINGS_MAX.min(timeouts + 1), Relaxed);
+            let problem =
+                format!("MongoDB has not answered for {} s; hint: check its load, and the network", limit.as_secs());
+            Err(SourceError::new(SourceErrorKind::Disconnected, problem).into())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_mongodb_request_fails_at_first_and_then_gets_its_time() {
+        let patience = Patience::default();
+        let slow = async || {
+            tokio::time::sleep(3 * FIRST_LIMIT).await;
+            Ok::<_, SourceError>(())
+        };
+        for succeeds in [false, false, true] {
+            assert_eq!(patience.wait(slow()).await.is_ok(), succeeds);
+        }
+    }
+}
