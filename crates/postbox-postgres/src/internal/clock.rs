@@ -10,7 +10,8 @@ pub const NOW_US: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::big
 
 /// Gives `meter` an initial clock reading, which is used until the first lease renewal.
 pub async fn synchronize(session: &Session, meter: &SourceMeter) -> Result<(), SourceError> {
-    let (sql, queried_at) = (format!("SELECT {NOW_US}"), Instant::now());
+    let sql = format!("SELECT {NOW_US}");
+    let queried_at = Instant::now();
     let row = with_timeout(STATEMENT_TIMEOUT, "read the clock", session.query_one(&sql, &[])).await?;
     meter.clock_was(queried_at, row.get(0));
     Ok(())

@@ -39,7 +39,8 @@ impl ConnInfo {
         }
         let (servers, database) = base.split_once('/').unwrap_or((base, ""));
         let (hosts, ports): (Vec<_>, Vec<_>) = servers.split(',').map(host_and_port).collect::<Option<_>>()?;
-        let (hosts, ports) = (hosts.join(","), ports.join(","));
+        let hosts = hosts.join(",");
+        let ports = ports.join(",");
         for (name, value) in
             [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)]
         {
@@ -119,7 +120,8 @@ fn host_and_port(server: &str) -> Option<(&str, &str)> {
 /// Reads one bare or single-quoted value, and returns it with the text that follows.
 fn keyword_value(text: &str) -> Option<(String, &str)> {
     let quoted = text.starts_with('\'');
-    let (mut chars, mut value) = (text[usize::from(quoted)..].chars(), String::new());
+    let mut chars = text[usize::from(quoted)..].chars();
+    let mut value = String::new();
     loop {
         match chars.next() {
             None if quoted => return None,

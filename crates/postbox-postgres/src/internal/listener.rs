@@ -108,7 +108,8 @@ async fn connect_and_listen(
     listener: &Weak<Listener>,
     lost: &Arc<Notify>,
 ) -> Result<Option<Session>, SourceError> {
-    let (listener, lost) = (listener.clone(), lost.clone());
+    let listener = listener.clone();
+    let lost = lost.clone();
     let session = connect(url, Role::Listener, move |notice| match notice {
         Some(()) => drop(listener.upgrade().inspect(|listener| listener.wake_all())),
         None => lost.notify_one(),
@@ -123,7 +124,8 @@ async fn connect_and_listen(
 
 /// Whether the outbox's trigger would send notifications for a writer with this session's settings.
 pub async fn writers_notify(session: &Session) -> Result<bool, SourceError> {
-    let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')";
+    let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', \
+        current_setting('max_prepared_transactions') = '0')";
     Ok(with_timeout(RECONNECT_DELAY, "check whether writers send notifications", session.query_one(sql, &[]))
         .await?
         .get(0))

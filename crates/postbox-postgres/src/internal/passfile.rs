@@ -29,7 +29,8 @@ fn find(text: &str, key: Key<'_>) -> Option<String> {
 
 /// Unescapes the first field. Also returns the text after its colon, if it has one.
 fn field(line: &str) -> (String, Option<&str>) {
-    let (mut chars, mut value) = (line.chars(), String::new());
+    let mut chars = line.chars();
+    let mut value = String::new();
     loop {
         match chars.next() {
             None => return (value, None),

@@ -182,8 +182,8 @@ mod tests {
     /// Feeds the bytes in chunks. Returns the data messages, and whether the stream stayed valid.
     fn receive(bytes: &[u8], chunk_size: usize) -> (Vec<Vec<u8>>, bool) {
         let (reader, _) = tokio::io::split(Box::new(Plain(tokio::io::duplex(1).0)) as Stream);
-        let (mut replication, mut data) =
-            (Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() }, vec![]);
+        let mut replication = Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() };
+        let mut data = vec![];
         for chunk in bytes.chunks(chunk_size) {
             replication.buffer.put_slice(chunk);
             while let Some(received) = replication.buffered().transpose() {

@@ -222,7 +222,8 @@ async fn connect_to_any_host(
     connector: &Connector,
     action: &str,
 ) -> Result<(Client, Connection<Socket, SharedStream>), SourceError> {
-    let (hosts, limit) = (target.hosts(), attempt_timeout(target));
+    let hosts = target.hosts();
+    let limit = attempt_timeout(target);
     if hosts.len() == 1 {
         return with_timeout(limit, action, hosts[0].connect(connector.clone())).await;
     }
@@ -273,7 +274,8 @@ fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     mut on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> (Session, bool) {
     let encoding = connection.parameter("server_encoding").unwrap_or("UTF8");
-    let (sql_ascii, limited_encoding) = (encoding == "SQL_ASCII", !matches!(encoding, "SQL_ASCII" | "UTF8"));
+    let sql_ascii = encoding == "SQL_ASCII";
+    let limited_encoding = !matches!(encoding, "SQL_ASCII" | "UTF8");
     let driver = tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
             if matches!(message, AsyncMessage::Notification(_)) {

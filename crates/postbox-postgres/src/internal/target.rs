@@ -40,7 +40,8 @@ impl Target {
         let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
         defaults::apply(&mut info)?;
         foreign::reduce(&mut info)?;
-        let (tls, password_file) = (TlsOptions::take_from(&mut info), info.take("password_file"));
+        let tls = TlsOptions::take_from(&mut info);
+        let password_file = info.take("password_file");
         let passfile = info.take("passfile").map(PathBuf::from).or_else(|| defaults::home_file(".pgpass"));
         let password = info.take_bytes("password");
         let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
@@ -65,7 +66,8 @@ impl Target {
         if has_default_host {
             config.host(DEFAULT_HOST);
         }
-        let (hosts, ports) = (config.get_hosts().len(), config.get_ports().len());
+        let hosts = config.get_hosts().len();
+        let ports = config.get_ports().len();
         if !addresses.is_empty() && addresses.len() != hosts {
             return Err(refused(format!(
                 "the database URL has {hosts} hosts and {} addresses; hint: give one hostaddr per host",
@@ -165,7 +167,8 @@ impl Target {
 }
 
 fn reach(config: &Config) -> Reach {
-    let (hosts, addresses) = (config.get_hosts(), config.get_hostaddrs());
+    let hosts = config.get_hosts();
+    let addresses = config.get_hostaddrs();
     if addresses.is_empty() && hosts.iter().all(|host| matches!(host, Host::Unix(_))) {
         Reach::UnixSocket
     } else if hosts.iter().all(is_local) && addresses.iter().all(IpAddr::is_loopback) {

@@ -104,7 +104,8 @@ impl TlsOptions {
             Some("system") => (None, true),
             Some(path) => (Some(path.into()), false),
         };
-        let (mut roots, mut own) = (RootCertStore::empty(), Vec::new());
+        let mut roots = RootCertStore::empty();
+        let mut own = Vec::new();
         if let Some(file) = file {
             own = certificates("sslrootcert", &file)?;
             own.iter().try_for_each(|root| roots.add(root.clone())).map_err(|e| unusable("sslrootcert", &file, e))?;

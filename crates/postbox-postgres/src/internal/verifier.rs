@@ -38,7 +38,8 @@ impl Trust {
     /// in that file. rustls cannot check the first case, and cannot parse version 1.
     fn vouches_for(&self, der: &CertificateDer<'_>, now: UnixTime, algorithms: Algorithms<'_>) -> Option<Certificate> {
         let certificate = Certificate::from_der(der).ok()?;
-        let (signed, signature) = (certificate.tbs_certificate.to_der().ok()?, certificate.signature.as_bytes()?);
+        let signed = certificate.tbs_certificate.to_der().ok()?;
+        let signature = certificate.signature.as_bytes()?;
         let has_signed = |root| public_key(root).is_ok_and(|key| is_signed(&key, algorithms, &signed, signature));
         let validity = certificate.tbs_certificate.validity;
         let period = validity.not_before.to_unix_duration().as_secs()..=validity.not_after.to_unix_duration().as_secs();
@@ -57,7 +58,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
-        let (parsed, all) = (ParsedCertificate::try_from(server), self.algorithms.all);
+        let parsed = ParsedCertificate::try_from(server);
+        let all = self.algorithms.all;
         let parsed = || parsed.as_ref().map_err(Error::clone);
         let vouched = trust.vouches_for(server, now, all);
         let is_version_1 = vouched.as_ref().is_some_and(|c| c.tbs_certificate.version == Version::V1);

@@ -154,7 +154,8 @@ impl Wire {
     }
 
     async fn send(&mut self) -> Result<(), SourceError> {
-        let (stream, out) = (&mut self.stream, &mut self.out);
+        let stream = &mut self.stream;
+        let out = &mut self.out;
         with_io_timeout("query events", async {
             stream.write_all_buf(out).await?;
             stream.flush().await

@@ -140,7 +140,8 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
     if fs::metadata(one)?.len() != fs::metadata(other)?.len() {
         return Ok(false);
     }
-    let (mut one, mut other) = (BufReader::new(File::open(one)?).bytes(), BufReader::new(File::open(other)?).bytes());
+    let mut one = BufReader::new(File::open(one)?).bytes();
+    let mut other = BufReader::new(File::open(other)?).bytes();
     loop {
         match (one.next().transpose()?, other.next().transpose()?) {
             (None, None) => return Ok(true),
@@ -207,7 +208,8 @@ impl Lines {
     /// Reads the next lines, stopping once they reach 1 MiB. Returns none at the end of the file. Lines are bytes,
     /// because a SQL_ASCII database can contain invalid UTF-8.
     pub(crate) fn next_chunk(mut self) -> Result<(Lines, Vec<Vec<u8>>), SourceError> {
-        let (mut some, mut bytes) = (Vec::new(), 0);
+        let mut some = Vec::new();
+        let mut bytes = 0;
         while bytes < 1 << 20
             && let Some(line) = self.lines.next()
         {
@@ -252,7 +254,8 @@ mod tests {
         let mut all = Vec::new();
         for month in fs::read_dir(folder).unwrap() {
             for file in fs::read_dir(month.unwrap().path()).unwrap() {
-                let (path, mut text) = (file.unwrap().path(), String::new());
+                let path = file.unwrap().path();
+                let mut text = String::new();
                 GzDecoder::new(File::open(&path).unwrap()).read_to_string(&mut text).unwrap();
                 all.push((path.strip_prefix(folder).unwrap().display().to_string(), text));
             }

@@ -36,7 +36,8 @@ pub(crate) fn blames_no_event_sql(column: &str) -> String {
 pub(crate) fn count_crash_sql(crashed: &str) -> String {
     let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {})", LeaseError::Retention.predicate());
     format!(
-        "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END, suspect = CASE WHEN {blamed} THEN hand ELSE suspect END, \
+        "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END, \
+         suspect = CASE WHEN {blamed} THEN hand ELSE suspect END, \
          alone = CASE WHEN {blamed} THEN 1 + CASE WHEN hand = suspect THEN alone ELSE 0 END ELSE alone END, hand = NULL"
     )
 }
@@ -46,6 +47,7 @@ pub(crate) fn count_crash_sql(crashed: &str) -> String {
 pub(crate) fn set_in_flight_sql(event: &str, error: &str) -> String {
     format!(
         "hand = {event}, error = {error}, crashes = CASE WHEN {event} IS NULL THEN 0 ELSE crashes END, \
-         suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END, alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"
+         suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END, \
+         alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"
     )
 }

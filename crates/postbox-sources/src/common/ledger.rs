@@ -16,7 +16,8 @@ pub(crate) struct Applied {
 /// # Errors
 /// Why this build cannot work with the schema, with a hint.
 pub(crate) fn verify(applied: &[Applied], part: &Part, checksum: fn(&Migration) -> String) -> Result<i32, String> {
-    let (name, known) = (part.name, part.steps.len() as i32);
+    let name = part.name;
+    let known = part.steps.len() as i32;
     if let Some(newer) = applied.iter().find(|row| row.compatible_from.unwrap_or(row.version) > known) {
         return Err(format!(
             "the {name} has version {}, which is not compatible with this build (version {known}); hint: use a newer postbox",

@@ -15,7 +15,8 @@ pub(crate) fn clamp(bytes: usize) -> i64 {
 /// SQL for a name column of a row whose size is `oversize`, which is null within the limit.
 pub(crate) fn name_sql(column: &str) -> String {
     format!(
-        "CASE WHEN oversize IS NOT NULL AND octet_length({column}) > {NAME_BYTES_MAX} THEN '(too long)' ELSE {column} END"
+        "CASE WHEN oversize IS NOT NULL \
+         AND octet_length({column}) > {NAME_BYTES_MAX} THEN '(too long)' ELSE {column} END"
     )
 }
 

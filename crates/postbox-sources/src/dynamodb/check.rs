@@ -35,7 +35,8 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
 }
 
 async fn check_stream(aws: &Aws) -> Result<String, SourceError> {
-    let (table, arn) = (&aws.options.table, aws.stream_arn().await?);
+    let table = &aws.options.table;
+    let arn = aws.stream_arn().await?;
     let read = async { shards::peek(aws, &Checkpoint::start(arn.clone(), &shards::list(aws, &arn).await?), 1).await };
     match read.await {
         Ok(_) => Ok(format!("table {table}: its stream has new images and can be read")),
@@ -73,7 +74,8 @@ pub(super) async fn sample(aws: &Aws) -> Result<Vec<Item>, SourceError> {
 
 /// Infers the order guarantee from the keys of some items.
 async fn check_items(aws: &Aws) -> Result<String, SourceError> {
-    let (table, items) = (aws.describe_existing(&aws.options.table).await?, sample(aws).await?);
+    let table = aws.describe_existing(&aws.options.table).await?;
+    let items = sample(aws).await?;
     let key_contains = |item: &&Item, name: &str| {
         let text = |name: &str| item.get(name).and_then(|value| value.as_s().or(value.as_n()).ok());
         let mut key = table.key_schema().iter().filter_map(|key| text(&key.attribute_name));
@@ -81,7 +83,8 @@ async fn check_items(aws: &Aws) -> Result<String, SourceError> {
     };
     let per_event = items.iter().filter(|item| key_contains(item, "event_id")).count();
     let is_aggregate_item = |item: &&Item| key_contains(item, "aggregate_id") && !key_contains(item, "event_id");
-    let (per_aggregate, sampled) = (items.iter().filter(is_aggregate_item).count(), items.len());
+    let per_aggregate = items.iter().filter(is_aggregate_item).count();
+    let sampled = items.len();
     let verdict = if per_event > 0 {
         format!("{per_event} of {sampled} sampled items are keyed by their event, and such events have NO order")
     } else if sampled > 0 && per_aggregate == sampled {

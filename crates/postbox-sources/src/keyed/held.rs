@@ -112,7 +112,8 @@ impl HeldRows {
             let mut transaction = Transaction::default();
             let taken =
                 groups[written..].iter().take_while(|group| transaction.try_add(self.plan(group, &originals))).count();
-            let (is_last, added_dead) = (written + taken == groups.len(), transaction.new_dead);
+            let is_last = written + taken == groups.len();
+            let added_dead = transaction.new_dead;
             let mut update = self.lease.fenced();
             if let Some(checkpoint) = checkpoint.filter(|_| is_last) {
                 update = update.set("checkpoint", text(checkpoint)).set("last_id", number(last_id));

@@ -98,10 +98,14 @@ pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mu
 /// SQL for the state of event `o` in a stream. `stream` is an SQL expression.
 pub(super) fn state_in(stream: &str) -> String {
     format!(
-        "coalesce((SELECT CASE h.state WHEN 'done' THEN 'published' ELSE h.state END FROM \"postbox_held\" h WHERE h.stream = {stream} AND h.id = o.id AND h.replay = 0),
-         CASE WHEN o.id <= (SELECT CASE WHEN c.epoch < 0 THEN c.last_id END FROM \"postbox_cursor\" c WHERE c.stream = {stream} ORDER BY c.last_id LIMIT 1)
-           AND NOT EXISTS (SELECT 1 FROM \"postbox_held\" r WHERE r.stream = {stream} AND r.id = o.id AND r.replay > 0 AND r.state <> 'discarded') THEN 'skipped'
-         WHEN o.id <= (SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = {stream}) THEN 'published' ELSE 'pending' END)"
+        "coalesce((SELECT CASE h.state WHEN 'done' THEN 'published' ELSE h.state END FROM \"postbox_held\" h \
+         WHERE h.stream = {stream} AND h.id = o.id AND h.replay = 0),
+         CASE WHEN o.id <= (SELECT CASE WHEN c.epoch < 0 THEN c.last_id END FROM \"postbox_cursor\" c \
+         WHERE c.stream = {stream} ORDER BY c.last_id LIMIT 1)
+           AND NOT EXISTS (SELECT 1 FROM \"postbox_held\" r WHERE r.stream = {stream} AND r.id = o.id \
+           AND r.replay > 0 AND r.state <> 'discarded') THEN 'skipped'
+         WHEN o.id <= (SELECT max(c.last_id) FROM \"postbox_cursor\" c \
+         WHERE c.stream = {stream}) THEN 'published' ELSE 'pending' END)"
     )
 }
 
@@ -133,7 +137,8 @@ pub(super) async fn search(
     filter: &Filter,
     limit: usize,
 ) -> Result<Vec<Listed>, SourceError> {
-    let (selection, filter) = (selection.clone(), filter.clone());
+    let selection = selection.clone();
+    let filter = filter.clone();
     with_outbox(path, schema, "list events", move |database, c| {
         let criteria = Criteria { selection: &selection, filter: &filter, now: clock(database, c)? };
         let mut values = Parameters::default();
@@ -150,25 +155,32 @@ fn search_sql(criteria: Criteria<'_>, streams: &[String], limit: usize, values: 
     let states = &criteria.selection.states;
     let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
     let only_held = !states.is_empty() && !states.iter().any(in_log);
-    let (mut conditions, streams) = (conditions(criteria, only_held.then_some("h"), values), values.add_all(streams));
+    let mut conditions = conditions(criteria, only_held.then_some("h"), values);
+    let streams = values.add_all(streams);
     if *states == ["pending"] {
         conditions += &format!(
-            " AND o.id > coalesce((SELECT min(coalesce((SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = p.stream), 0))
+            " AND o.id > coalesce((SELECT min(coalesce((SELECT max(c.last_id) FROM \"postbox_cursor\" c \
+             WHERE c.stream = p.stream), 0))
               FROM \"postbox_lease\" p WHERE p.stream IN {streams}), 0)"
         );
     }
     let from = if only_held {
-        "SELECT h.stream, h.state, h.attempts, h.error, o.* FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id".into()
+        "SELECT h.stream, h.state, h.attempts, h.error, o.* FROM \"postbox_held\" h \
+         CROSS JOIN \"postbox_outbox\" o ON o.id = h.id"
+            .into()
     } else {
         format!(
-            "SELECT coalesce(l.stream, '') AS stream, {} AS state, coalesce(h.attempts, 0) AS attempts, CASE WHEN h.state <> 'done' THEN h.error END AS error, o.*
-             FROM \"postbox_outbox\" o LEFT JOIN \"postbox_lease\" l ON true LEFT JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay = 0",
+            "SELECT coalesce(l.stream, '') AS stream, {} AS state, coalesce(h.attempts, 0) AS attempts, \
+             CASE WHEN h.state <> 'done' THEN h.error END AS error, o.*
+             FROM \"postbox_outbox\" o LEFT JOIN \"postbox_lease\" l ON true \
+             LEFT JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay = 0",
             state_in("l.stream")
         )
     };
     let states = if states.is_empty() { "true".into() } else { format!("state IN {}", values.add_all(states)) };
     format!(
-        "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, {}, error FROM ({from} WHERE {conditions}) o
+        "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, {}, error FROM ({from} \
+         WHERE {conditions}) o
          WHERE (stream = '' OR stream IN {streams}) AND {states} ORDER BY o.id DESC, stream LIMIT {limit}",
         RFC3339.replace('@', "o.created_at")
     )
@@ -204,7 +216,8 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "read the event", move |database, c| {
         let sql = format!(
-            "SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, destination, {},
+            "SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, \
+             headers, destination, {},
              payload, payload_binary FROM \"postbox_outbox\" o WHERE event_id = ?1",
             RFC3339.replace('@', "o.created_at")
         );
@@ -222,7 +235,11 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
                 headers: text(row, 7)?,
                 destination: if destination { Some(text(row, 8)?) } else { None },
                 written_at: row.get(9)?,
-                payload: if json { Some(Payload::Json(text(row, 10)?)) } else { row.get::<_, Option<_>>(11)?.map(Payload::Binary) },
+                payload: if json {
+                    Some(Payload::Json(text(row, 10)?))
+                } else {
+                    row.get::<_, Option<_>>(11)?.map(Payload::Binary)
+                },
             })
         };
         Ok(c.prepare(&database.sql(&sql))?.query_row([event_id], shown).optional()?)
@@ -236,10 +253,12 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
 /// The outbox cannot be read.
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
     with_outbox(path, schema, "list admin operations", move |database, c| {
-        let pauses = if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
+        let pauses =
+            if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
         let sql = format!(
             "SELECT a.id, {}, a.verb,
-             (SELECT group_concat(stream, ', ') FROM (SELECT DISTINCT stream FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request) ORDER BY 1)),
+             (SELECT group_concat(stream, ', ') FROM (SELECT DISTINCT stream FROM \"postbox_act\" b \
+             WHERE a.id IN (b.id, b.request) ORDER BY 1)),
              a.selection, (SELECT sum(b.events) FROM \"postbox_act\" b WHERE a.id IN (b.id, b.request)), a.who, a.why
              FROM \"postbox_act\" a WHERE a.request IS NULL {pauses} ORDER BY 1 DESC LIMIT {limit}",
             RFC3339.replace('@', "a.at")
@@ -271,7 +290,8 @@ pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Resul
             return Ok(Vec::new());
         }
         let sql = "SELECT h.stream, h.history FROM \"postbox_outbox\" o CROSS JOIN \"postbox_lease\" l
-            CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay >= 0 WHERE o.event_id = ?1";
+            CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id AND h.replay >= 0 \
+            WHERE o.event_id = ?1";
         let mut statement = c.prepare(&database.sql(sql))?;
         let histories = statement.query_map([event_id], |row| Ok(history::parse(&text(row, 0)?, &text(row, 1)?)))?;
         Ok(histories.collect::<rusqlite::Result<Vec<_>>>()?.concat())

@@ -35,7 +35,9 @@ pub(super) struct Fetcher {
 
 impl Fetcher {
     pub(super) fn new(aws: Aws, checkpoint: Checkpoint, meter: Arc<SourceMeter>) -> Fetcher {
-        let (polls, closed, next_listing) = (HashMap::new(), HashSet::new(), Instant::now());
+        let polls = HashMap::new();
+        let closed = HashSet::new();
+        let next_listing = Instant::now();
         Fetcher { aws, meter, checkpoint, polls, closed, next_listing, listing_pause: LISTING_PAUSE_MAX }
     }
 
@@ -81,7 +83,8 @@ impl Fetcher {
 
     /// Polls the shards that have been due the longest, or waits until there is something to do.
     async fn poll(&mut self) -> Fetched {
-        let (started, mut due) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut due = Vec::new();
         for shard in self.checkpoint.readable() {
             let (iterator, at) = self.polls.entry(shard.0.clone()).or_insert((None, started));
             due.push((*at, shard, iterator.clone()));
@@ -96,7 +99,8 @@ impl Fetcher {
         let shards = Shards { aws: &self.aws, checkpoint: &self.checkpoint };
         let reads = due.iter().map(|(_, shard, iterator)| shards.read(*shard, iterator.clone(), RECORDS_MAX));
         let reads = Vec::from_iter(reads);
-        let (results, mut entries) = (try_join_all(reads).await?, Vec::new());
+        let results = try_join_all(reads).await?;
+        let mut entries = Vec::new();
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
         for ((_, (shard, _), _), records) in due.into_iter().zip(results) {
             let is_busy = !records.entries.is_empty() || self.closed.contains(shard);

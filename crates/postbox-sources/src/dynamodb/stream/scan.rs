@@ -41,7 +41,8 @@ impl Scan {
             KeyValue::N(number) => (name, AttributeValue::N(number)),
             KeyValue::B(bytes) => (name, AttributeValue::B(Blob::new(bytes))),
         };
-        let (table, start) = (&aws.options.table, self.after.clone().map(|key| key.into_iter().map(value).collect()));
+        let table = &aws.options.table;
+        let start = self.after.clone().map(|key| key.into_iter().map(value).collect());
         let request = aws.tables.scan().table_name(table).consistent_read(true).set_exclusive_start_key(start);
         let page = call("Scan", table, request.send()).await?;
         let entry = |item: Item| {

@@ -42,7 +42,8 @@ pub(super) struct Records {
 }
 
 pub(in crate::dynamodb) async fn list(aws: &Aws, arn: &str) -> Result<Listing, ReadError> {
-    let (mut listing, mut after) = (Listing { at: now(), ..Listing::default() }, None);
+    let mut listing = Listing { at: now(), ..Listing::default() };
+    let mut after = None;
     loop {
         let request = aws.streams.describe_stream().stream_arn(arn).set_exclusive_start_shard_id(after);
         let page = match call("DescribeStream", &aws.options.table, request.send()).await {

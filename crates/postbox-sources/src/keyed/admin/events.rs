@@ -33,7 +33,8 @@ async fn narrowed(store: &Store, selection: &Selection, filter: &Filter) -> Resu
     if filter.headers.is_empty() && filter.error.is_none() {
         return Ok(selection.clone());
     }
-    let (mut rows, now) = (Vec::new(), now());
+    let mut rows = Vec::new();
+    let now = now();
     let keep = |held: Described| {
         let has_error =
             filter.error.as_ref().is_none_or(|wanted| held.error.as_ref().is_some_and(|e| wanted.matches(e)));
@@ -76,9 +77,11 @@ async fn find(
     filter: &Filter,
     limit: usize,
 ) -> Result<Vec<(Store, Vec<Described>)>, SourceError> {
-    let (mut all, now) = (Vec::new(), now());
+    let mut all = Vec::new();
+    let now = now();
     for (store, stored) in streams(outbox, selection.stream.as_deref()).await? {
-        let (selection, mut found) = (&narrowed(&store, selection, filter).await?, std::collections::VecDeque::new());
+        let selection = &narrowed(&store, selection, filter).await?;
+        let mut found = std::collections::VecDeque::new();
         let keep = |held: Described| {
             let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
             if held.row.id.0 <= stored.last_id && held.row.id.1 == 0 && has_state && held.matches(selection, now) {
@@ -138,7 +141,8 @@ pub(super) async fn list(
 }
 
 pub(super) async fn trace(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Trace>, SourceError> {
-    let (found, mut traces) = (find_one(outbox, event_id).await?, Vec::new());
+    let found = find_one(outbox, event_id).await?;
+    let mut traces = Vec::new();
     let created_at = found.iter().find_map(|(_, held)| Some(held.as_ref()?.created_at)).unwrap_or_default();
     for (store, held) in found {
         let mut trace = Trace {
@@ -220,7 +224,8 @@ pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Ve
 /// The streams that an operation applies to.
 async fn targets(outbox: &Arc<dyn Outbox>, act: &Act) -> Result<Vec<(Store, Stored)>, SourceError> {
     if act.verb == Verb::Replay {
-        let (reason, hint) = (only_held(outbox), outbox.wording().instead_of_replay);
+        let reason = only_held(outbox);
+        let hint = outbox.wording().instead_of_replay;
         return Err(refused(format!("replay is not supported: {reason}; hint: {hint}")));
     }
     streams(outbox, act.selection.stream.as_deref()).await

@@ -37,7 +37,8 @@ pub(super) async fn retire(store: &Store) -> Result<u64, SourceError> {
     }
     // A new epoch first, so that no former owner can add a row after the count.
     store.outbox.update(store.next_epoch(&stored)).await?.ok_or_else(|| changed_meanwhile(&store.stream))?;
-    let (last_id, mut unsent) = (store.existing_lease().await?.last_id, 0);
+    let last_id = store.existing_lease().await?.last_id;
+    let mut unsent = 0;
     let count = |Described { row, .. }: Described| {
         unsent += u64::from(row.id.0 <= last_id && row.id.1 == 0 && row.state != HeldState::Discarded);
     };

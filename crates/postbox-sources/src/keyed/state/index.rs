@@ -63,7 +63,8 @@ impl Index {
     }
 
     pub(crate) fn summary(&self, policy: DeadPolicy, known: &[HeldId], now: i64) -> Loaded {
-        let (known, mut keys) = (HashSet::<&HeldId>::from_iter(known), HashMap::<u64, (u32, bool)>::new());
+        let known = HashSet::<&HeldId>::from_iter(known);
+        let mut keys = HashMap::<u64, (u32, bool)>::new();
         for row in self.rows().filter(|row| !known.contains(&row.id)) {
             let blocks = row.state == HeldState::Retry || row.state == HeldState::Dead && policy == DeadPolicy::Block;
             if blocks || row.state == HeldState::Waiting {

@@ -42,8 +42,10 @@ fn batch_key(number: i64) -> String {
 impl Batch {
     /// The operation's entry in the log of admin operations, if it has changed `events` events in all its batches.
     pub(crate) fn record(&self, stream: &str, events: i64) -> Record {
-        let (verb, selection, who, why) =
-            (self.verb.clone(), self.selection.clone(), self.who.clone(), self.why.clone());
+        let verb = self.verb.clone();
+        let selection = self.selection.clone();
+        let who = self.who.clone();
+        let why = self.why.clone();
         Record { id: self.request, at: rfc3339(self.at), verb, stream: stream.into(), selection, events, who, why }
     }
 
@@ -84,7 +86,8 @@ pub(crate) fn unpublished(rows: &[Row]) -> u64 {
 impl Store {
     /// The batches after the one with this number, oldest first.
     pub(crate) async fn batches_after(&self, number: i64) -> Result<Vec<Batch>, SourceError> {
-        let (range, mut batches) = ([batch_key(number + 1), batch_key(i64::MAX)], Vec::new());
+        let range = [batch_key(number + 1), batch_key(i64::MAX)];
+        let mut batches = Vec::new();
         self.query(range, |item| Batch::parse(&item).map(|batch| batches.push(batch))).await?;
         Ok(batches)
     }
@@ -97,7 +100,9 @@ impl Store {
         last_id: i64,
         revived: &mut HashSet<u64>,
     ) -> Result<Selected, SourceError> {
-        let (states, now, mut rows) = (act.states(), now(), Vec::new());
+        let states = act.states();
+        let now = now();
+        let mut rows = Vec::new();
         self.each_row(|described: Described| {
             let row = described.row;
             if row.id.0 <= last_id && (row.state != HeldState::Discarded || row.id.1 == 0) {
@@ -122,7 +127,8 @@ impl Store {
 
     /// Calls `progress` with the number of events changed so far.
     pub(crate) async fn apply(&self, act: &Act, progress: &mut (dyn FnMut(u64) + Send)) -> Result<Done, SourceError> {
-        let (mut done, mut conflicts) = (Done::default(), 0);
+        let mut done = Done::default();
+        let mut conflicts = 0;
         let (mut revived, mut changed) = (HashSet::new(), HashSet::new());
         'select: while conflicts < CONFLICTS_MAX {
             let lease = self.existing_lease().await?;
@@ -145,7 +151,8 @@ impl Store {
 
     /// Deletes the rows with their copies, and returns the id of the log record. A new epoch makes the relay forget them.
     pub(crate) async fn erase(&self, erasure: &Erasure) -> Result<Option<i64>, SourceError> {
-        let (mut request, mut conflicts) = (None, 0);
+        let mut request = None;
+        let mut conflicts = 0;
         while conflicts < CONFLICTS_MAX {
             let stored = self.existing_lease().await?;
             let mut rows = self.erasable(erasure).await?;
@@ -199,8 +206,10 @@ impl Store {
             if stored.paused_by.is_some() == change.pauses {
                 return Ok(None);
             }
-            let (id, verb, who, why) =
-                (stored.operation + 1, change.verb().into(), change.who.clone(), change.why.clone());
+            let id = stored.operation + 1;
+            let verb = change.verb().into();
+            let who = change.who.clone();
+            let why = change.why.clone();
             let batch = Batch {
                 number: id,
                 request: id,
@@ -238,8 +247,12 @@ impl Store {
     }
 
     fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
-        let (at, ids) = (now(), Vec::from_iter(rows.iter().map(|row| row.id)));
-        let (verb, selection, who, why) = (act.verb.name().into(), act.words.clone(), act.who.clone(), act.why.clone());
+        let at = now();
+        let ids = Vec::from_iter(rows.iter().map(|row| row.id));
+        let verb = act.verb.name().into();
+        let selection = act.words.clone();
+        let who = act.who.clone();
+        let why = act.why.clone();
         let [lease, record] = self.log(&Batch { number: operation, request, verb, at, rows: ids, selection, who, why });
         let lease = lease.add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
         let change = |row: &Row| {

@@ -37,7 +37,8 @@ const DISCARDED: &str = "?1 IN (SELECT value FROM json_each(o.discarded))";
 const OWNS_ID: &str = "o.id <= (SELECT seq FROM main.sqlite_sequence WHERE name = ?2)
     AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" x WHERE x.id = o.id AND x.event_id <> o.event_id)
     AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" x WHERE x.event_id = o.event_id AND x.id <> o.id)
-    AND NOT EXISTS (SELECT 1 FROM temp.postbox_restored x WHERE x.id = o.id AND (x.created_at, x.event_id) > (o.created_at, o.event_id))";
+    AND NOT EXISTS (SELECT 1 FROM temp.postbox_restored x WHERE x.id = o.id \
+    AND (x.created_at, x.event_id) > (o.created_at, o.event_id))";
 
 impl<'a> ArchiveReplay<'a> {
     /// Loads the selected events from the files of the months that the selection covers.
@@ -49,14 +50,17 @@ impl<'a> ArchiveReplay<'a> {
         progress: &mut dyn FnMut(u64),
     ) -> Result<ArchiveReplay<'a>, SourceError> {
         let (replay, since, until) = database.run("prepare the archive replay", |c| {
-            let (to, now) = (replay_streams(database, c, act)?.1, clock(database, c)?);
+            let to = replay_streams(database, c, act)?.1;
+            let now = clock(database, c)?;
             let month = |moment: Option<Moment>| {
                 let micros = moment.map(|moment| moment.micros(now * 1_000));
                 let sql = "SELECT strftime('%Y-%m', ?1 / 1000000.0, 'unixepoch')";
                 c.query_row(sql, [micros], |r| r.get::<_, Option<String>>(0))
             };
-            let table = "CREATE TEMP TABLE postbox_restored (event_id TEXT PRIMARY KEY COLLATE NOCASE, id, event_type, aggregate_type,
-                aggregate_id, created_at, discarded, line); CREATE INDEX temp.postbox_restored_id ON postbox_restored (id)";
+            let table = "CREATE TEMP TABLE postbox_restored (event_id TEXT PRIMARY KEY COLLATE NOCASE, id, \
+                event_type, aggregate_type,
+                aggregate_id, created_at, discarded, \
+                line); CREATE INDEX temp.postbox_restored_id ON postbox_restored (id)";
             c.execute_batch(table)?;
             Ok((ArchiveReplay { database, act, to, now }, month(act.selection.since)?, month(act.selection.until)?))
         })?;
@@ -86,7 +90,8 @@ impl<'a> ArchiveReplay<'a> {
         let columns = names.map(|name| format!("{line} ->> '$.{name}' AS {name}")).join(", ");
         let sql = format!(
             "INSERT OR IGNORE INTO temp.postbox_restored SELECT event_id, {}, line FROM
-             (SELECT ({line} ->> '$.event_id') COLLATE NOCASE AS event_id, {columns}, {line} ->> '$.headers' AS headers, {line} AS line) o
+             (SELECT ({line} ->> '$.event_id') COLLATE NOCASE AS event_id, {columns}, \
+             {line} ->> '$.headers' AS headers, {line} AS line) o
              WHERE {conditions}",
             names.join(", ")
         );
@@ -115,7 +120,8 @@ impl<'a> ArchiveReplay<'a> {
     }
 
     pub(in crate::sqlite) fn send(&self, progress: &mut dyn FnMut(u64)) -> Result<Done, SourceError> {
-        let (mut done, mut next) = (Done::default(), Some(0));
+        let mut done = Done::default();
+        let mut next = Some(0);
         while let Some(after) = next {
             next = self.database.transact("restore archived events", Immediate, |c| {
                 let next = self.send_batch(c, after, &mut done)?;
@@ -131,7 +137,8 @@ impl<'a> ArchiveReplay<'a> {
     /// Restores and enqueues the next batch. Returns its last id if more events may follow.
     fn send_batch(&self, c: &Connection, after: i64, done: &mut Done) -> Result<Option<i64>, Failure> {
         let sql = format!(
-            "SELECT id, line FROM temp.postbox_restored o WHERE id > ?3 AND NOT {DISCARDED} AND {OWNS_ID} ORDER BY id LIMIT {BATCH_SIZE}"
+            "SELECT id, line FROM temp.postbox_restored o WHERE id > ?3 AND NOT {DISCARDED} AND {OWNS_ID} ORDER BY id \
+             LIMIT {BATCH_SIZE}"
         );
         let mut statement = c.prepare(&self.database.sql(&sql))?;
         let rows = statement.query_map(params![self.to, self.outbox(), after], |r| Ok((r.get(0)?, r.get(1)?)))?;
@@ -141,7 +148,8 @@ impl<'a> ArchiveReplay<'a> {
             "SELECT aggregate_type, aggregate_id, coalesce(available_at, 0) FROM \"postbox_outbox\" WHERE id = ?1";
         let mut lookup = c.prepare(&self.database.sql(sql))?;
         let mut find = |id: i64| lookup.query_row([id], |r| Ok((id, text(r, 0)?, text(r, 1)?, r.get(2)?))).optional();
-        let (columns, mut events) = (self.columns(c)?, Vec::<ReplayEvent>::with_capacity(batch.len()));
+        let columns = self.columns(c)?;
+        let mut events = Vec::<ReplayEvent>::with_capacity(batch.len());
         let newest = "SELECT seq FROM main.sqlite_sequence WHERE name = ?1";
         let newest: i64 = c.query_row(newest, [self.outbox()], |r| r.get(0))?;
         for (id, line) in &batch {
@@ -202,7 +210,8 @@ impl<'a> ArchiveReplay<'a> {
         streams: &Value,
     ) -> Result<(), Failure> {
         let sql = "INSERT OR IGNORE INTO \"postbox_held\" (stream, id, key, state, attempts, relay, at)
-            SELECT stream, ?1, ?2, 'discarded', 0, '', {now} FROM \"postbox_lease\" WHERE stream IN (SELECT value FROM json_each(?3))";
+            SELECT stream, ?1, ?2, 'discarded', 0, '', {now} FROM \"postbox_lease\" WHERE stream IN (SELECT value \
+            FROM json_each(?3))";
         let key = key_of(aggregate_type, aggregate_id).cast_signed();
         c.prepare(&self.database.sql(sql))?.execute(params![id, key, streams.to_string()])?;
         Ok(())

@@ -53,7 +53,8 @@ fn unpublished(database: &Database, c: &Connection) -> Result<u64, Failure> {
         "SELECT count(*) FROM temp.erased o
          WHERE NOT EXISTS (SELECT 1 FROM \"postbox_lease\")
            OR EXISTS (SELECT 1 FROM \"postbox_lease\" l WHERE {} NOT IN {FINISHED_SQL} OR EXISTS (
-             SELECT 1 FROM \"postbox_held\" r WHERE r.stream = l.stream AND r.id = o.id AND r.state NOT IN {FINISHED_SQL}))",
+             SELECT 1 FROM \"postbox_held\" r WHERE r.stream = l.stream AND r.id = o.id \
+             AND r.state NOT IN {FINISHED_SQL}))",
         state_in("l.stream")
     );
     Ok(c.query_row(&database.sql(&sql), [], |row| row.get::<_, i64>(0))?.unsigned_abs())

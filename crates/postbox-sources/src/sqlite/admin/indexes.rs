@@ -9,9 +9,11 @@ use std::path::Path;
 
 pub(in crate::sqlite) async fn list(path: &Path, schema: &str) -> Result<Vec<SearchIndex>, SourceError> {
     with_outbox(path, schema, "list the indexes", |database, c| {
-        let sql = "SELECT substr(name, length(?1) + 2) FROM sqlite_schema WHERE type = 'index' AND tbl_name = ?1 || '_outbox' ORDER BY 1";
+        let sql = "SELECT substr(name, length(?1) + 2) FROM sqlite_schema WHERE type = 'index' \
+            AND tbl_name = ?1 || '_outbox' ORDER BY 1";
         let mut statement = c.prepare(sql)?;
-        let names: Vec<String> = statement.query_map([&database.schema], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        let names: Vec<String> =
+            statement.query_map([&database.schema], |row| row.get(0))?.collect::<Result<_, _>>()?;
         Ok(names.iter().filter_map(|name| SearchIndex::named(name)).collect())
     })
     .await
@@ -23,7 +25,8 @@ pub(in crate::sqlite) async fn set(
     index: &SearchIndex,
     exists: bool,
 ) -> Result<(), SourceError> {
-    let (name, outbox) = (quote(&format!("{schema}_{}", index.name())), quote(&format!("{schema}_outbox")));
+    let name = quote(&format!("{schema}_{}", index.name()));
+    let outbox = quote(&format!("{schema}_outbox"));
     let sql = match index {
         _ if !exists => format!("DROP INDEX IF EXISTS {name}"),
         SearchIndex::Aggregate => {

@@ -31,7 +31,8 @@ type Operation<T> = fn(&Path, &str, &Act, &Filter, &mut dyn FnMut(u64)) -> Resul
 
 impl SqliteAdmin {
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Path, &str) -> T + Send + 'static) -> T {
-        let (path, schema) = (self.path.clone(), self.schema.clone());
+        let path = self.path.clone();
+        let schema = self.schema.clone();
         tokio::task::spawn_blocking(move || work(&path, &schema)).await.expect("the SQLite task does not panic")
     }
 
@@ -42,7 +43,8 @@ impl SqliteAdmin {
         filter: &Filter,
         report: Progress<'_>,
     ) -> Result<T, SourceError> {
-        let (act, filter) = (act.clone(), filter.clone());
+        let act = act.clone();
+        let filter = filter.clone();
         let work = |counts: tokio::sync::mpsc::UnboundedSender<u64>| {
             self.blocking(move |path, schema| {
                 operation(path, schema, &act, &filter, &mut |count| _ = counts.send(count))

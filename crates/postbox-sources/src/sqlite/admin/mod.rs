@@ -31,7 +31,8 @@ const EXACT_MAX: i64 = 10_000;
 /// Returns the status of every stream that a relay has served.
 pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, SourceError> {
     with_outbox(path, schema, "read the status", |database, c| {
-        let sql = "SELECT stream, owner, oldest_unpublished, pending, retry, waiting, delayed, dead, oldest_held, oldest_dead,
+        let sql = "SELECT stream, owner, oldest_unpublished, pending, retry, waiting, delayed, dead, oldest_held, \
+            oldest_dead,
             last_settled, last_error, replay, oldest_pending FROM \"postbox_lag\" ORDER BY stream";
         let mut statement = c.prepare(&database.sql(sql))?;
         let streams = statement.query_map([], stream_status)?.collect::<rusqlite::Result<Vec<_>>>()?;
@@ -46,8 +47,8 @@ pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, Sour
 pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trace>, SourceError> {
     let event_id = uuid::Uuid::try_parse(event_id).map_or(event_id.to_owned(), |id| id.hyphenated().to_string());
     with_outbox(path, schema, "trace the event", move |database, c| {
-        let sql =
-            "SELECT stream, state, written_at, sent_at, published_at, relay, attempts, error, operator FROM \"postbox_trace\"
+        let sql = "SELECT stream, state, written_at, sent_at, published_at, relay, attempts, error, operator \
+             FROM \"postbox_trace\"
             WHERE event_id = ?1 ORDER BY stream, replay";
         let mut statement = c.prepare(&database.sql(sql))?;
         let trace = |r: &Row<'_>| {
@@ -76,7 +77,8 @@ pub(crate) async fn latencies(
 ) -> Result<Vec<(String, Duration)>, SourceError> {
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "trace the event", move |database, c| {
-        let sql = "SELECT stream, max((julianday(published_at) - julianday(written_at)) * 86400.0, 0.0) FROM \"postbox_trace\"
+        let sql = "SELECT stream, max((julianday(published_at) - julianday(written_at)) * 86400.0, 0.0) \
+            FROM \"postbox_trace\"
             WHERE event_id = ?1 AND published_at IS NOT NULL";
         let mut statement = c.prepare(&database.sql(sql))?;
         let took = |r: &Row<'_>| Ok((r.get(0)?, Duration::from_secs_f64(r.get(1)?)));
@@ -89,13 +91,16 @@ pub(crate) async fn latencies(
 pub(super) async fn activity(path: &Path, schema: &str, position: Option<i64>) -> Result<Activity, SourceError> {
     with_outbox(path, schema, "read the recent progress", move |database, c| {
         let now = clock(database, c)?;
-        let sql = "SELECT l.stream, max(c.last_id) - coalesce((SELECT p.last_id FROM \"postbox_cursor\" p WHERE p.stream = l.stream
+        let sql = "SELECT l.stream, max(c.last_id) - coalesce((SELECT p.last_id FROM \"postbox_cursor\" p \
+            WHERE p.stream = l.stream
               AND (p.at <= ?1 OR p.epoch < 0) ORDER BY p.last_id DESC LIMIT 1), 0),
             CAST(avg(c.at - (SELECT created_at FROM \"postbox_outbox\" o WHERE o.id = c.last_id)) AS INTEGER)
-            FROM \"postbox_lease\" l CROSS JOIN \"postbox_cursor\" c ON c.stream = l.stream AND c.at > ?1 AND c.at <= ?2 AND c.epoch >= 0
+            FROM \"postbox_lease\" l CROSS JOIN \"postbox_cursor\" c ON c.stream = l.stream AND c.at > ?1 \
+            AND c.at <= ?2 AND c.epoch >= 0
             GROUP BY l.stream";
         let stream = |row: &Row<'_>| {
-            let (events, latency) = (row.get::<_, i64>(1)?.max(0) as u64, row.get::<_, Option<i64>>(2)?.map(millis));
+            let events = row.get::<_, i64>(1)?.max(0) as u64;
+            let latency = row.get::<_, Option<i64>>(2)?.map(millis);
             Ok(StreamActivity { stream: row.get(0)?, events, latency })
         };
         let mut statement = c.prepare(&database.sql(sql))?;
@@ -107,7 +112,8 @@ pub(super) async fn activity(path: &Path, schema: &str, position: Option<i64>) -
 
 /// Writes one event in its own transaction. The event is durable when the call returns.
 pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
-    let (outbox, event) = (postbox::rusqlite::Outbox::new(schema), event.clone());
+    let outbox = postbox::rusqlite::Outbox::new(schema);
+    let event = event.clone();
     with_outbox(path, schema, "write the event", move |_, c| {
         c.pragma_update(None, "synchronous", "FULL")?;
         let tx = Transaction::new_unchecked(c, TransactionBehavior::Immediate)?;
@@ -119,7 +125,8 @@ pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Resul
 
 /// Checks that a relay can use the file, without changing it. Errors are returned as findings.
 pub async fn check(path: &Path, schema: &str) -> Vec<Finding> {
-    let (file, prefix) = (path.to_owned(), schema.to_owned());
+    let file = path.to_owned();
+    let prefix = schema.to_owned();
     let checked = tokio::task::spawn_blocking(move || check_file(&file, &prefix)).await;
     checked.unwrap_or_else(|e| vec![bad(format!("{}: {e}", path.display()), None)])
 }
@@ -175,7 +182,8 @@ pub(crate) async fn poll_halted(path: &Path, schema: &str, stream: &str) -> Resu
     let stream = stream.to_owned();
     let dead = with_outbox(path, schema, "check for dead events", move |database, c| {
         let sql = format!(
-            "SELECT {HAS_DEAD_EVENT}, EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND owner IS NULL AND coalesce(until, 0) < {{now}} + ?2 / 2)"
+            "SELECT {HAS_DEAD_EVENT}, EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND owner IS NULL \
+             AND coalesce(until, 0) < {{now}} + ?2 / 2)"
         );
         let parameters = (&stream, HEARTBEAT_TTL.as_millis() as i64);
         let (dead, heartbeat_due) =
@@ -217,7 +225,8 @@ pub(crate) async fn retire(path: &Path, schema: &str, stream: &str) -> Result<u6
         if tx.query_row(&database.sql(lives), [&stream], |r| r.get(0))? {
             return Err(refused(format!("stream {stream} is in use by a running relay")).into());
         }
-        let held = "SELECT count(*) FROM \"postbox_held\" WHERE stream = ?1 AND replay = 0 AND state IN ('retry', 'waiting', 'dead', 'delayed')
+        let held = "SELECT count(*) FROM \"postbox_held\" WHERE stream = ?1 AND replay = 0 \
+            AND state IN ('retry', 'waiting', 'dead', 'delayed')
             AND EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id)";
         let held: i64 = tx.query_row(&database.sql(held), [&stream], |r| r.get(0))?;
         if held > 0 {

@@ -94,7 +94,8 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
     if recreated.contains(&"lease") {
         // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
         let sql = "INSERT INTO \"postbox_lease\" (stream, epoch, lasts) SELECT stream, max(epoch) + 1, 0
-            FROM (SELECT stream, epoch FROM \"postbox_cursor\" UNION ALL SELECT stream, 0 FROM \"postbox_held\") GROUP BY stream";
+            FROM (SELECT stream, epoch FROM \"postbox_cursor\" UNION ALL SELECT stream, 0 FROM \"postbox_held\") \
+            GROUP BY stream";
         c.execute_batch(&database.sql(sql))?;
     }
     if recreated.contains(&"cursor") {

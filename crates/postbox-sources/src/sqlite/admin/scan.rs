@@ -26,9 +26,11 @@ pub(in crate::sqlite) async fn scan(
     let now = with_outbox(path, schema, "read the clock", clock).await?;
     let fixed = |moment: Option<Moment>| moment.map(|moment| Moment::At(moment.micros(now * 1_000)));
     let selection = Selection { since: fixed(selection.since), until: fixed(selection.until), ..selection.clone() };
-    let (mut scanned, mut after) = (Scanned::default(), 0);
+    let mut scanned = Scanned::default();
+    let mut after = 0;
     loop {
-        let (selection, stream) = (selection.clone(), stream.to_owned());
+        let selection = selection.clone();
+        let stream = stream.to_owned();
         let read = move |database: &Database, c: &Connection| {
             streams(database, c, Some(&stream))?;
             let mut values = Parameters::default();
@@ -75,7 +77,8 @@ impl SqliteInbox {
         &self,
         work: impl FnOnce(&Database, &Connection) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, SourceError> {
-        let (path, schema) = (self.path.clone(), self.schema.clone());
+        let path = self.path.clone();
+        let schema = self.schema.clone();
         let task = tokio::task::spawn_blocking(move || {
             let database = Database::open_unchecked(&path, &schema, OpenFlags::empty())?;
             database.run("read the inbox", |c| work(&database, c))

@@ -114,7 +114,8 @@ impl LeaseTerm {
             let crashes = count_crashes(&database, c, options, own_epoch)?;
             write_lease(&database, c, &options.stream, &lease)?;
             let sql = "UPDATE \"postbox_lease\" SET named = named OR ?2, archives = ?3 WHERE stream = ?1";
-            let (named, archives) = (options.told == Told::Place, options.archive.is_some());
+            let named = options.told == Told::Place;
+            let archives = options.archive.is_some();
             c.prepare(&database.sql(sql))?.execute(params![options.stream, named, archives])?;
             Ok(Ok((lease, crashes, position, event_id(&database, c, position)?)))
         })?;
@@ -198,8 +199,8 @@ impl LeaseTerm {
         self.database.transact("record delivery progress", Immediate, |c| {
             self.fence(c)?;
             if let Some(mark) = changes.mark {
-                let sql =
-                    "INSERT INTO \"postbox_cursor\" (stream, last_id, epoch, relay, sent_at, at) VALUES (?1, ?2, ?3, ?4, {now} - ?5, {now})
+                let sql = "INSERT INTO \"postbox_cursor\" (stream, last_id, epoch, relay, sent_at, at) \
+                     VALUES (?1, ?2, ?3, ?4, {now} - ?5, {now})
                     ON CONFLICT DO NOTHING";
                 let options = &self.options;
                 c.prepare(&self.database.sql(sql))?.execute(params![
@@ -222,9 +223,12 @@ impl LeaseTerm {
             return Ok(());
         }
         // A later admin operation wins, except over a publication or a new dead letter.
-        let sql = "INSERT INTO \"postbox_held\" (stream, id, key, state, attempts, due_at, error, relay, sent_at, at, replay, act, failing)
-            VALUES (?1, ?2, ?3, ?4, ?5, coalesce((SELECT o.available_at FROM \"postbox_outbox\" o WHERE ?4 = 'delayed' AND o.id = ?2), {now} + ?6), ?7, ?8, {now} - ?9, {now}, ?10, ?11, ?12)
-            ON CONFLICT (stream, id, replay) DO UPDATE SET state = excluded.state, attempts = excluded.attempts, failing = excluded.failing,
+        let sql = "INSERT INTO \"postbox_held\" (stream, id, key, state, attempts, due_at, error, relay, sent_at, at, \
+            replay, act, failing)
+            VALUES (?1, ?2, ?3, ?4, ?5, coalesce((SELECT o.available_at FROM \"postbox_outbox\" o \
+            WHERE ?4 = 'delayed' AND o.id = ?2), {now} + ?6), ?7, ?8, {now} - ?9, {now}, ?10, ?11, ?12)
+            ON CONFLICT (stream, id, replay) DO UPDATE SET state = excluded.state, attempts = excluded.attempts, \
+            failing = excluded.failing,
               due_at = excluded.due_at, error = coalesce(excluded.error, error), relay = excluded.relay,
               sent_at = coalesce(excluded.sent_at, sent_at), at = excluded.at
             WHERE act = excluded.act OR excluded.state IN ('done', 'replay')";
@@ -345,7 +349,8 @@ fn register_sink(database: &Database, options: &Options) -> Result<(), SourceErr
     let unnamed = "SELECT EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE stream = ?1 AND NOT named)";
     let unnamed = |c: &Connection| Ok(c.prepare(&database.sql(unnamed))?.query_row([&options.stream], |r| r.get(0))?);
     if database.run("check whether the stream has a sink", unnamed)? {
-        let name = "UPDATE \"postbox_lease\" SET named = 1, epoch = epoch + (owner IS NOT NULL), owner = NULL, until = NULL WHERE stream = ?1 AND NOT named";
+        let name = "UPDATE \"postbox_lease\" SET named = 1, epoch = epoch + (owner IS NOT NULL), owner = NULL, \
+            until = NULL WHERE stream = ?1 AND NOT named";
         database.transact("record that the stream has a sink", Immediate, |c| {
             c.prepare(&database.sql(name))?.execute([&options.stream])?;
             Ok(())
@@ -407,7 +412,8 @@ fn stored_lease(database: &Database, c: &Connection, stream: &str) -> Result<Opt
 
 fn write_lease(database: &Database, c: &Connection, stream: &str, lease: &Lease) -> Result<(), Failure> {
     let sql = "INSERT INTO \"postbox_lease\" (stream, epoch, owner, until, lasts) VALUES (?1, ?2, ?3, ?4, ?5)
-        ON CONFLICT (stream) DO UPDATE SET epoch = excluded.epoch, owner = excluded.owner, until = excluded.until, lasts = excluded.lasts";
+        ON CONFLICT (stream) DO UPDATE SET epoch = excluded.epoch, owner = excluded.owner, until = excluded.until, \
+        lasts = excluded.lasts";
     c.prepare(&database.sql(sql))?.execute(params![
         stream,
         lease.epoch,
@@ -426,12 +432,14 @@ fn write_lease(database: &Database, c: &Connection, stream: &str, lease: &Lease)
 fn write_initial_cursor(database: &Database, c: &Connection, options: &Options) -> Result<(), Failure> {
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2);
     let sql = "SELECT o.id - 1 FROM \"postbox_outbox\" o WHERE o.created_at > {now} - ?1 OR NOT EXISTS (
-        SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id) ORDER BY o.id LIMIT 1";
+        SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id) \
+        ORDER BY o.id LIMIT 1";
     let keep = options.retention.map_or(i64::MAX / 2, millis);
     let left = c.prepare(&database.sql(sql))?.query_row([keep], |r| r.get(0)).optional()?;
     let left: i64 = left.map_or_else(|| newest_id(c, &options.schema), Ok)?;
     // Events that are retained for a slow stream also go to the new stream.
-    let sql = "SELECT min(coalesce((SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = l.stream), 0)) FROM \"postbox_lease\" l";
+    let sql = "SELECT min(coalesce((SELECT max(c.last_id) FROM \"postbox_cursor\" c WHERE c.stream = l.stream), 0)) \
+        FROM \"postbox_lease\" l";
     let passed: Option<i64> = c.prepare(&database.sql(sql))?.query_row([], |r| r.get(0))?;
     let removed = passed.map_or(left, |passed| left.min(passed));
     let older = match options.begin {
@@ -442,7 +450,8 @@ fn write_initial_cursor(database: &Database, c: &Connection, options: &Options) 
             c.prepare(&database.sql(sql))?.query_row([millis(ago)], |r| r.get(0))?
         }
     };
-    let sql = "INSERT INTO \"postbox_cursor\" (stream, last_id, epoch, relay, at) SELECT ?1, ?2, -1, ?3, {now} WHERE ?2 > 0 ON CONFLICT DO NOTHING";
+    let sql = "INSERT INTO \"postbox_cursor\" (stream, last_id, epoch, relay, at) SELECT ?1, ?2, -1, ?3, {now} \
+        WHERE ?2 > 0 ON CONFLICT DO NOTHING";
     c.prepare(&database.sql(sql))?.execute(params![options.stream, removed.max(older), options.relay])?;
     Ok(())
 }
@@ -452,7 +461,8 @@ fn write_initial_cursor(database: &Database, c: &Connection, options: &Options) 
 /// # Errors
 /// The outbox was recreated and its ids restarted. New events would get ids below the cursor and never be sent.
 fn checked_cursor(database: &Database, c: &Connection, options: &Options) -> Result<i64, Failure> {
-    let (cursor, newest) = (stored_cursor(database, c, &options.stream)?, newest_id(c, &options.schema)?);
+    let cursor = stored_cursor(database, c, &options.stream)?;
+    let newest = newest_id(c, &options.schema)?;
     if cursor <= newest {
         return Ok(cursor);
     }

@@ -27,7 +27,8 @@ fn select(bytes_max: i64) -> String {
         names.iter().chain(&content).map(|column| format!("coalesce(octet_length({column}), 0)")).collect();
     let [aggregate_type, aggregate_id, event_type, destination] = names.map(name_sql);
     format!(
-        "SELECT id, event_id, {aggregate_type}, {aggregate_id}, aggregate_seq, {event_type}, schema_version, {}, {destination},
+        "SELECT id, event_id, {aggregate_type}, {aggregate_id}, aggregate_seq, {event_type}, schema_version, {}, \
+         {destination},
            created_at, oversize, CASE WHEN available_at > {{now}} THEN available_at END
          FROM (SELECT *, nullif(max({}, {bytes_max}), {bytes_max}) AS oversize FROM \"postbox_outbox\") o",
         content.map(content_sql).join(", "),
@@ -46,7 +47,9 @@ pub(in crate::sqlite) fn read(
     let sql = format!("{} WHERE o.id > ?1 ORDER BY o.id LIMIT ?2", select(bytes_max));
     let mut statement = c.prepare(&database.sql(&sql))?;
     let mut rows = statement.query(params![position, limit.events_max as i64])?;
-    let (mut page, mut delays, mut mark) = (PageBuilder::default(), Vec::new(), position);
+    let mut page = PageBuilder::default();
+    let mut delays = Vec::new();
+    let mut mark = position;
     while let Some(row) = rows.next()? {
         if let Some(until) = row.get::<_, Option<i64>>(DUE_COLUMN)? {
             delays.push((page.len() as u32, until.saturating_mul(1000)));
@@ -69,14 +72,17 @@ fn ready() -> String {
         "WITH skip AS MATERIALIZED ({SKIP}(?3)),
          ready AS (
            SELECT * FROM (SELECT h.id, h.replay FROM \"postbox_held\" h INDEXED BY \"postbox_held_due\"
-           WHERE h.stream = ?1 AND h.due_at <= {{now}} AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EVENT_EXISTS}
+           WHERE h.stream = ?1 AND h.due_at <= {{now}} AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) \
+           AND {EVENT_EXISTS}
            ORDER BY h.due_at, h.id LIMIT ?2)
            UNION ALL
-           SELECT r.id, r.replay FROM (SELECT value FROM json_each(?4) LIMIT ?2 + json_array_length(?3)) k CROSS JOIN \"postbox_held\" r ON r.stream = ?1 AND r.state = 'waiting' AND r.key = k.value AND r.id IN (
+           SELECT r.id, r.replay FROM (SELECT value FROM json_each(?4) LIMIT ?2 + json_array_length(?3)) k \
+           CROSS JOIN \"postbox_held\" r ON r.stream = ?1 AND r.state = 'waiting' AND r.key = k.value AND r.id IN (
              SELECT h.id FROM \"postbox_held\" h WHERE h.stream = ?1 AND h.state = 'waiting' AND h.key = k.value
                AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip) AND {EVENT_EXISTS} ORDER BY h.id LIMIT ?2)
              AND (r.id, r.replay) NOT IN (SELECT id, replay FROM skip))
-         SELECT h.id, h.attempts, h.state, h.replay, h.act, h.failing, coalesce(h.due_at, 0), h.key FROM (SELECT id, replay FROM ready ORDER BY id LIMIT ?2) r
+         SELECT h.id, h.attempts, h.state, h.replay, h.act, h.failing, coalesce(h.due_at, 0), h.key FROM \
+         (SELECT id, replay FROM ready ORDER BY id LIMIT ?2) r
          CROSS JOIN \"postbox_held\" h ON h.stream = ?1 AND h.id = r.id AND h.replay = r.replay ORDER BY r.id"
     )
 }
@@ -104,16 +110,21 @@ pub(in crate::sqlite) fn held(
     let mut statement = c.prepare(&database.sql(&ready()))?;
     let limit = query.limit.events_max as i64;
     let mut rows = statement.query(params![stream, limit, json_ids(&query.skip), json_keys(&query.open)])?;
-    let (mut builder, mut events, mut bytes) = (PageBuilder::default(), Vec::new(), 0);
+    let mut builder = PageBuilder::default();
+    let mut events = Vec::new();
+    let mut bytes = 0;
     while let Some(row) = rows.next()? {
         let replay = row.get(3)?;
         event.query_row([row.get::<_, i64>(0)?], |o| Ok(push(&mut builder, o, replay)))??;
         builder.set_last_key(row.get::<_, i64>(7)?.cast_unsigned());
-        let (attempts, state) = (row.get(1)?, row.get_ref(2)?.as_str().unwrap_or_default().parse()?);
-        let (act, failing) = (row.get(4)?, millis(row.get(5)?));
+        let attempts = row.get(1)?;
+        let state = row.get_ref(2)?.as_str().unwrap_or_default().parse()?;
+        let act = row.get(4)?;
+        let failing = millis(row.get(5)?);
         bytes += builder.bytes();
         // Each event gets its own page, so that a long-lived event does not keep the others in memory.
-        let (due, held_event) = (row.get(6)?, |event| HeldEvent { event, attempts, failing, letter: None, state, act });
+        let due = row.get(6)?;
+        let held_event = |event| HeldEvent { event, attempts, failing, letter: None, state, act };
         events.extend(builder.finish().into_iter().map(|event| (due, held_event(event))));
         if bytes >= query.limit.bytes_max {
             break;
@@ -250,7 +261,8 @@ mod tests {
         let path = folder.path().join("shop.db");
         migrate(&path, "odd").expect("migrated");
         let misled = "ANALYZE; INSERT INTO sqlite_stat1 VALUES ('odd_held', 'odd_held_due', '9000000 9000000 9000000'),
-            ('odd_held', 'odd_held_state', '9000000 9000000 9000000 9000000 1'), ('odd_held', 'odd_held', '9000000 1 1')";
+            ('odd_held', 'odd_held_state', '9000000 9000000 9000000 9000000 1'), ('odd_held', 'odd_held', \
+            '9000000 1 1')";
         for statistics in ["", misled] {
             let database = open_outbox(&path, "odd").expect("opened");
             database.connection.execute_batch(statistics).expect("analysed");
@@ -282,7 +294,8 @@ mod tests {
         let database = open_outbox(&path, "postbox").expect("opened");
         let fill = format!(
             "WITH RECURSIVE n(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM n WHERE n < {DUE})
-             INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) SELECT 'order', n % 100, 'later' FROM n;
+             INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) SELECT 'order', n % 100, 'later' \
+             FROM n;
              INSERT INTO postbox_held (stream, id, key, state, attempts, due_at, relay, at)
              SELECT 'main', id, id % 100, 'delayed', 0, 1, 'r', 1 FROM postbox_outbox"
         );

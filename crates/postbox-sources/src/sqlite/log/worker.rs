@@ -87,7 +87,8 @@ impl Worker {
     /// Answers the waiting read if there is something to read.
     fn poll(&mut self) {
         let Some((limit, reply)) = self.reading.take().filter(|(_, reply)| !reply.is_closed()) else { return };
-        let (started, bytes_max) = (Instant::now(), self.event_bytes_max);
+        let started = Instant::now();
+        let bytes_max = self.event_bytes_max;
         let read = self.term().and_then(|term| term.read(limit, bytes_max));
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
         match read.transpose() {
@@ -137,7 +138,8 @@ impl Worker {
     pub(in crate::sqlite) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
         let retention = self.meter.retention_trouble();
         let renewed = self.term()?.renew(last_error.or(retention.as_deref()))?;
-        let (started, now_us) = (tokio::time::Instant::now(), self.term()?.now_us()?);
+        let started = tokio::time::Instant::now();
+        let now_us = self.term()?.now_us()?;
         self.meter.clock_was(started, now_us);
         Ok(renewed)
     }

@@ -71,7 +71,8 @@ impl Archive {
             // Only one relay archives: the owner of the first stream, by name, that archives and has a live lease.
             let sql = format!(
                 "SELECT id FROM \"postbox_outbox\" o WHERE id <= ?1 AND {}
-                 AND ?2 = (SELECT min(stream) FROM \"postbox_lease\" WHERE archives AND owner IS NOT NULL AND until > {{now}}) ORDER BY id LIMIT 1",
+                 AND ?2 = (SELECT min(stream) FROM \"postbox_lease\" WHERE archives AND owner IS NOT NULL \
+                 AND until > {{now}}) ORDER BY id LIMIT 1",
                 not_held_within(late)
             );
             let first = |row: &Row<'_>| row.get::<_, i64>(0);
@@ -80,7 +81,10 @@ impl Archive {
                 .query_row(params![slowest_cursor(database, c, late)?, options.stream], first)
                 .optional()?;
             let Some(first) = first else { return Ok(false) };
-            c.execute_batch("CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY); DELETE FROM temp.postbox_archived")?;
+            c.execute_batch(
+                "CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY); DELETE \
+                FROM temp.postbox_archived",
+            )?;
             self.batch = Some(ArchiveBatch::begin(folder, &format!("{}-{first:012}", file_prefix(database))));
             self.at = first - 1;
         }

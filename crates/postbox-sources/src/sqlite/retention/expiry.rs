@@ -8,7 +8,8 @@ use std::time::Duration;
 /// SQL condition: no stream holds event `o`, or held it within the last `ago`.
 pub(in crate::sqlite) fn not_held_within(ago: Duration) -> String {
     format!(
-        "NOT EXISTS (SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id
+        "NOT EXISTS (SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream \
+         AND h.id = o.id
          WHERE h.state NOT IN ('done', 'discarded') OR h.at > {{now}} - {})",
         millis(ago)
     )

@@ -162,7 +162,8 @@ fn sweep(
     archived: Option<i64>,
 ) -> Result<Swept, Failure> {
     let bound = slowest_cursor(database, c, keep)?.min(archived.unwrap_or(i64::MAX));
-    let sql = "SELECT max(id), count(*) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3)";
+    let sql = "SELECT max(id), count(*) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 \
+        ORDER BY id LIMIT ?3)";
     let (last, count): (Option<i64>, i64) =
         c.prepare(&database.sql(sql))?.query_row(params![from, bound, BATCH_SIZE], |r| Ok((r.get(0)?, r.get(1)?)))?;
     let Some(last) = last else { return Ok(Swept { to: from, more: false }) };
@@ -172,7 +173,8 @@ fn sweep(
         format!("DELETE FROM \"postbox_outbox\" AS o WHERE id > ?1 AND id <= ?2 AND {not_held_within} AND {listed}");
     c.prepare(&database.sql(&sql))?.execute(params![from, last])?;
     failpoint::pass(Failpoint::Emptying)?;
-    let sql = "DELETE FROM \"postbox_held\" WHERE state IN ('done', 'discarded') AND stream IN (SELECT stream FROM \"postbox_lease\")
+    let sql = "DELETE FROM \"postbox_held\" WHERE state IN ('done', 'discarded') AND stream IN (SELECT stream \
+        FROM \"postbox_lease\")
         AND id > ?1 AND id <= ?2 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id)";
     c.prepare(&database.sql(sql))?.execute(params![from, last])?;
     // Delete the cursor rows that cover only deleted events. Traces still need the rows that cover a held event. A
@@ -180,8 +182,10 @@ fn sweep(
     // to identify skipped events.
     let sql = "DELETE FROM \"postbox_cursor\" WHERE (stream, last_id) IN (
         SELECT c.stream, c.last_id FROM \"postbox_lease\" l JOIN \"postbox_cursor\" c ON c.stream = l.stream
-        WHERE c.last_id >= ?1 AND c.last_id < ?2 AND c.epoch >= 0 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id <= c.last_id
-          AND o.id > coalesce((SELECT max(p.last_id) FROM \"postbox_cursor\" p WHERE p.stream = c.stream AND p.last_id < c.last_id), 0)))";
+        WHERE c.last_id >= ?1 AND c.last_id < ?2 AND c.epoch >= 0 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o \
+        WHERE o.id <= c.last_id
+          AND o.id > coalesce((SELECT max(p.last_id) FROM \"postbox_cursor\" p WHERE p.stream = c.stream \
+          AND p.last_id < c.last_id), 0)))";
     c.prepare(&database.sql(sql))?.execute(params![from, last])?;
     Ok(Swept { to: last, more: count == BATCH_SIZE })
 }
@@ -198,7 +202,8 @@ fn thin(database: &Database, c: &Connection, stream: &str, from: i64) -> Result<
     let sql = "DELETE FROM \"postbox_cursor\" WHERE stream = ?1 AND last_id IN (
         SELECT c.last_id FROM \"postbox_cursor\" c JOIN \"postbox_cursor\" n ON n.stream = ?1 AND n.last_id = (
           SELECT min(m.last_id) FROM \"postbox_cursor\" m WHERE m.stream = ?1 AND m.last_id > c.last_id)
-        WHERE c.stream = ?1 AND c.last_id > ?2 AND c.last_id <= ?3 AND c.at / 1000 = n.at / 1000 AND c.epoch = n.epoch)";
+        WHERE c.stream = ?1 AND c.last_id > ?2 AND c.last_id <= ?3 AND c.at / 1000 = n.at / 1000 \
+        AND c.epoch = n.epoch)";
     c.prepare(&database.sql(sql))?.execute(params![stream, from, last])?;
     Ok((count == BATCH_SIZE).then_some(last))
 }
@@ -225,7 +230,8 @@ mod tests {
         let path = folder.path().join("shop.db");
         migrate(&path, "postbox").expect("migrated");
         std::fs::write(archive.path().join("2026-02"), "no folder").expect("written");
-        let (retention, archive) = (Some(Duration::ZERO), Some(archive.path().to_owned()));
+        let retention = Some(Duration::ZERO);
+        let archive = Some(archive.path().to_owned());
         let options = Arc::new(Options { retention, archive, ..Options::new(&path) });
         let mut term = LeaseTerm::acquire(&options, None).expect("asked").expect("the lease");
         let sql = "WITH RECURSIVE n(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM n WHERE n < 501)
@@ -245,14 +251,19 @@ mod tests {
     #[test]
     fn what_one_stream_holds_is_told_of_in_the_others_as_it_was() {
         let (_folder, database) = outbox("postbox");
-        let sql = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 't'), ('a', '2', 't'), ('a', '3', 't'), ('a', '4', 't'), ('a', '5', 't');
+        let sql = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type) \
+            VALUES ('a', '1', 't'), ('a', '2', 't'), ('a', '3', 't'), ('a', '4', 't'), ('a', '5', 't');
             INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('main', 1, 1), ('slow', 1, 1);
-            INSERT INTO postbox_cursor (stream, last_id, epoch, relay, at) VALUES ('main', 1, 1, 'r', 0), ('main', 3, 1, 'r', 0), ('main', 4, 1, 'r', 0), ('main', 5, 1, 'r', 0), ('slow', 5, 1, 'r', 0);
-            INSERT INTO postbox_held (stream, id, key, state, attempts, relay, at) VALUES ('slow', 2, 1, 'dead', 1, 'r', 0)";
+            INSERT INTO postbox_cursor (stream, last_id, epoch, relay, at) \
+            VALUES ('main', 1, 1, 'r', 0), ('main', 3, 1, 'r', 0), ('main', 4, 1, 'r', 0), ('main', 5, 1, 'r', 0), \
+            ('slow', 5, 1, 'r', 0);
+            INSERT INTO postbox_held (stream, id, key, state, attempts, relay, at) \
+            VALUES ('slow', 2, 1, 'dead', 1, 'r', 0)";
         database.connection.execute_batch(sql).expect("written");
         let swept = database.run("sweep", |c| sweep(&database, c, 0, Duration::ZERO, None)).expect("swept");
         assert_eq!((swept.to, swept.more), (5, false));
-        let left = "SELECT group_concat(stream || ' ' || last_id) FROM (SELECT * FROM postbox_cursor ORDER BY stream, last_id)";
+        let left = "SELECT group_concat(stream || ' ' || last_id) FROM (SELECT * FROM postbox_cursor \
+            ORDER BY stream, last_id)";
         let left: String = database.connection.query_row(left, [], |r| r.get(0)).expect("read");
         assert_eq!(left, "main 3,main 5,slow 5");
     }

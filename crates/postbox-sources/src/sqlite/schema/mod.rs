@@ -17,7 +17,8 @@ const OUTBOX: &Part = &SQLITE[0];
 pub const VERSION: i64 = OUTBOX.steps.len() as i64;
 
 pub(super) const CREATE_MIGRATION_TABLE: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
-    part TEXT NOT NULL, version INTEGER NOT NULL, checksum TEXT NOT NULL, at INTEGER NOT NULL, PRIMARY KEY (part, version)) STRICT;";
+    part TEXT NOT NULL, version INTEGER NOT NULL, checksum TEXT NOT NULL, at INTEGER NOT NULL, PRIMARY KEY (part, \
+    version)) STRICT;";
 
 /// The trigger that rejects ids which the cursor has passed.
 const APPEND_TRIGGER: &str = "CREATE TRIGGER \"postbox_outbox_append\"";
@@ -135,7 +136,8 @@ pub(super) async fn with_outbox<T: Send + 'static>(
     action: &'static str,
     work: impl FnOnce(&Database, &Connection) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, SourceError> {
-    let (path, schema) = (path.to_owned(), schema.to_owned());
+    let path = path.to_owned();
+    let schema = schema.to_owned();
     let task = tokio::task::spawn_blocking(move || {
         let database = open_outbox(&path, &schema)?;
         database.run(action, |c| work(&database, c))
@@ -163,7 +165,8 @@ pub(super) fn missing(database: &Database, part: &Part, version: i64) -> rusqlit
         |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
     // The trigger follows a renamed table, and then protects nothing.
     let sql = "SELECT 1 FROM sqlite_schema WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
-    let (mut present, mut missing) = (database.connection.prepare(sql)?, Vec::new());
+    let mut present = database.connection.prepare(sql)?;
+    let mut missing = Vec::new();
     for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
         let name = name.replacen("postbox", &database.schema, 1);
         if !present.exists([&name, &database.schema])? {
@@ -199,7 +202,9 @@ fn step(part: &Part, step: &Migration, schema: &str) -> String {
 /// The migration table of a version 1 file has no column for compatibility. Only the outbox has a version 2, so only
 /// its step adds the column.
 pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
-    let (name, version, checksum) = (part.name, step.version, checksum(step));
+    let name = part.name;
+    let version = step.version;
+    let checksum = checksum(step);
     let extend = match (name, version) {
         ("outbox", 2) => "\nALTER TABLE \"postbox_migration\" ADD COLUMN compatible_from INTEGER;",
         _ => "",
@@ -225,7 +230,8 @@ fn checksum(step: &Migration) -> String {
 /// Switches the file to WAL mode, which persists. Readers then run concurrently with the writer, and a commit costs one
 /// fsync. SQLite does not wait for the lock on this pragma, so this function retries.
 fn enter_wal(database: &Database) -> Result<(), SourceError> {
-    let (deadline, mut warned) = (Instant::now() + LOCK_TIMEOUT, false);
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut warned = false;
     loop {
         let mode = database.connection.pragma_update_and_check(None, "journal_mode", "WAL", |r| r.get::<_, String>(0));
         match mode {

@@ -29,7 +29,8 @@ pub(in crate::sqlite) fn count(database: &Database, act: &Act, filter: &Filter) 
             let streams = values.add_all(&streams(database, c, act.selection.stream.as_deref())?);
             format!(
                 "SELECT {}, count(*) FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
-                 WHERE h.stream IN {streams} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {conditions}) GROUP BY 1",
+                 WHERE h.stream IN {streams} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} \
+                 OR {conditions}) GROUP BY 1",
                 act.counted_state(&affected)
             )
         };
@@ -57,7 +58,8 @@ pub(in crate::sqlite) fn apply(
         Ok((clock(database, c)?, newest, streams))
     };
     let (now, newest, streams) = database.run("list the streams", plan)?;
-    let (criteria, mut done) = (Criteria { selection: &act.selection, filter, now }, Done::default());
+    let criteria = Criteria { selection: &act.selection, filter, now };
+    let mut done = Done::default();
     for route in &streams {
         let mut next = Some((0, 0));
         while let Some(after) = next {
@@ -114,10 +116,12 @@ fn affected(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Parame
         });
         return format!("({selected}{})", old.unwrap_or_default());
     }
-    let (request, conditions) = (values.add(request), conditions(criteria, Some("s"), values));
+    let request = values.add(request);
+    let conditions = conditions(criteria, Some("s"), values);
     format!(
         "({selected} AND {NOT_DISCARDED_REPLAY} OR h.state IN ('dead', 'retry') AND (
-           (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s CROSS JOIN \"postbox_outbox\" o ON o.id = s.id
+           (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s \
+           CROSS JOIN \"postbox_outbox\" o ON o.id = s.id
                    WHERE s.state = 'dead' AND s.state IN {states} AND {conditions})
            OR (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s WHERE s.state = 'waiting'
                    AND s.act IN (SELECT id FROM \"postbox_act\" WHERE {request} IN (id, request)))))"
@@ -133,7 +137,8 @@ fn record(
     events: usize,
     done: &mut Done,
 ) -> Result<i64, Failure> {
-    let sql = "INSERT INTO \"postbox_act\" (request, stream, verb, selection, who, why, events) VALUES (nullif(?1, 0), ?2, ?3, ?4, ?5, ?6, ?7)";
+    let sql = "INSERT INTO \"postbox_act\" (request, stream, verb, selection, who, why, events) \
+        VALUES (nullif(?1, 0), ?2, ?3, ?4, ?5, ?6, ?7)";
     c.prepare(&database.sql(sql))?.execute(params![
         done.record,
         stream,
@@ -162,11 +167,14 @@ fn change(
     done: &mut Done,
 ) -> Next {
     let mut values = Parameters::default();
-    let (stream_at, id, replay) = (values.add(stream.to_owned()), values.add(after.0), values.add(after.1));
+    let stream_at = values.add(stream.to_owned());
+    let id = values.add(after.0);
+    let replay = values.add(after.1);
     let affected = affected(act, criteria, done.record, &mut values);
     let sql = format!(
         "SELECT h.id, h.replay FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
-         WHERE h.stream = {stream_at} AND (h.id, h.replay) > ({id}, {replay}) AND {affected} ORDER BY h.id, h.replay LIMIT {PIECE}"
+         WHERE h.stream = {stream_at} AND (h.id, h.replay) > ({id}, {replay}) AND {affected} ORDER BY h.id, h.replay \
+         LIMIT {PIECE}"
     );
     let mut statement = c.prepare(&database.sql(&sql))?;
     let rows = statement.query_map(params_from_iter(values.0), |row| Ok((row.get(0)?, row.get(1)?)))?;
@@ -209,9 +217,11 @@ fn replay(
     };
     let Some(end) = end else { return Ok(None) };
     let mut values = Parameters::default();
-    let (state, conditions) = (replayable(route, &mut values), conditions(criteria, None, &mut values));
+    let state = replayable(route, &mut values);
+    let conditions = conditions(criteria, None, &mut values);
     let sql = format!(
-        "SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0) FROM \"postbox_outbox\" o WHERE o.id > {} AND o.id <= {} AND {conditions} AND {state} IN {} ORDER BY o.id",
+        "SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0) FROM \"postbox_outbox\" o \
+         WHERE o.id > {} AND o.id <= {} AND {conditions} AND {state} IN {} ORDER BY o.id",
         values.add(after),
         values.add(end),
         values.add_all(&act.states())
@@ -240,7 +250,8 @@ pub(in crate::sqlite) fn enqueue_replay(
 ) -> Result<(), Failure> {
     let first = done.events;
     let id = record(database, c, act, stream, events.len(), done)?;
-    let sql = "INSERT INTO \"postbox_held\" (stream, id, key, state, attempts, due_at, relay, at, replay, act) VALUES (?1, ?2, ?3, 'replay', 0, ?4, '', {now}, ?5, ?6)";
+    let sql = "INSERT INTO \"postbox_held\" (stream, id, key, state, attempts, due_at, relay, at, replay, act) \
+        VALUES (?1, ?2, ?3, 'replay', 0, ?4, '', {now}, ?5, ?6)";
     let mut insert = c.prepare(&database.sql(sql))?;
     for (n, (event, aggregate_type, aggregate_id, available_at)) in (first..).zip(events) {
         let key = replay_key_of(aggregate_type, aggregate_id, done.record).cast_signed();

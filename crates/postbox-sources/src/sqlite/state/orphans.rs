@@ -56,13 +56,15 @@ impl Orphans {
 
     fn find(&mut self, database: &Database, c: &Connection, stream: &str) -> Result<Vec<i64>, Failure> {
         let due = format!(
-            "SELECT id FROM (SELECT id FROM \"postbox_held\" WHERE stream = ?1 AND due_at <= {{now}} ORDER BY due_at LIMIT {ROWS_MAX}) h
+            "SELECT id FROM (SELECT id FROM \"postbox_held\" WHERE stream = ?1 AND due_at <= {{now}} ORDER BY due_at \
+             LIMIT {ROWS_MAX}) h
              WHERE NOT {EVENT_EXISTS}"
         );
         let mut ids: Vec<i64> =
             c.prepare(&database.sql(&due))?.query_map([stream], |r| r.get(0))?.collect::<Result<_, _>>()?;
         let mut next = c.prepare(&database.sql(&format!(
-            "SELECT key, id, {EVENT_EXISTS} FROM \"postbox_held\" h WHERE stream = ?1 AND state = ?2 AND (key, id) > (?3, ?4)
+            "SELECT key, id, {EVENT_EXISTS} FROM \"postbox_held\" h WHERE stream = ?1 AND state = ?2 \
+             AND (key, id) > (?3, ?4)
              ORDER BY key, id LIMIT {ROWS_MAX}"
         )))?;
         for (state, after) in STATES.iter().zip(&mut self.after) {
@@ -79,7 +81,8 @@ impl Orphans {
 
 /// The relay reloads its held rows when `lease.acts` changes.
 fn discard(database: &Database, c: &Connection, options: &Options, ids: &[i64]) -> Result<(), Failure> {
-    let sql = "INSERT INTO \"postbox_act\" (stream, verb, selection, events, who, why) VALUES (?1, 'discard', 'deleted events', ?2, ?3, ?4)";
+    let sql = "INSERT INTO \"postbox_act\" (stream, verb, selection, events, who, why) \
+        VALUES (?1, 'discard', 'deleted events', ?2, ?3, ?4)";
     c.execute(&database.sql(sql), params![options.stream, ids.len() as i64, options.relay, REASON])?;
     let act = c.last_insert_rowid();
     c.execute(&database.sql("UPDATE \"postbox_lease\" SET acts = ?2 WHERE stream = ?1"), params![options.stream, act])?;
