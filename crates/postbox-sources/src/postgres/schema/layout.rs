@@ -161,7 +161,49 @@ pub(crate) fn guard_missing_sql(schema: &str) -> String {
     )
 }
 
-/// SQL for the id sequence's last value, which is an upper bound on all ids allocated so far.
+/// SQL for the id sequence's last value: no id so far is above it, and every later id is.
+///
+/// While `nextval` writes its WAL record, the column `last_value` is up to 32 too high. Only the function waits for that.
+/// It returns null before the first id, and the column, which `OFFSET 0` reads first, was then exact.
 pub(crate) fn sequence_value_sql(schema: &str) -> String {
-    format!("(SELECT CASE WHEN is_called THEN last_value ELSE last_value - 1 END FROM {schema}.outbox_id_seq)")
+    format!(
+        "(SELECT coalesce(pg_sequence_last_value(id_sequence), before_first) \
+          FROM (SELECT tableoid AS id_sequence, last_value - 1 AS before_first \
+                FROM {schema}.outbox_id_seq OFFSET 0) unlocked)"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use postbox_testkit::services::{PgVersion, Postgres};
+
+    #[test]
+    fn the_sequence_value_never_decreases_beside_a_writer() {
+        let value = sequence_value_sql("public");
+        let write = "DO $$ BEGIN
+            WHILE NOT EXISTS (SELECT FROM finished) LOOP
+                PERFORM nextval('outbox_id_seq') FROM generate_series(1, 1000);
+            END LOOP; END $$";
+        let read = format!(
+            "DO $$ DECLARE earlier bigint := 0; later bigint; BEGIN
+            WHILE earlier < 1000000 LOOP
+                later := {value};
+                ASSERT later >= earlier, format('%s after %s', later, earlier);
+                earlier := later;
+            END LOOP; END $$"
+        );
+        for version in PgVersion::tested() {
+            let server = Postgres::start(version).unwrap();
+            let run = |sql: &str| server.execute("postgres", sql);
+            run("CREATE SEQUENCE outbox_id_seq START 5; CREATE TABLE finished ()").unwrap();
+            assert_eq!(run(&format!("SELECT {value}")).unwrap(), [[Some("4".to_owned())]]);
+            std::thread::scope(|scope| {
+                scope.spawn(|| run(write).unwrap());
+                let outcome = run(&read);
+                run("INSERT INTO finished DEFAULT VALUES").unwrap();
+                outcome.unwrap();
+            });
+        }
+    }
 }
