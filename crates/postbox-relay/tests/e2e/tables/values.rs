@@ -46,7 +46,7 @@ fn a_row_that_cannot_be_marked_holds_only_its_aggregate(shop: &Shop) {
     shop.insert("a1 b1 a2 c1 b2");
     shop.sql("UPDATE outbox SET payload = '7' WHERE id = 1");
     shop.sql(match shop.is_mysql {
-        true => "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (payload <> CAST(7 AS char) OR published_at IS NULL)",
+        true => "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (CAST(payload AS char) <> '7' OR published_at IS NULL)",
         false => "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (payload <> '7') NOT VALID",
     });
     let relay = shop.folder.leading_relay();

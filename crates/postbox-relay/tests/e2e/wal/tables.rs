@@ -55,8 +55,7 @@ fn every_table_must_stay_in_the_publication() {
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_for("postbox recover main");
     shop.folder.ok(&["recover", "main", "--yes"]);
-    relay.kill();
-    assert_eq!(names(&shop.folder.leading_relay(), 1), "b1");
+    assert_eq!(names(&relay, 1), "b1");
 }
 
 #[test]
