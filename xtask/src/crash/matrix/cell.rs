@@ -2,7 +2,7 @@
 //! applicable, one relay then hangs there and another gets an error there. Finally the deliveries are audited.
 
 use super::Servers;
-use super::destination::Destination;
+use super::destination::{Destination, LateRoute};
 use super::outbox::Outbox;
 use crate::audit::Mismatch;
 use crate::crash::relays::owns;
@@ -70,7 +70,8 @@ impl Cell {
         let topic = self.name().replace('/', "-");
         let destination = Destination::new(self.sink, (&servers.kafka, &servers.runtime), &topic, &log)?;
         let place = CellRun { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
-        place.configure(false)?;
+        // An admin operation needs dead events, and a missing topic only holds them.
+        place.configure(if self.point == Failpoint::Acting { LateRoute::Absent } else { LateRoute::Failing })?;
         place.done(&["migrate"])?;
         let stop = AtomicBool::new(false);
         let (lived, truth) = std::thread::scope(|scope| {
@@ -114,7 +115,7 @@ struct CellRun<'a> {
 }
 
 impl CellRun<'_> {
-    fn configure(&self, fixed: bool) -> Result<()> {
+    fn configure(&self, late: LateRoute) -> Result<()> {
         let archive = self.archive();
         let archived = match self.cell.point {
             Failpoint::Archiving => format!("archive = \"{}\"", archive.display()),
@@ -125,7 +126,7 @@ impl CellRun<'_> {
         let config = format!(
             "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n[relay]\nlease = \"1s\"\nevents_max = {EVENTS_MAX}\n[http]\nlisten = \"off\"\n{}",
             self.outbox.url(),
-            self.destination.config(fixed)
+            self.destination.config(late)
         );
         Ok(std::fs::write(self.folder.path().join("postbox.toml"), config)?)
     }
@@ -298,7 +299,7 @@ impl CellRun<'_> {
         if self.is_survivable() {
             self.hang()?;
         }
-        self.configure(true)?;
+        self.configure(LateRoute::Working)?;
         let retried = self.postbox(&["events", "retry", "--yes"], None).output()?;
         let fine = retried.status.success() || retried.status.code() == Some(EXIT_NO_MATCH);
         ensure!(fine, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());

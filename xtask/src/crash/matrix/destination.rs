@@ -31,6 +31,16 @@ pub(super) enum Destination<'a> {
     Stdout(PathBuf),
 }
 
+/// Where the events with aggregate type `late` go.
+#[derive(Clone, Copy)]
+pub(super) enum LateRoute {
+    /// Nowhere, so they are dead at once.
+    Absent,
+    /// To a missing topic or a URL that refuses them, so they are retried. On stdout, they have no route.
+    Failing,
+    Working,
+}
+
 impl Destination<'_> {
     pub(super) fn new<'a>(
         sink: &str,
@@ -55,9 +65,8 @@ impl Destination<'_> {
         })
     }
 
-    /// The stream section of `postbox.toml`. Until `fixed` is set, events with aggregate type `late` are rejected or
-    /// have no route.
-    pub(super) fn config(&self, fixed: bool) -> String {
+    /// The stream section of `postbox.toml`.
+    pub(super) fn config(&self, late: LateRoute) -> String {
         let (sink, good, bad, more) = match self {
             Destination::Kafka { broker, topic } => (
                 "kafka",
@@ -73,7 +82,11 @@ impl Destination<'_> {
             ),
             Destination::Stdout(_) => ("stdout", "orders".into(), None, String::new()),
         };
-        let late = if fixed { Some(&good) } else { bad.as_ref() };
+        let late = match late {
+            LateRoute::Absent => None,
+            LateRoute::Failing => bad.as_ref(),
+            LateRoute::Working => Some(&good),
+        };
         let late =
             late.map(|topic| format!(", {{ aggregate_type = \"late\", topic = \"{topic}\" }}")).unwrap_or_default();
         format!(
