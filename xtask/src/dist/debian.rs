@@ -62,6 +62,7 @@ fn lay_out(prefix: &Path, root: &Path) -> Result<()> {
     fs::remove_file(documents.join("LICENSE-MIT"))?;
     fs::remove_file(documents.join("LICENSE-APACHE"))?;
     write(&documents.join("copyright"), &[COPYRIGHT, &read("LICENSE-MIT")?].concat())?;
+    write(&root.join("usr/share/lintian/overrides/postbox"), &read("deploy/debian/lintian-overrides")?)?;
 
     write(&root.join("lib/systemd/system/postbox.service"), &read("deploy/systemd/postbox.service")?)?;
     for file in CONFIGURATION {
@@ -91,8 +92,8 @@ Description: transactional outbox relay
  postbox delivers events that a service has committed to its database, at least
  once and in order per aggregate. It reads PostgreSQL, MySQL, MariaDB, SQLite,
  MongoDB and DynamoDB, and sends to Kafka, RabbitMQ, AMQP 1.0, Pub/Sub,
- Amazon SQS, SNS and EventBridge,
- NATS JetStream, Redis Streams, PostgreSQL and webhooks.
+ Amazon SQS, SNS and EventBridge, NATS JetStream, Redis Streams, PostgreSQL
+ and webhooks.
 "
     )
 }
