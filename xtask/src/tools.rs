@@ -28,6 +28,7 @@ pub(crate) fn from_crates(package: &str, program: &str) -> Result<PathBuf> {
     if !program.exists() {
         let mut install = shell::cargo(&["install", "--locked", "--debug", "--quiet", package, "--root"]);
         install.arg(&home).env("CARGO_PROFILE_DEV_DEBUG", "0").env_remove("CARGO_TARGET_DIR");
+        install.args(["--config", r#"profile.dev.package."*".opt-level=0"#]); // overrides the package's own manifest
         install.env_remove("RUSTFLAGS").env_remove("RUSTC_WORKSPACE_WRAPPER"); // CI's lints are not for other projects
         shell::run(install)?;
     }
