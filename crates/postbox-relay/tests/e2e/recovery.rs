@@ -15,6 +15,10 @@ fn lines(language: &str) -> Vec<&'static str> {
     listings(PAGE, language).into_iter().flat_map(str::lines).collect()
 }
 
+fn is_reshard(line: &str) -> bool {
+    line.starts_with("postbox reshard")
+}
+
 /// Starts a webhook receiver whose response depends on the payload. Returns its port.
 fn receiver() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -121,7 +125,10 @@ fn each_command_for_people_on_call_works_on_postgresql() {
     assert!(execute(&database, &format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
     let ended = open.join().unwrap();
     assert!(ended.contains("57P01"), "expected admin_shutdown: {ended}");
-    each_command_works(folder, &lines("sh"), || {
+    // Resharding comes last, because a success ends a stall only in its own shard.
+    let mut commands = lines("sh");
+    commands.sort_by_key(|line| is_reshard(line));
+    each_command_works(folder, &commands, || {
         drop(execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)"))
     });
 }
@@ -130,7 +137,7 @@ fn each_command_for_people_on_call_works_on_postgresql() {
 fn each_command_for_people_on_call_works_on_sqlite() {
     let folder = Folder::new();
     let file = folder.file("postbox.db");
-    let is_reshard = |line: &&str| line.starts_with("postbox reshard"); // PostgreSQL only
+    // Only PostgreSQL has shards.
     let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !is_reshard(line)).collect();
     each_command_works(folder, &commands, || {
         let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
