@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The commit of release 0.2.0.
-const RELEASE: &str = "c400435";
+/// The commit of release 0.3.0.
+const RELEASE: &str = "53b560c";
 const TOOL: &str = "cargo-semver-checks@0.51.0";
 
 pub(crate) fn check() -> Result<()> {

@@ -18,7 +18,7 @@ require (
 	gorm.io/driver/postgres v1.6.3
 	gorm.io/gorm v1.31.2
 	modernc.org/sqlite v1.63.0
-	postbox v0.3.0
+	postbox v0.4.0
 )
 
 require (
