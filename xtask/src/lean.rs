@@ -4,7 +4,7 @@
 //! build without Kafka. The debug build keeps the webhook feature, so it shares all dependencies with the tests and
 //! recompiles only three crates.
 
-use crate::shell;
+use crate::builds;
 use anyhow::{Result, ensure};
 use std::path::Path;
 use std::process::Command;
@@ -85,7 +85,7 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
 
 /// Checks that the feature `full`, which the README installs, contains every sink.
 pub(crate) fn check_full() -> Result<()> {
-    let (binary, folder) = (shell::build_for_users()?, tempfile::tempdir()?);
+    let (binary, folder) = (builds::for_users()?, tempfile::tempdir()?);
     let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
     let sinks = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
     let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));
@@ -108,8 +108,8 @@ pub(crate) fn check() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for (build, cases) in BUILDS {
         let binary = match build {
-            Build::WithoutKafka => shell::build_without_kafka()?,
-            Build::Default => shell::build_postbox()?,
+            Build::WithoutKafka => builds::without_kafka()?,
+            Build::Default => builds::default_release()?,
         };
         for Unsupported { config, lacks, feature } in cases {
             std::fs::write(folder.path().join("postbox.toml"), config)?;

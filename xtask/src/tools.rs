@@ -1,16 +1,45 @@
-//! Installs the programs that the tests need and Debian does not package, under the target directory.
+//! The programs that the tests need. Those that Debian does not package are downloaded into the target directory.
 
 use crate::shell;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
 
+/// A set of system packages in `.ci/packages`. Each includes those before it.
+#[derive(Clone, Copy)]
+pub(crate) enum Level {
+    Build,
+    Servers,
+    Full,
+    Release,
+}
+
+impl Level {
+    fn name(self) -> &'static str {
+        match self {
+            Level::Build => "build",
+            Level::Servers => "servers",
+            Level::Full => "full",
+            Level::Release => "release",
+        }
+    }
+}
+
+/// Fails if programs are missing, and prints how to get them.
+pub(crate) fn require(level: Level) -> Result<()> {
+    shell::run(shell::command("bash", &[".ci/packages", level.name()])).context("programs are missing")
+}
+
+pub(crate) fn install(level: Level) -> Result<()> {
+    shell::run(shell::command("bash", &[".ci/packages", level.name(), "--install"]))
+}
+
 /// The folder for one package. Its name contains the version, so that a new version is installed beside the old one.
-pub(crate) fn folder(package: &str) -> PathBuf {
+pub fn folder(package: &str) -> PathBuf {
     shell::target().join("tools").join(package.replace(['=', '@'], "-"))
 }
 
 /// Returns the path of `program`, and first installs `package` from conda-forge into `home` if it is missing.
-pub(crate) fn from_conda(home: &Path, package: &str, program: &str) -> Result<PathBuf> {
+pub fn from_conda(home: &Path, package: &str, program: &str) -> Result<PathBuf> {
     let program = home.join("bin").join(program);
     if !program.exists() {
         let mut install = shell::command("micromamba", &["create", "-yq", "-c", "conda-forge", "--override-channels"]);
@@ -22,7 +51,7 @@ pub(crate) fn from_conda(home: &Path, package: &str, program: &str) -> Result<Pa
 
 /// Returns the path of `program`, and first compiles `package` if it is missing. It is not optimized, because that would
 /// take longer than it saves.
-pub(crate) fn from_crates(package: &str, program: &str) -> Result<PathBuf> {
+pub fn from_crates(package: &str, program: &str) -> Result<PathBuf> {
     let home = folder(package);
     let program = home.join("bin").join(program);
     if !program.exists() {
@@ -36,7 +65,7 @@ pub(crate) fn from_crates(package: &str, program: &str) -> Result<PathBuf> {
 }
 
 /// Returns the path of `program`, and first installs `package` into a Python virtual environment if it is missing.
-pub(crate) fn from_pip(package: &str, program: &str) -> Result<PathBuf> {
+pub fn from_pip(package: &str, program: &str) -> Result<PathBuf> {
     let home = folder(package);
     let program = home.join("bin").join(program);
     if !program.exists() {

@@ -195,7 +195,16 @@ mod tests {
         ];
         let distinct: std::collections::BTreeSet<EventId> = texts.into_iter().map(derive_id).collect();
         assert_eq!(distinct.len(), texts.len());
-        assert_eq!(derive_id(texts[0]).to_string(), derive_id(&["orders", "0", "1"]).to_string());
+    }
+
+    /// Inboxes store these ids, so a change would apply redelivered events again.
+    #[test]
+    fn derived_ids_never_change() {
+        let of_position = derive_id(&["orders", "0", "1", "1700000000000"]);
+        assert_eq!(of_position.to_string(), "cc820c54-6916-854d-977e-91da5698dc39");
+
+        let of_cloudevent = derive_id(&["/shop/café", "A-1"]);
+        assert_eq!(of_cloudevent.to_string(), "e070b568-4e61-8902-adf8-dc224fa668ce");
     }
 
     #[test]

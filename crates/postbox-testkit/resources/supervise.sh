@@ -5,10 +5,17 @@
 folder=$1
 shift
 pid=
+PATH=$PATH:/usr/sbin   # Debian has servers there, but not on an ordinary user's PATH
 trap : HUP INT TERM    # a signal ends `read` below, and with it the server; a trap is not inherited, "ignore" is
 
-children() { cat "/proc/$pid/task/$pid/children" 2>/dev/null; }
-gone() { case $(cut -d ' ' -f 3 "/proc/$1/stat" 2>/dev/null) in "" | Z | X) ;; *) false ;; esac }
+if [ -d /proc/self/task ]; then
+  children() { cat "/proc/$pid/task/$pid/children" 2>/dev/null; }
+  state() { cut -d ' ' -f 3 "/proc/$1/stat" 2>/dev/null; }
+else # macOS
+  children() { [ -z "$pid" ] || pgrep -P "$pid"; }
+  state() { ps -o state= -p "$1"; }
+fi
+gone() { case $(state "$1") in "" | Z* | X*) ;; *) false ;; esac }
 end() {
   [ -n "$pid" ] || return 0
   kill -s "$@" $pid 2>/dev/null

@@ -17,11 +17,15 @@ pub mod brokers;
 pub mod faulty;
 pub mod host;
 mod isolation;
+mod manual;
+mod process;
 pub mod services;
 pub mod sink_suite;
 pub mod source_suite;
 
 pub use isolation::{lock, unique_name};
+pub use manual::page;
+pub use process::{is_running, is_stopped, signal};
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -29,7 +33,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-/// `cargo x test` sets this environment variable to `fast` or `full`. Unset means `full`.
+/// `cargo x test` sets this environment variable to `full` in the full tier.
 pub const TIER_VARIABLE: &str = "TEST_TIER";
 
 /// A rule that exceeds this timeout is considered hung. It is three times the longest single wait in the suites.

@@ -1,7 +1,7 @@
 //! Places and pays an order in DynamoDB. Each change and its event are one transaction.
 //!
 //! ```sh
-//! cargo run -p postbox --features dynamodb --example dynamodb_orders -- orders outbox 42
+//! cargo run -p postbox --features dynamodb-example --example dynamodb_orders -- orders outbox 42
 //! ```
 //!
 //! The arguments are a table with the string key `pk`, the outbox table, and an order id. The SDK reads its usual

@@ -14,7 +14,7 @@ fn its_orders_arrive_and_it_stops_cleanly() {
     for (line, total) in lines.iter().zip([10, 20, 30]) {
         assert!(line.contains(&format!("\"payload\":{{\"total\":{total}}}")), "{line}");
     }
-    let sent = Command::new("kill").arg("-INT").arg(service.id().to_string()).status().unwrap();
+    let sent = Command::new("sh").args(["-c", &format!("kill -INT {}", service.id())]).status().unwrap();
     assert!(sent.success() && service.wait().unwrap().success());
     let mut said = String::new();
     service.stderr.take().unwrap().read_to_string(&mut said).unwrap();

@@ -43,7 +43,7 @@ pub(super) fn build(prefix: &Path, time: &str, output: &Path) -> Result<PathBuf>
 }
 
 /// The Debian packages with the shared libraries that `binary` needs, in the format of a `Depends` field.
-pub(crate) fn library_packages(binary: &Path) -> Result<String> {
+pub fn library_packages(binary: &Path) -> Result<String> {
     let source = tempfile::tempdir()?;
     write(&source.path().join("debian/control"), "")?; // dpkg-shlibdeps runs only in a source package
     let printed =

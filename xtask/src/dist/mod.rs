@@ -5,23 +5,23 @@
 mod debian;
 mod notices;
 
-use crate::shell;
+use crate::{builds, shell};
 use anyhow::{Context, Result};
 use serde_json::json;
 use std::env::consts::{ARCH, OS};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub(crate) use debian::library_packages;
+pub use debian::library_packages;
 
 /// The workspace has one version, so xtask's version is the relay's.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The folders in `clients` that have a package.
-pub(crate) const LIBRARIES: [&str; 4] = ["typescript", "python", "go", "java"];
+pub const LIBRARIES: [&str; 4] = ["typescript", "python", "go", "java"];
 const CONFIGURATION: [&str; 2] = ["postbox.toml", "postbox.env"];
 
-#[derive(Default, clap::Args)]
-pub(crate) struct Options {
+#[derive(clap::Args)]
+pub struct Options {
     /// Use this `postbox` binary instead of a release build with all connectors
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
@@ -29,28 +29,28 @@ pub(crate) struct Options {
 
 impl Options {
     /// The given binary, or else a fresh release build.
-    pub(crate) fn binary(&self) -> Result<PathBuf> {
-        let Some(given) = &self.binary else { return shell::build_for_users() };
+    pub fn binary(&self) -> Result<PathBuf> {
+        let Some(given) = &self.binary else { return builds::for_users() };
         given.canonicalize().with_context(|| format!("cannot find {}; hint: omit --binary", given.display()))
     }
 }
 
-pub(crate) struct Artifacts {
+pub struct Artifacts {
     /// Holds all files.
-    pub(crate) folder: PathBuf,
-    pub(crate) tarball: PathBuf,
+    pub folder: PathBuf,
+    pub tarball: PathBuf,
     /// `None` on a system without Debian's tools.
-    pub(crate) package: Option<PathBuf>,
+    pub package: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub fn run(options: &Options) -> Result<()> {
     let Artifacts { folder, tarball, package } = build(options)?;
     println!("{}", json!({ "folder": folder, "tarball": tarball, "package": package }));
     Ok(())
 }
 
 /// Replaces the contents of `target/dist`.
-pub(crate) fn build(options: &Options) -> Result<Artifacts> {
+pub fn build(options: &Options) -> Result<Artifacts> {
     let (binary, scratch) = (options.binary()?, tempfile::tempdir()?);
     let name = format!("postbox-{VERSION}-{ARCH}-{OS}");
     let prefix = scratch.path().join(&name);
@@ -130,7 +130,7 @@ fn stage(binary: &Path, prefix: &Path) -> Result<()> {
 }
 
 /// Reads a file of the repository.
-pub(crate) fn read(path: &str) -> Result<String> {
+pub fn read(path: &str) -> Result<String> {
     fs::read_to_string(shell::root().join(path)).with_context(|| format!("cannot read {path}"))
 }
 

@@ -61,7 +61,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
         text: "due_at <= statement_timestamp()",
         instead: "due_at <= clock_timestamp()",
         binary: "it",
-        test: "a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due",
+        test: "a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due_full_tier",
         says: "index entries",
     },
     Mutation {
@@ -189,5 +189,14 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
         binary: "it",
         test: "trace_and_lag_follow_the_cursor_exactly",
         says: "right: ((\"pending\"",
+    },
+    Mutation {
+        without: "the Kafka consumer's memory limit",
+        file: "crates/postbox-consumer/src/group.rs",
+        text: "bytes_max: consumer.bytes_max,",
+        instead: "bytes_max: consumer.bytes_max.max(1 << 30),",
+        binary: "it",
+        test: "memory_is_bounded_and_reading_goes_on",
+        says: "read beyond `bytes_max`",
     },
 ];

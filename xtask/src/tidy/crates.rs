@@ -23,8 +23,8 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ),
     ("postbox-testkit", &["postbox-engine"], &[]),
     ("postbox-sim", &["postbox-engine", "postbox-sources"], &[]),
-    ("xtask", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),
-    ("xtask-launcher", &[], &[]),
+    ("xtask-harness", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),
+    ("xtask", &[], &[]),
     ("xtask-textbook", &[], &[]),
     ("embedded", &["postbox", "postbox-relay"], &[]),
 ];

@@ -9,8 +9,9 @@ mod public_api;
 mod requirements;
 mod text;
 
-use crate::shell;
-use anyhow::Result;
+use crate::{Reported, shell};
+use anyhow::{Result, bail};
+use serde_json::json;
 use std::collections::BTreeMap;
 
 pub(crate) use crates::names as crate_names;
@@ -54,6 +55,20 @@ impl Tree {
         let folder = format!("{}/", path.trim_end_matches('/'));
         self.0.contains_key(path) || self.0.keys().any(|k| k.starts_with(&folder))
     }
+}
+
+/// `cargo x tidy`.
+pub(crate) fn run() -> Result<()> {
+    let tree = Tree::of_repository()?;
+    let problems = check(&tree);
+    for problem in &problems {
+        eprintln!("{problem}");
+    }
+    println!("{}", json!({ "files": tree.len(), "problems": problems.len() }));
+    if !problems.is_empty() {
+        bail!(Reported(format!("{} problems", problems.len())));
+    }
+    Ok(())
 }
 
 /// Runs all rules. Each problem starts with its path and line.

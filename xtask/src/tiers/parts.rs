@@ -1,112 +1,136 @@
-//! The connectors and libraries that `cargo x test --only` selects. The full tier takes its long runs from this list, so a
-//! new connector needs one entry here.
+//! The parts of the full tier, which `cargo x test --only` selects. The full tier is this list, so a new connector needs
+//! one entry here. A test may be in several parts, and one that no part names is in [`REST`].
 
-/// A connector or library.
+use super::steps::Step::{self, Harness, OnMysql};
+
+/// The name of the part with the tests that no other part selects.
+const REST: &str = "relay";
+
 pub(super) struct Part {
     pub(super) name: &'static str,
     /// Selects each test with one of these words in its path, as a module or between underscores.
     words: &'static [&'static str],
     /// Selects more tests, as a nextest filterset.
     filterset: Option<&'static str>,
-    /// Its `cargo x` commands in the full tier.
-    runs: &'static [&'static str],
-    /// Its cells of the crash matrix. The full tier runs the matrix as a whole instead.
-    pub(super) matrix: Option<&'static str>,
-    /// Whether its tests run a second time, on MySQL instead of MariaDB.
-    pub(super) runs_on_mysql: bool,
+    pub(super) steps: &'static [Step],
 }
 
 impl Part {
-    const fn new(name: &'static str, words: &'static [&'static str], runs: &'static [&'static str]) -> Part {
-        Part { name, words, filterset: None, runs, matrix: None, runs_on_mysql: false }
+    const fn new(name: &'static str, words: &'static [&'static str], steps: &'static [Step]) -> Part {
+        Part { name, words, filterset: None, steps }
     }
 
     const fn and(self, filterset: &'static str) -> Part {
         Part { filterset: Some(filterset), ..self }
     }
 
-    const fn matrix(self, cells: &'static str) -> Part {
-        Part { matrix: Some(cells), ..self }
+    /// One filterset for each way in which the part names tests.
+    fn selectors(&self) -> impl Iterator<Item = String> {
+        let by_word = self.words.iter().map(|word| format!("test(/(^|::|_){word}(::|_|$)/)"));
+        by_word.chain(self.filterset.map(|filterset| format!("({filterset})")))
     }
 }
 
-const OUTBOX_RUNS: &[&str] = &["crash --kills 20", "crash --database --kills 3", "crash --failover --kills 3"];
-const TABLE_RUN: &str = "crash --kills 3 --source table,table-sequence,table-timestamp,table-delete";
-const MYSQL_RUN: &str = "crash --kills 3 --source mysql,mysql-table,mysql-table-delete";
-
 pub(super) const PARTS: &[Part] = &[
-    // Sources. Most end-to-end tests run on the PostgreSQL outbox and on SQLite.
-    Part::new("postgres", &["postgres", "postgresql"], OUTBOX_RUNS).and("binary(=e2e)").matrix("/postgres/kafka"),
-    Part::new("sqlite", &["sqlite", "rusqlite"], &[]).and("binary(=e2e)").matrix("/sqlite/kafka"),
-    Part { runs_on_mysql: true, ..Part::new("mysql", &["mysql", "mariadb"], &[MYSQL_RUN]) },
-    Part::new("table", &["table", "tables", "replace_guide"], &[TABLE_RUN]),
-    Part::new("event-store", &["event_store"], &["crash --kills 3 --source event-store"]),
-    Part::new("wal", &["wal", "debezium"], &["crash --kills 3 --source wal,wal-messages,wal-retained"]),
-    Part::new("dynamodb", &["dynamodb"], &["crash --kills 3 --source dynamodb"]),
-    Part::new("mongodb", &["mongodb"], &["crash --kills 3 --source mongodb"]),
+    // Sources.
+    Part::new(
+        "postgres",
+        &["postgres", "postgresql"],
+        &[Harness("crash --kills 20"), Harness("crash --database --kills 3"), Harness("crash --failover --kills 3")],
+    ),
+    Part::new("sqlite", &["sqlite", "rusqlite"], &[Harness("crash --matrix /sqlite/kafka")]),
+    Part::new(
+        "mysql",
+        &["mysql", "mariadb"],
+        &[
+            OnMysql("test(mysql) - test(receive::)"),
+            Harness("crash --kills 3 --source mysql,mysql-table,mysql-table-delete"),
+        ],
+    ),
+    Part::new(
+        "table",
+        &["table", "tables", "replace_guide", "real_libraries", "dba"],
+        &[Harness("crash --kills 3 --source table,table-sequence,table-timestamp,table-delete")],
+    ),
+    Part::new("event-store", &["event_store"], &[Harness("crash --kills 3 --source event-store")]),
+    Part::new("wal", &["wal", "debezium"], &[Harness("crash --kills 3 --source wal,wal-messages,wal-retained")]),
+    Part::new("dynamodb", &["dynamodb"], &[Harness("crash --kills 3 --source dynamodb")]),
+    Part::new("mongodb", &["mongodb"], &[Harness("crash --kills 3 --source mongodb")]),
     // Sinks.
-    Part::new("kafka", &["kafka"], &["crash --broker --kills 2"]).matrix("/postgres/kafka"),
-    Part::new("webhook", &["webhook"], &[]).matrix("/postgres/webhook"),
-    Part::new("stdout", &["stdout"], &[]).matrix("/postgres/stdout"),
-    Part::new("rabbitmq", &["rabbitmq"], &["crash --kills 5 --sink rabbitmq"]),
-    Part::new("amqp", &["amqp"], &["crash --kills 5 --sink amqp"]),
-    Part::new("pubsub", &["pubsub"], &["crash --kills 5 --sink pubsub"]),
-    Part::new("sqs", &["sqs", "aws"], &["crash --kills 5 --sink sqs"]),
-    Part::new("sns", &["sns", "aws"], &["crash --kills 5 --sink sns"]),
-    Part::new("eventbridge", &["eventbridge", "aws"], &["crash --kills 5 --sink eventbridge"]),
-    Part::new("nats", &["nats"], &["crash --kills 5 --sink nats"]),
-    Part::new("redis", &["redis"], &["crash --kills 5 --sink redis"]),
-    Part::new("postgres-sink", &["postgres_sink", "brokers::postgres"], &["crash --kills 5 --sink postgres"])
+    Part::new("kafka", &["kafka"], &[Harness("crash --broker --kills 2"), Harness("crash --matrix /postgres/kafka")]),
+    Part::new("webhook", &["webhook"], &[Harness("crash --matrix /postgres/webhook")]),
+    Part::new("stdout", &["stdout"], &[Harness("crash --matrix /postgres/stdout")]),
+    Part::new("rabbitmq", &["rabbitmq"], &[Harness("crash --kills 5 --sink rabbitmq")]),
+    Part::new("amqp", &["amqp"], &[Harness("crash --kills 5 --sink amqp")]),
+    Part::new("pubsub", &["pubsub"], &[Harness("crash --kills 5 --sink pubsub")]),
+    Part::new("sqs", &["sqs", "aws"], &[Harness("crash --kills 5 --sink sqs")]),
+    Part::new("sns", &["sns", "aws"], &[Harness("crash --kills 5 --sink sns")]),
+    Part::new("eventbridge", &["eventbridge", "aws"], &[Harness("crash --kills 5 --sink eventbridge")]),
+    Part::new("nats", &["nats"], &[Harness("crash --kills 5 --sink nats")]),
+    Part::new("redis", &["redis"], &[Harness("crash --kills 5 --sink redis")]),
+    Part::new("postgres-sink", &["postgres_sink", "brokers::postgres"], &[Harness("crash --kills 5 --sink postgres")])
         .and("package(=postbox-sinks) & test(postgres)"),
     Part::new("registry", &["registry"], &[]).and("package(=postbox-sinks) & test(schemas::)"),
     // Consumers.
-    Part { runs_on_mysql: true, ..Part::new("receive", &["receive"], &["crash --kills 3 --receive all"]) },
+    Part::new(
+        "receive",
+        &["receive"],
+        &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
+    ),
     // Libraries.
     Part::new("postbox", &["rust_crate"], &[]).and("package(=postbox) | binary(~released)"),
     Part::new("typescript", &["typescript", "drizzle"], &[]),
     Part::new("python", &["python", "django", "sqlalchemy"], &[]),
-    Part::new("go", &[], &[]).and("test(/libraries::go::|_go$/)"),
+    Part::new("go", &[], &[]).and("test(/::go::|::go_|_go(_full_tier)?$/)"),
     Part::new("java", &["java", "spring"], &[]),
     Part::new("postbox-consumer", &[], &[]).and("package(=postbox-consumer)"),
-    Part::new("postbox-engine", &[], &["sim --debug --seeds 5000"])
-        .and("package(=postbox-engine) | package(=postbox-sim)"),
+    Part::new("postbox-engine", &[], &[Step::Simulation]).and("package(=postbox-engine) | package(=postbox-sim)"),
+    // What belongs to no connector or library.
+    Part::new(REST, &[], &[]),
+    Part::new("init", &["init"], &[]),
+    Part::new("examples", &["examples"], &[]),
+    Part::new(
+        "benchmarks",
+        &[],
+        &[
+            Step::AuditedBenchmarks,
+            Harness("bench sinks --small"),
+            Harness("bench mongodb --small"),
+            Harness("bench receive --small"),
+            Harness("bench reconcile --small"),
+            Harness("bench end-to-end --small"),
+            Harness("bench peers --small"),
+            Harness("bench operations --small"),
+        ],
+    ),
+    Part::new("builds", &[], &[Step::Readme, Step::Documentation, Step::LeanBuilds]),
 ];
 
-/// The nextest filterset for all tests of these parts.
-pub(super) fn filter(parts: &[&Part]) -> String {
-    let by_word = parts.iter().flat_map(|part| part.words).map(|word| format!("test(/(^|::|_){word}(::|_|$)/)"));
-    let others = parts.iter().filter_map(|part| part.filterset).map(|filterset| format!("({filterset})"));
-    Vec::from_iter(by_word.chain(others)).join(" | ")
+/// The nextest filterset for all tests of these parts, unless they have none.
+pub(super) fn filterset(parts: &[&Part]) -> Option<String> {
+    let mut selectors = Vec::from_iter(parts.iter().flat_map(|part| part.selectors()));
+
+    if parts.iter().any(|part| part.name == REST) {
+        let named = Vec::from_iter(PARTS.iter().flat_map(Part::selectors));
+        selectors.push(format!("not ({})", named.join(" | ")));
+    }
+
+    (!selectors.is_empty()).then(|| selectors.join(" | "))
 }
 
-/// The `cargo x` commands of these parts, apart from the crash matrix.
-pub(super) fn runs<'a>(parts: impl IntoIterator<Item = &'a Part>) -> Vec<&'static str> {
-    parts.into_iter().flat_map(|part| part.runs).copied().collect()
+/// The full tier's harness commands. The harness tests that they are valid, and cover every connector.
+pub fn harness_runs() -> Vec<&'static str> {
+    let steps = PARTS.iter().flat_map(|part| part.steps);
+    steps.filter_map(|step| if let Harness(line) = step { Some(*line) } else { None }).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::Parser;
 
     #[test]
-    fn every_run_is_a_valid_command() {
-        for run in runs(PARTS) {
-            assert!(crate::Args::try_parse_from(["x"].into_iter().chain(run.split(' '))).is_ok(), "{run}");
-        }
-    }
-
-    #[test]
-    fn every_source_and_sink_has_a_crash_run() {
-        let runs = runs(PARTS);
-        let values = |option: &str| {
-            Vec::from_iter(runs.iter().filter_map(|run| run.split_once(option)).flat_map(|(_, names)| names.split(',')))
-        };
-        for sink in crate::sink_world::SINKS {
-            assert!(values("--sink ").contains(&sink), "{sink}");
-        }
-        for source in crate::source_world::SOURCES {
-            assert!(values("--source ").contains(&source.name), "{}", source.name);
-        }
+    fn the_rest_is_the_complement_of_all_other_parts() {
+        let (rest, others): (Vec<_>, Vec<_>) = PARTS.iter().partition(|part| part.name == REST);
+        assert_eq!(filterset(&rest), Some(format!("not ({})", filterset(&others).unwrap())));
     }
 }

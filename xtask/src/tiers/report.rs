@@ -1,6 +1,7 @@
-//! Runs and times the steps of `cargo x test`. A run ends with its slowest tests and steps, and one line of JSON.
+//! Runs and times the steps of `cargo x test`. A run ends with its slowest tests and steps, what it left out, and one
+//! line of JSON.
 
-use super::nextest::{Results, Tests};
+use super::runner::{Results, Tests};
 use crate::Reported;
 use anyhow::Result;
 use serde_json::json;
@@ -14,15 +15,31 @@ pub(super) struct Report {
     steps: Vec<(Duration, String)>,
     results: Results,
     errors: Vec<String>,
+    /// What the tier does not cover, and how to run that.
+    left_out: Vec<&'static str>,
 }
 
 impl Report {
     pub(super) fn start() -> Report {
-        Report { started: Instant::now(), steps: Vec::new(), results: Results::default(), errors: Vec::new() }
+        Report {
+            started: Instant::now(),
+            steps: Vec::new(),
+            results: Results::default(),
+            errors: Vec::new(),
+            left_out: Vec::new(),
+        }
     }
 
     pub(super) fn step(&mut self, name: &str, work: impl FnOnce() -> Result<()>) {
         self.time(name, |_| work());
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        !self.errors.is_empty()
+    }
+
+    pub(super) fn left_out(&mut self, text: &'static str) {
+        self.left_out.push(text);
     }
 
     /// A step that prepares a test command, and runs it.
@@ -45,6 +62,10 @@ impl Report {
         let Results { passed, failed, ignored, durations } = self.results;
         eprint!("{}", slowest("Slowest tests", durations));
         eprint!("{}", slowest(&format!("Slowest steps, of {} s", self.started.elapsed().as_secs()), self.steps));
+        for text in self.left_out {
+            eprintln!("Left out: {text}");
+        }
+
         let mut line = json!({ "passed": passed, "failed": failed, "ignored": ignored });
         let error = (!self.errors.is_empty()).then(|| self.errors.join("; "));
         if let Some(error) = &error {

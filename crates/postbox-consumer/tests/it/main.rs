@@ -14,10 +14,10 @@ use postbox_consumer::{Delivery, Error, Handler, Tx};
 use postbox_testkit::services::Kafka;
 use scene::{Scene, Totals, event};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::Barrier;
+use tokio::sync::{Barrier, RwLock};
 
 /// Each event is in the topic twice, as after a crash of its relay.
 #[tokio::test(flavor = "multi_thread")]
@@ -99,20 +99,40 @@ async fn events_of_several_keys_are_applied_at_once() {
     running.stop().await;
 }
 
-/// It reads no more than it may keep, also for longer than a group waits for a silent member's next read.
+/// Counts the events that reach the handler, and applies none while the test holds the write lock.
+#[derive(Clone, Default)]
+struct Gate {
+    arrived: Arc<AtomicUsize>,
+    open: Arc<RwLock<()>>,
+}
+
+impl Handler for Gate {
+    async fn apply(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<(), Error> {
+        self.arrived.fetch_add(1, SeqCst);
+        let _open = self.open.read().await;
+        Totals::default().apply(tx, event).await
+    }
+}
+
+/// The first events of a partition have different keys, so an idle worker takes each one that is read.
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_is_bounded_and_reading_goes_on() {
     let scene = Scene::set().await;
-    for n in 0..1_000 {
-        scene.send(&event(n, n % 20, n / 20 + 1)).await;
+    for n in 0..300 {
+        scene.send(&event(n, n % 100, n / 100 + 1)).await;
     }
-    let slow = Totals { pause: Duration::from_millis(2_500), ..Totals::default() };
-    let first = scene.run(scene.consumer().batch_max(1).bytes_max(5_000), slow);
-    scene.until_applied(20).await;
-    first.stop().await;
-    let consumer = scene.consumer().bytes_max(20_000);
-    let running = scene.run(consumer.clone(), Totals::default());
-    scene.until_applied(1_000).await;
+
+    let gate = Gate::default();
+    let closed = gate.open.write().await;
+    let consumer = scene.consumer().workers(8).batch_max(1).bytes_max(1_500); // an event counts as just over 500 bytes
+    let running = scene.run(consumer, gate.clone());
+
+    scene.until("the buffer is full", async || gate.arrived.load(SeqCst) >= 3).await;
+    tokio::time::sleep(Duration::from_millis(2_500)).await; // the schedule: the partitions are paused after a second
+    assert_eq!(gate.arrived.load(SeqCst), 3, "the consumer read beyond `bytes_max`");
+
+    drop(closed);
+    scene.until_applied(300).await;
     running.stop().await;
     scene.check_order().await;
 }

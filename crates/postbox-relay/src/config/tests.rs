@@ -31,8 +31,9 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
     format!("{}[{table}]\n{}", sink.or(kind).unwrap_or_default(), lines.collect::<String>())
 }
 
-/// Covers future keys too: a value that `Debug` hides must be masked by `postbox config print`.
+/// A build without a sink ignores its table, which would count as hidden here.
 #[cfg(all(feature = "kafka", feature = "webhook"))]
+#[cfg(feature = "full")]
 #[test]
 fn what_a_type_hides_is_not_printed_either() {
     let mut hidden = 0;

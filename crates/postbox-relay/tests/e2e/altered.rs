@@ -64,7 +64,7 @@ fn row_level_security() {
     let role = format!("relay_{database}");
     outbox.sql(&outbox.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{role}")]).stdout);
     outbox.sql(&format!("ALTER ROLE {role} LOGIN"));
-    let url = Postgres::shared(PgVersion::V15).url(&database).replace("postgres@", &format!("{role}@"));
+    let url = Postgres::shared(PgVersion::installed()).url(&database).replace("postgres@", &format!("{role}@"));
     outbox.folder = outbox.folder.env("DATABASE_URL", &url).env("POSTBOX__HTTP__LISTEN", "127.0.0.1:0");
     for table in ["outbox", "held", "cursor"] {
         outbox.sql(&format!("ALTER TABLE postbox.{table} ENABLE ROW LEVEL SECURITY"));
@@ -186,8 +186,8 @@ fn changed_defaults_on_version_1() {
 fn unreadable_rows_are_rejected_when_written() {
     let outbox = Outbox::postgres();
     let rejects = |column, value| {
-        let written =
-            Postgres::shared(PgVersion::V15).execute(outbox.database.as_ref().unwrap(), &insert_with(column, value, 1));
+        let written = Postgres::shared(PgVersion::installed())
+            .execute(outbox.database.as_ref().unwrap(), &insert_with(column, value, 1));
         assert!(format!("{:#}", written.unwrap_err()).contains("would never be published"), "{column} = {value}");
     };
     for (column, value) in

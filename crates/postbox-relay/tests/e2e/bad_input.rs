@@ -38,7 +38,7 @@ fn a_wrong_url_names_the_place_and_what_to_look_at() {
 
     let no_such_host = Folder::new().env("DATABASE_URL", "postgres://me@no-such-host.invalid/shop");
     checked(&no_such_host, 1, &["no-such-host.invalid:5432", "URL"]);
-    let plain = format!("{}?sslmode=require", Postgres::shared(PgVersion::V15).create_database());
+    let plain = format!("{}?sslmode=require", Postgres::shared(PgVersion::installed()).create_database());
     checked(&Folder::new().env("DATABASE_URL", &plain), 1, &["does not support TLS", "sslmode=disable"]);
     let nowhere = Folder::new().env("DATABASE_URL", "sqlite:/no/such/folder/shop.db");
     checked(&nowhere, 1, &["/no/such/folder/shop.db", "postbox migrate"]);
@@ -106,7 +106,7 @@ fn case_w5_a_payload_too_large_is_refused_at_the_write_with_size_and_limit() {
     let written = execute(&database, "SELECT count(*) FROM postbox.outbox");
     assert_eq!(written[0][0].as_deref(), Some("0"), "nothing of it is there");
     let sql = "SELECT postbox.publish('order', '1', 'order.placed', to_json(repeat('x', 1100000)))";
-    let error = format!("{:#}", Postgres::shared(PgVersion::V15).execute(&database, sql).unwrap_err());
+    let error = format!("{:#}", Postgres::shared(PgVersion::installed()).execute(&database, sql).unwrap_err());
     assert!(error.contains("PB001") && error.contains("1100002"), "{error}");
 }
 

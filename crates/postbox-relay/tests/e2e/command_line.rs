@@ -135,7 +135,6 @@ fn what_a_consumer_needs_is_printed_for_the_client_of_mysql() {
     folder.run(&["migrate", "audit"]).failed_with(2, &["no audit for MySQL", "outbox, inbox, queue, requests"]);
 }
 
-#[cfg(feature = "kafka")]
 #[test]
 fn a_sink_without_its_table_and_an_option_that_breaks_a_promise_are_refused() {
     let kafka = || Folder::new().env("POSTBOX__STREAM__MAIN__SINK", "kafka");
@@ -145,7 +144,6 @@ fn a_sink_without_its_table_and_an_option_that_breaks_a_promise_are_refused() {
     wrong.run(&["relay"]).failed_with(2, &["acks", "cannot be set"]);
 }
 
-#[cfg(all(feature = "kafka", feature = "webhook"))]
 #[test]
 fn a_wrong_configuration_is_refused_before_anything_is_made() {
     let webhook = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\n";
@@ -194,7 +192,6 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
     }
 }
 
-#[cfg(feature = "kafka")]
 #[test]
 fn case_t1_check_warns_once_of_plain_text_that_leaves_this_machine() {
     let warnings = |place: &str| {

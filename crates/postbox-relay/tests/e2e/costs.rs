@@ -98,7 +98,7 @@ fn pages(server: &Postgres, database: &str) -> i64 {
 
 /// What speed depends on, counted: a drain looks at as many pages for each event, whether few or many wait, and
 /// whatever is kept of what was published before.
-fn draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows(version: PgVersion) {
+fn draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows_full_tier(version: PgVersion) {
     let server = quiet_server(version);
     let (folder, database) = migrated(&server);
     let drain = |writes: usize| {
@@ -188,13 +188,13 @@ fn case_d3_an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersi
 macro_rules! on_all_versions {
     ($($name:ident)*) => { $( mod $name {
         #[test]
-        fn on_15() { super::$name(super::PgVersion::V15) }
+        fn on_installed() { super::$name(super::PgVersion::installed()) }
         #[test]
         fn on_18() { super::$name(super::PgVersion::V18) }
     } )* };
 }
 on_all_versions! {
     case_d3_draining_writes_little_wal_and_leaves_no_dead_row_in_the_log
-    draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows
+    draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows_full_tier
     case_d3_an_idle_relay_makes_at_most_five_statements_a_second
 }

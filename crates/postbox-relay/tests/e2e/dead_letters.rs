@@ -23,6 +23,7 @@ fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)
     (port, requests)
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
     for folder in [migrated().0, Folder::new()] {
@@ -55,6 +56,7 @@ fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
 }
 
 /// Who gives replays up, since they hold others up, gives up no letter that waits for its topic.
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn a_letter_that_waits_is_no_replay_to_give_up() {
     for folder in [migrated().0, Folder::new()] {

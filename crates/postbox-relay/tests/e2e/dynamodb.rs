@@ -187,7 +187,6 @@ fn unsupported_settings_are_refused() {
     }
 }
 
-#[cfg(feature = "webhook")]
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::on_call::Receiver::start();

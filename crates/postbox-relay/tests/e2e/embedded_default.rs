@@ -3,7 +3,6 @@
 use crate::harness::{Folder, until};
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
-use std::process::Command;
 
 fn events(lines: &[String]) -> Vec<Value> {
     lines.iter().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"))).collect()
@@ -55,6 +54,7 @@ fn two_streams_share_the_events_and_each_ignores_the_others() {
     relay.stop();
 }
 
+#[cfg(feature = "server-tests")]
 #[test]
 fn a_terminal_shows_live_counters_below_what_is_printed() {
     let folder = Folder::new();
@@ -76,6 +76,7 @@ fn a_terminal_shows_live_counters_below_what_is_printed() {
     relay.stop_child();
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn a_stderr_that_takes_nothing_stops_no_relay_and_changes_no_exit_code() {
     let folder = Folder::new();
@@ -83,8 +84,8 @@ fn a_stderr_that_takes_nothing_stops_no_relay_and_changes_no_exit_code() {
     let mut relay = folder.command(&["relay", "--demo"]).stderr(full()).spawn().unwrap();
     let mut orders = BufReader::new(relay.stdout.take().unwrap()).lines();
     (0..3).for_each(|_| assert!(orders.next().unwrap().unwrap().contains("order.")));
-    let term = Command::new("kill").arg(relay.id().to_string()).status().unwrap();
-    assert!(term.success() && relay.wait().unwrap().success());
+    postbox_testkit::signal(relay.id(), "TERM");
+    assert!(relay.wait().unwrap().success());
     let status = folder.json(&["status", "--json"]);
     assert!(status[0]["owner"].is_null(), "the lease was handed over: {status}");
     let wrong = folder.command(&["status", "--no-such-option"]).stderr(full()).status().unwrap();
@@ -110,7 +111,7 @@ fn a_stderr_that_nobody_reads_stops_no_relay() {
     let mut stdout = BufReader::new(relay.stdout.take().unwrap()).lines();
     let line = stdout.next().unwrap().unwrap();
     assert!(line.contains(id.trim()), "{line}");
-    assert!(Command::new("kill").arg(relay.id().to_string()).status().unwrap().success());
+    postbox_testkit::signal(relay.id(), "TERM");
     assert!(relay.wait().unwrap().success());
 }
 
@@ -129,7 +130,7 @@ fn a_file_that_was_away_is_gone_on_with() {
 
 /// The application makes the file, and is in its first transaction while the relay starts.
 #[test]
-fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named() {
+fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named_full_tier() {
     let folder = Folder::new();
     let hog = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
     hog.execute_batch("BEGIN IMMEDIATE").unwrap();
@@ -224,6 +225,7 @@ fn case_l4_signals_together_are_one_request_and_a_later_one_ends_at_once() {
 }
 
 /// A real disk of two megabytes, in a mount namespace of its own, filled to the last byte.
+#[cfg(feature = "server-tests")]
 #[test]
 fn a_full_disk_is_named_and_the_event_comes_when_there_is_room() {
     const SCRIPT: &str = r#"set -e

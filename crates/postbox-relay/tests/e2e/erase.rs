@@ -8,7 +8,7 @@ on_both_databases!(
     removes_one_aggregate_and_never_replays_it
     unpublished_events_need_consent
     a_relay_forgets_the_events_that_it_has_read.with_short_lease()
-    the_archive_keeps_only_other_aggregates
+    the_archive_keeps_only_other_aggregates_full_tier
 );
 
 const PRINTS: &str =
@@ -89,7 +89,7 @@ fn a_relay_forgets_the_events_that_it_has_read(outbox: &Outbox) {
     assert!(!relay.stdout.text().contains("SECRET"));
 }
 
-fn the_archive_keeps_only_other_aggregates(outbox: &Outbox) {
+fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
     let folder = &outbox.folder;
     std::fs::create_dir(folder.file("archive")).unwrap();
     outbox.configure(&format!("source.retention = '1s'\nsource.archive = 'archive'\n{PRINTS}"));
@@ -110,18 +110,19 @@ fn the_archive_keeps_only_other_aggregates(outbox: &Outbox) {
     assert_eq!(folder.json(&["events", "replay", "--archive", "--since", "1h", "--yes", "--json"])["changed"], 1);
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn the_role_of_a_relay_is_told_which_role_to_use() {
     let outbox = Outbox::postgres();
     let (database, role) =
         (outbox.database.as_deref().unwrap(), postbox_testkit::unique_name("relay").replace('-', "_"));
     outbox.sql(&format!("CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA postbox TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA postbox TO {role}"));
-    let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).port();
+    let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).port();
     let folder = Folder::new().env("DATABASE_URL", &format!("postgres://{role}@127.0.0.1:{port}/{database}"));
     erase(&folder, "order/1", &["--yes"]).failed_with(1, &["postbox migrate"]);
 }
 
-#[cfg(feature = "mysql")]
+#[cfg(feature = "server-tests")]
 #[test]
 fn the_outbox_on_mysql_is_erased() {
     let server = postbox_testkit::services::MariaDb::shared();

@@ -103,6 +103,7 @@ fn history_comes_later(folder: &Folder) {
     relay.stop();
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn a_new_consumer_gets_its_history_without_a_seam_on_postgresql() {
     history_comes_later(&migrated().0);
@@ -113,6 +114,7 @@ fn a_new_consumer_gets_its_history_without_a_seam_on_sqlite() {
     history_comes_later(&Folder::new());
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn case_o8_a_replay_into_another_stream_goes_there_alone_on_postgresql() {
     replayed_into_another_stream(&migrated().0);
@@ -123,6 +125,7 @@ fn case_o8_a_replay_into_another_stream_goes_there_alone_on_sqlite() {
     replayed_into_another_stream(&Folder::new());
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn case_o8_replayed_twice_at_once_each_event_comes_once_more_for_each_on_postgresql() {
     replayed_twice_at_once(&migrated().0);
@@ -134,6 +137,7 @@ fn case_o8_replayed_twice_at_once_each_event_comes_once_more_for_each_on_sqlite(
 }
 
 /// What retention has removed goes out once more from the archive, marked and in order.
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn archived_events_are_replayed_by_a_command() {
     let (folder, database) = migrated();
@@ -225,6 +229,7 @@ fn events_are_found_and_shown(folder: &Folder) {
     relay.stop();
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn events_are_found_shown_and_given_up_on_postgresql() {
     events_are_found_and_shown(&migrated().0);

@@ -63,7 +63,7 @@ const ORDER: Example = Example {
 };
 
 #[test]
-fn case_i1_i4_go() {
+fn case_i1_i4_go_full_tier() {
     let payments = Example {
         file: "go/payments.go",
         path: "/payments",
@@ -75,47 +75,47 @@ fn case_i1_i4_go() {
 }
 
 #[test]
-fn case_i1_i4_typescript() {
+fn case_i1_i4_typescript_full_tier() {
     Example { file: "typescript/orders.ts", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_python() {
+fn case_i1_i4_python_full_tier() {
     Example { file: "python/orders.py", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_java() {
+fn case_i1_i4_java_full_tier() {
     Example { file: "java/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_spring() {
+fn case_i1_i4_spring_full_tier() {
     Example { file: "spring/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_sqlalchemy() {
+fn case_i1_i4_sqlalchemy_full_tier() {
     Example { file: "python/orders_sqlalchemy.py", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_rust() {
+fn case_i1_i4_rust_full_tier() {
     Example { file: "examples/orders.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_rust_webhook() {
+fn case_i1_i4_rust_webhook_full_tier() {
     Example { file: "examples/orders_webhook.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_sea_orm() {
+fn case_i1_i4_sea_orm_full_tier() {
     Example { file: "examples/orders_sea_orm.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_psql() {
+fn case_i1_i4_psql_full_tier() {
     Example { file: "psql/place.sql", path: "", ..ORDER }.is_whole();
 }
 
@@ -133,7 +133,7 @@ fn each_example_has_less_than_150_lines() {
 
 /// Each run of an agent has three steps, each begun by the event of the one before.
 #[test]
-fn case_i1_an_agents_runs_come_to_their_end_and_each_step_counts_once() {
+fn case_i1_an_agents_runs_come_to_their_end_and_each_step_counts_once_full_tier() {
     let runs = Example {
         file: "python/agent.py",
         path: "/runs",
@@ -309,7 +309,7 @@ impl Example {
             (relay, database)
         };
         relay.ok(&["migrate", "inbox", "requests", "audit"]);
-        let url = Postgres::shared(PgVersion::V15).url(&database);
+        let url = Postgres::shared(PgVersion::installed()).url(&database);
         let jdbc = url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres";
         let door = Door { port, url: url.clone() };
         let mut environment = vec![
@@ -375,7 +375,7 @@ fn examples() -> std::path::PathBuf {
 
 /// Where psql is the program itself: Debian's looks for it first, which takes ten times as long.
 fn path() -> String {
-    format!("{}:{}", PgVersion::V15.programs().unwrap().display(), std::env::var("PATH").unwrap())
+    format!("{}:{}", PgVersion::installed().programs().unwrap().display(), std::env::var("PATH").unwrap())
 }
 
 /// The answer of a client that is killed after a while, which grows with its tries.

@@ -15,7 +15,7 @@ struct Pair {
 
 impl Pair {
     fn start() -> Pair {
-        let primary = Postgres::start(PgVersion::V15).unwrap();
+        let primary = Postgres::start(PgVersion::installed()).unwrap();
         let database = primary.create_database().rsplit('/').next().unwrap().to_owned();
         let standby = primary.standby(None).unwrap();
         let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port(), standby.port());

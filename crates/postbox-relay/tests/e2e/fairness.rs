@@ -72,6 +72,7 @@ fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     outbox.wait_for("waiting", 20_000 - hot.len() as u64);
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn a_hot_aggregate_on_postgres() {
     a_hot_aggregate_holds_up_no_other(&Outbox::postgres());

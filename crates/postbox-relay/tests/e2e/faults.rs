@@ -87,7 +87,7 @@ fn held(runtime: &Runtime, until_held: impl Future<Output = ()>) {
 #[test]
 fn faults_of_single_calls_between_postgresql_and_kafka() {
     let (folder, database) = migrated();
-    let url = Postgres::shared(PgVersion::V15).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     carried(&folder, &url, |from, to| write(&database, 20, from, to));
 }
 

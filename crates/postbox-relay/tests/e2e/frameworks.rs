@@ -10,12 +10,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PAGE: &str = include_str!("../../../../docs/guide/frameworks.md");
+const PAGE: &str = "docs/guide/frameworks.md";
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// The shell blocks under a heading.
 fn commands(heading: &str) -> Vec<&'static str> {
-    listings(PAGE.split("\n## ").find(|section| section.lines().next() == Some(heading)).expect(heading), "sh")
+    listings(
+        postbox_testkit::page(PAGE)
+            .split("\n## ")
+            .find(|section| section.lines().next() == Some(heading))
+            .expect(heading),
+        "sh",
+    )
 }
 
 /// The command with which a recipe names its database.
@@ -33,7 +39,7 @@ struct Recipe {
 
 impl Recipe {
     fn new(name: &str) -> Recipe {
-        let (folder, url) = (Folder::new(), Postgres::shared(PgVersion::V15).create_database());
+        let (folder, url) = (Folder::new(), Postgres::shared(PgVersion::installed()).create_database());
         let database = url.rsplit('/').next().unwrap().to_owned();
         execute(
             &database,
@@ -58,7 +64,7 @@ impl Recipe {
 
     /// Package managers need this machine's environment. Only the page's addresses are replaced.
     fn shell(&self, commands: &str) -> Command {
-        let (database, port) = (&self.database, Postgres::shared(PgVersion::V15).port());
+        let (database, port) = (&self.database, Postgres::shared(PgVersion::installed()).port());
         let commands = commands
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));
@@ -104,7 +110,7 @@ impl Recipe {
 
     /// Starts the worker that the page's table names, and delivers an event to it without a broker.
     fn check_worker(&self, heading: &str, order_id: serde_json::Value) {
-        let row = PAGE.split(&format!("\n| {heading} | `")).nth(1).expect(heading);
+        let row = postbox_testkit::page(PAGE).split(&format!("\n| {heading} | `")).nth(1).expect(heading);
         let (build, worker) = toolchains::split(row.split('`').next().unwrap());
         self.run(&build);
         let config = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'\n";
@@ -124,7 +130,7 @@ impl Recipe {
 
 #[test]
 fn the_pages_code_is_that_of_the_recipes() {
-    let pieces: Vec<&str> = PAGE.split("```").collect();
+    let pieces: Vec<&str> = postbox_testkit::page(PAGE).split("```").collect();
     let mut compared = 0;
     for pair in pieces.chunks_exact(2) {
         let (language, code) = pair[1].split_once('\n').unwrap();

@@ -22,7 +22,7 @@ fn join_group(brokers: &str, group: &str, topic: &str) {
 }
 
 #[test]
-fn every_query_returns_data_and_consumer_lag_is_exact() {
+fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
     let (kafka, topic) = (Kafka::shared(), topic_name());
     kafka.create_topic(&topic, 1, &[]).unwrap();
     join_group(&kafka.bootstrap(), &topic, &topic);

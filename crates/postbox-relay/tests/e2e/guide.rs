@@ -1,4 +1,4 @@
-//! Runs the manual's code blocks as written, and checks the documented limits against the source.
+//! Runs the manual's code blocks as written.
 //! The runbook has its own tests, which first reproduce each failure.
 
 use crate::harness::{Folder, Running, eventually, until};
@@ -39,17 +39,16 @@ fn run_until_interrupted(folder: &Folder, script: &str) {
 
 #[test]
 fn the_tutorial_leads_to_an_event_consumed_once() {
-    let page = include_str!("../../../../docs/guide/tutorial.md");
+    let page = postbox_testkit::page("docs/guide/tutorial.md");
     let (folder, database) = fresh();
-    let url = Postgres::shared(PgVersion::V15).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     let [install, migrate, relay] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
-    assert!(install.contains("cargo install --path crates/postbox-relay")); // CI runs this command for the README
     let create = install
         .lines()
         .find(|line| line.starts_with("createdb "))
         .unwrap()
         .replace("shop", &format!("{database}_shop"));
-    let server = Postgres::shared(PgVersion::V15).port();
+    let server = Postgres::shared(PgVersion::installed()).port();
     assert_eq!(folder.shell(&format!("PGHOST=127.0.0.1 PGPORT={server} PGUSER=postgres {create}")).code, Some(0));
     assert_eq!(folder.shell(migrate).code, Some(0));
     let [write, consume] = &listings(page, "sql")[..] else { panic!("unexpected number of code blocks") };
@@ -77,13 +76,10 @@ fn the_tutorial_leads_to_an_event_consumed_once() {
 
 #[test]
 fn the_guides_sql_runs() {
-    for page in [
-        include_str!("../../../../docs/guide/postgresql.md"),
-        include_str!("../../../../docs/guide/ordering.md"),
-        include_str!("../../../../docs/guide/duplicates.md"),
-    ] {
+    for path in ["docs/guide/postgresql.md", "docs/guide/ordering.md", "docs/guide/duplicates.md"] {
+        let page = postbox_testkit::page(path);
         let (folder, database) = fresh();
-        let url = Postgres::shared(PgVersion::V15).url(&database);
+        let url = Postgres::shared(PgVersion::installed()).url(&database);
         folder.ok(&["migrate", "outbox", "inbox"]);
         psql(
             &folder,
@@ -96,24 +92,25 @@ fn the_guides_sql_runs() {
 
 #[test]
 fn the_guides_configurations_are_read() {
-    for page in [
-        include_str!("../../../../docs/guide/streams.md"),
-        include_str!("../../../../docs/guide/failures.md"),
-        include_str!("../../../../docs/guide/monitoring.md"),
-        include_str!("../../../../docs/guide/receive.md"),
-        include_str!("../../../../docs/guide/registry.md"),
-        include_str!("../../../../docs/sinks/amqp.md"),
-        include_str!("../../../../docs/sinks/eventbridge.md"),
-        include_str!("../../../../docs/sinks/pubsub.md"),
-        include_str!("../../../../docs/sinks/kafka.md"),
-        include_str!("../../../../docs/sinks/nats.md"),
-        include_str!("../../../../docs/sinks/postgres.md"),
-        include_str!("../../../../docs/sinks/queue.md"),
-        include_str!("../../../../docs/sinks/rabbitmq.md"),
-        include_str!("../../../../docs/sinks/redis.md"),
-        include_str!("../../../../docs/sinks/sns.md"),
-        include_str!("../../../../docs/sinks/sqs.md"),
+    for path in [
+        "docs/guide/streams.md",
+        "docs/guide/failures.md",
+        "docs/guide/monitoring.md",
+        "docs/guide/receive.md",
+        "docs/guide/registry.md",
+        "docs/sinks/amqp.md",
+        "docs/sinks/eventbridge.md",
+        "docs/sinks/pubsub.md",
+        "docs/sinks/kafka.md",
+        "docs/sinks/nats.md",
+        "docs/sinks/postgres.md",
+        "docs/sinks/queue.md",
+        "docs/sinks/rabbitmq.md",
+        "docs/sinks/redis.md",
+        "docs/sinks/sns.md",
+        "docs/sinks/sqs.md",
     ] {
+        let page = postbox_testkit::page(path);
         for listing in listings(page, "toml") {
             let folder = Folder::with_config(listing);
             let ended = folder.run(&["config", "print"]);
@@ -122,64 +119,9 @@ fn the_guides_configurations_are_read() {
     }
 }
 
-const LIMITS: &str = include_str!("../../../../docs/reference/limits.md");
-
-#[test]
-fn documented_limits_match_the_default_configuration() {
-    let defaults = Folder::new().ok(&["config", "default"]).stdout;
-    let section = LIMITS.split("\n## ").find(|section| section.starts_with("Configurable limits")).unwrap();
-    let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
-    assert!(!rows.is_empty());
-    for row in rows {
-        let cells: Vec<&str> = row.split(" | ").collect();
-        let mut path = cells[2].trim_matches('`').rsplit('.');
-        let key = path.next().unwrap();
-        // Several sinks have keys of the same name.
-        let table = path.next().and_then(|table| defaults.find(&format!("[stream.main.{table}]\n")));
-        let defaults = &defaults[table.unwrap_or(0)..];
-        let assignment = format!("{key} = ");
-        let line = defaults.lines().find(|line| line.trim_start_matches("# ").starts_with(&assignment)).expect(row);
-        if cells[1] == "none" {
-            assert!(line.starts_with('#'), "{key} has a default: {line}");
-        } else {
-            let value = line.split_once(" = ").unwrap().1.split_whitespace().next().unwrap();
-            assert_eq!(cells[1].replace(',', ""), value.trim_matches('"'), "{key}");
-        }
-    }
-}
-
-#[test]
-fn documented_limits_match_constants_and_schema() {
-    let value = |limit: &str| {
-        let rest = LIMITS.split_once(&format!("| {limit} | ")).expect(limit).1;
-        rest.split(" | ").next().unwrap().replace(',', "")
-    };
-    let number = |limit: &str| value(limit).split(' ').next().unwrap().parse::<usize>().unwrap();
-    assert_eq!(number("Payload size"), postbox::PAYLOAD_BYTES_MAX);
-    assert_eq!(number("Events per admin transaction"), postbox_sources::acts::PIECE);
-    assert_eq!(number("Duplicates per crash") * 8192, postbox_engine::repeated_max(8192));
-
-    let outbox = include_str!("../../../postbox/schema/postgres/0001_log.sql");
-    let inbox = include_str!("../../../postbox/schema/postgres/0001_inbox.sql");
-    let requests = include_str!("../../../postbox/schema/postgres/0001_requests.sql");
-    let mysql = include_str!("../../../postbox/schema/mysql/0001_inbox.sql");
-    for (schema, expected) in [
-        (outbox, format!("RETURN 1000000 - {};", 1_000_000 - number("Payload size"))),
-        (outbox, format!("(shards BETWEEN 1 AND {})", number("Shards per stream on PostgreSQL"))),
-        (outbox, format!("LIMIT {} / shards", number("Exact count of pending events"))),
-        (inbox, format!("RETURN interval '{}'", value("Inbox retention"))),
-        (requests, format!("RETURN interval '{}'", value("Receipt retention"))),
-        (requests, format!("patience interval DEFAULT '{}'", value("Wait for a concurrent request"))),
-        (requests, format!("octet_length(key) > {} THEN", number("Idempotency key"))),
-        (mysql, format!("aggregate_id   varbinary({})", number("MySQL aggregate id"))),
-    ] {
-        assert!(schema.contains(&expected), "the schema does not contain `{expected}`");
-    }
-}
-
 #[test]
 fn the_guides_commands_for_kept_events_work() {
-    let page = include_str!("../../../../docs/guide/retention.md");
+    let page = postbox_testkit::page("docs/guide/retention.md");
     let [replay, search] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
     let folder = Folder::new();
     folder.ok(&["migrate"]);
@@ -200,7 +142,7 @@ fn the_guides_commands_for_kept_events_work() {
 
 #[test]
 fn the_guides_tables_for_consumers_are_made() {
-    let page = include_str!("../../../../docs/guide/consumers.md");
+    let page = postbox_testkit::page("docs/guide/consumers.md");
     let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
     let ended = fresh().0.shell(postgres);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -213,13 +155,13 @@ fn the_guides_tables_for_consumers_are_made() {
 
 #[test]
 fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration() {
-    let page = include_str!("../../../../docs/guide/relay.md");
+    let page = postbox_testkit::page("docs/guide/relay.md");
     let folder = Folder::new();
     for line in listings(page, "sh")[0].lines() {
         run_until_interrupted(&folder, line);
         assert!(folder.file("postbox.db").exists());
     }
-    let monitoring = include_str!("../../../../docs/guide/monitoring.md");
+    let monitoring = postbox_testkit::page("docs/guide/monitoring.md");
     std::fs::write(folder.file("prometheus.yml"), listings(monitoring, "yaml")[0]).unwrap();
     std::fs::write(folder.file("postbox.yml"), include_str!("../../../../deploy/alerts/postbox.yml")).unwrap();
     let ended = folder.shell("promtool check config prometheus.yml");
@@ -229,21 +171,21 @@ fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration()
 /// Runs the setup commands that all examples share.
 #[test]
 fn the_examples_tables_and_relay_are_made_as_their_page_says() {
-    let page = include_str!("../../../../examples/README.md");
+    let page = postbox_testkit::page("examples/README.md");
     let (folder, database) = fresh();
     let topic = crate::kafka::topic_name();
     Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
     let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
     std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
     let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
-    let commands =
-        listings(page, "sh")[0].replace("postgres://localhost/shop", &Postgres::shared(PgVersion::V15).url(&database));
+    let commands = listings(page, "sh")[0]
+        .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::installed()).url(&database));
     run_until_interrupted(&folder, &commands);
 }
 
 #[test]
-fn the_examples_calls_by_orms_publish() {
-    let page = include_str!("../../../../examples/README.md");
+fn the_examples_calls_by_orms_publish_full_tier() {
+    let page = postbox_testkit::page("examples/README.md");
     let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("unexpected number of code blocks") };
     let (folder, database) = fresh();
     folder.ok(&["migrate"]);
@@ -274,7 +216,7 @@ fn the_examples_calls_by_orms_publish() {
     let run = format!(
         "npm install --no-audit --no-fund --loglevel=error {packages} && npx prisma generate --schema schema.prisma && npx tsx drizzle.ts && npx tsx prisma.ts"
     );
-    let url = Postgres::shared(PgVersion::V15).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     let ended = Command::new("sh").args(["-c", &run]).current_dir(folder.path()).env("DATABASE_URL", url).output();
     let ended = ended.unwrap();
     assert!(

@@ -34,7 +34,7 @@ fn a_dead_event_halts_its_stream_until_it_is_given_up() {
 
 /// What was refused before this relay began keeps all that comes from going out: it has sent nothing itself.
 #[test]
-fn a_relay_that_begins_behind_dead_events_says_what_nothing_flows_for() {
+fn a_relay_that_begins_behind_dead_events_says_what_nothing_flows_for_full_tier() {
     let folder = Folder::new();
     let config = "[stream.main]\ndead = \"block\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();

@@ -59,7 +59,7 @@ impl Folder {
         let programs = Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap().display();
         let mut command = Command::new("sh");
         command.args(["-c", line]).current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
-        command.env("PATH", format!("{programs}:/usr/bin:/bin")).stdin(Stdio::null());
+        command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap())).stdin(Stdio::null());
         Exited::new(command.output().unwrap())
     }
 
@@ -287,7 +287,6 @@ impl Running {
 
     /// For a relay from `relay_unread`: reads `lines` lines of stdout, then kills the relay. Returns every complete
     /// line, including those that were still in the pipe.
-    #[cfg(feature = "webhook")]
     pub(crate) fn read_and_kill(mut self, lines: usize) -> Vec<String> {
         let mut stdout = BufReader::new(self.child.stdout.take().unwrap());
         let mut text = String::new();
@@ -325,14 +324,12 @@ impl Running {
     }
 
     /// The process's current resident set size.
-    #[cfg(feature = "kafka")]
     pub(crate) fn resident_bytes(&self) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let line = status.lines().find(|line| line.starts_with("VmRSS")).unwrap();
         line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
     }
 
-    #[cfg(feature = "kafka")]
     pub(crate) fn kill(mut self) {
         self.signal("KILL");
         assert_eq!(self.wait(), 128 + 9);

@@ -14,7 +14,7 @@ fn configure(folder: &Folder, policy: &str, more: &str) {
 
 /// Returns the line of the runbook's code blocks that starts with `prefix`, with `name` as its event id or stream.
 fn runbook_line(language: &str, prefix: &str, name: &str) -> String {
-    let page = include_str!("../../../../docs/guide/runbook.md");
+    let page = postbox_testkit::page("docs/guide/runbook.md");
     let line = listings(page, language).into_iter().flat_map(str::lines).find(|line| line.starts_with(prefix));
     line.expect(prefix).replace("EVENT_ID", name).replace("OLD", name)
 }
@@ -164,7 +164,7 @@ fn case_r5_a_copied_database_goes_on_after_a_rebase() {
     relay.stop();
     let waits = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
     folder.run(&["rebase", "--yes"]).failed_with(0, &["nothing to do"]);
-    let server = Postgres::shared(PgVersion::V15);
+    let server = Postgres::shared(PgVersion::installed());
     let copy = format!("{database}_copy");
     until("nobody is connected to the original", || {
         server.execute("postgres", &format!("CREATE DATABASE {copy} TEMPLATE {database}")).is_ok()

@@ -1,6 +1,5 @@
 //! PostgreSQL to a real Kafka broker, with a real consumer at the end.
 
-#[cfg(all(feature = "kafka-oidc", feature = "kafka-msk-iam"))]
 #[path = "kafka_oauth.rs"]
 mod oauth;
 
@@ -229,7 +228,7 @@ fn case_o5_what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
 }
 
 #[test]
-fn case_k1_a_broker_that_is_away_pauses_the_stream_and_costs_nothing() {
+fn case_k1_a_broker_that_is_away_pauses_the_stream_and_costs_nothing_full_tier() {
     let mut broker = Kafka::start().unwrap();
     let topic = topic_name();
     broker.create_topic(&topic, 3, &[]).unwrap();
@@ -268,7 +267,7 @@ fn a_broker_address_where_nobody_listens_is_named() {
 }
 
 #[test]
-fn case_l1_a_relay_killed_in_mid_batch_loses_nothing() {
+fn case_l1_a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
     let (folder, database, topic) = ready("", "");
     // After repeated crashes, the next relay waits for the lease to expire.
     // So few in hand that the backlog lasts, however late the test looks.
@@ -290,7 +289,7 @@ fn case_l1_a_relay_killed_in_mid_batch_loses_nothing() {
 }
 
 #[test]
-fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards() {
+fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards_full_tier() {
     let (folder, database, topic) = ready("", "");
     // So few in hand that it is paused with some of them sent, however late the test looks.
     let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");

@@ -80,7 +80,7 @@ fn proxy(broker: &Kafka) -> &TcpProxy {
 }
 
 #[test]
-fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat() {
+fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Refuse);
@@ -101,7 +101,7 @@ fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat() {
 }
 
 #[test]
-fn case_k2_a_broker_slower_than_the_lease_is_waited_for() {
+fn case_k2_a_broker_slower_than_the_lease_is_waited_for_full_tier() {
     let broker = proxied();
     let scene = Scene::with(&broker, &[("LEASE", "3s"), ("SEND_TIMEOUT", "60s"), ("EVENTS_MAX", "25")]);
     proxy(&broker).set(Mode::Delay(Duration::from_secs(2)));
@@ -114,7 +114,7 @@ fn case_k2_a_broker_slower_than_the_lease_is_waited_for() {
 
 /// What was known of an outage is forgotten with the next acknowledgement: later ones may take their time.
 #[test]
-fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient() {
+fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "60s");
     proxy(&broker).set(Mode::Refuse);
@@ -133,7 +133,7 @@ fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient() {
 
 /// To connect and to learn of the topic takes longer than a session waits at first.
 #[test]
-fn case_k2_a_broker_that_takes_three_seconds_for_each_answer_gets_its_events() {
+fn case_k2_a_broker_that_takes_three_seconds_for_each_answer_gets_its_events_full_tier() {
     let (broker, topic) = (proxied(), topic_name());
     broker.create_topic(&topic, 3, &[]).unwrap();
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
@@ -231,7 +231,7 @@ fn case_l1_a_relay_that_stands_by_is_ready_to_send() {
 }
 
 #[test]
-fn case_k2_a_frozen_broker_pauses_the_stream_and_nothing_overtakes() {
+fn case_k2_a_frozen_broker_pauses_the_stream_and_nothing_overtakes_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Silent);
@@ -257,7 +257,7 @@ fn case_k3_connections_that_end_before_the_acknowledgement() {
 
 /// The broker accepts what the relay has given up already.
 #[test]
-fn case_k3_what_is_accepted_after_the_timeout_comes_again_with_the_same_id() {
+fn case_k3_what_is_accepted_after_the_timeout_comes_again_with_the_same_id_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "1s");
     proxy(&broker).set(Mode::Delay(Duration::from_millis(1_500)));

@@ -54,7 +54,7 @@ fn prepare(library: &str) {
     toolchains::run(&mut tasks(library, "prepare"));
 }
 
-/// A folder with the library's package files. The third tier names those of `cargo x dist` in `TEST_PACKAGES`.
+/// A folder with the library's package files. The release checks name those of `cargo x dist` in `TEST_PACKAGES`.
 ///
 /// They are built once per run. Maven would install a new jar over the one that another test's JVM is reading.
 pub(crate) fn packages(library: &str) -> PathBuf {
@@ -78,7 +78,7 @@ pub(crate) fn packages(library: &str) -> PathBuf {
 
 /// The suite creates many databases and connections, so it has a server of its own.
 fn conforms(library: &str, arguments: &str) {
-    let postgres = Postgres::start(PgVersion::V15).unwrap();
+    let postgres = Postgres::start(PgVersion::installed()).unwrap();
     let pooler = PgBouncer::start(postgres.port(), "transaction").unwrap();
     let mut suite = toolchains::shell(&format!("'{CLIENTS}/conformance/run' {library} {arguments}"));
     suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
@@ -95,7 +95,7 @@ fn own_tests_pass(library: &str) {
     let (folder, database) = fresh();
     folder.ok(&["migrate", "outbox", "requests", "audit", "queue"]);
     let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
-    let url = Postgres::shared(PgVersion::V15).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     let mut test = tasks(library, "test");
     if matches!(library, "typescript" | "python") {
         test.env("MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
@@ -125,7 +125,7 @@ fn the_schema_files_are_what_migrate_prints() {
 #[test]
 fn the_readmes_code_is_that_of_the_quick_start() {
     let read = |name| std::fs::read_to_string(format!("{CLIENTS}/python/quickstart/{name}.py")).unwrap();
-    let listings = crate::guide::listings(include_str!("../../../../README.md"), "python");
+    let listings = crate::guide::listings(postbox_testkit::page("README.md"), "python");
     for (listing, name) in listings.into_iter().zip(["events", "place", "bill"]) {
         assert!(read(name).contains(listing), "{name}.py does not contain:\n{listing}");
     }
@@ -177,7 +177,7 @@ fn has_one_effect(publisher: &str, consumer: &str) {
     add_gates(&billing, &["postbox.queue", "invoices"]);
     let program = |path: PathBuf, database: &str| {
         let mut command = Command::new(path);
-        command.env("DATABASE_URL", Postgres::shared(PgVersion::V15).url(database));
+        command.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(database));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     };

@@ -33,7 +33,7 @@ struct Server {
 impl Server {
     fn start(certificate: &str, settings: &[(&str, &str)]) -> Server {
         let extra = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        let mut postgres = Postgres::start_with(PgVersion::V15, &PgOptions { extra, fsync: false }).unwrap();
+        let mut postgres = Postgres::start_with(PgVersion::installed(), &PgOptions { extra, fsync: false }).unwrap();
         let roles = "CREATE ROLE ann LOGIN PASSWORD 'p:w@'; CREATE ROLE tls LOGIN; CREATE ROLE client LOGIN";
         [roles, "CREATE DATABASE shop"].iter().for_each(|sql| drop(postgres.execute("postgres", sql).unwrap()));
         let (files, data) = (Folder::new(), postgres.folder().join("data"));
@@ -74,7 +74,7 @@ impl Server {
 
     fn compare(&self, cases: &[Case<'_>]) {
         for &(url, variables, expected) in cases {
-            let mut psql = Command::new(PgVersion::V15.programs().unwrap().join("psql"));
+            let mut psql = Command::new(PgVersion::installed().programs().unwrap().join("psql"));
             psql.args(["-XAtw", "-c", "SELECT user || '@' || current_database()", &self.expand(url)]);
             let output = self.run(psql, &self.expand(variables));
             let login = (!output.contains("psql: error")).then(|| output.lines().next().unwrap());

@@ -1,99 +1,135 @@
 //! End-to-end tests. They run the binary against real servers, and check its output, exit codes and deliveries.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+#![cfg_attr(
+    not(feature = "server-tests"),
+    allow(dead_code, unused_imports, unused_macros, reason = "the server tests use them")
+)]
 
-mod adversarial;
-mod alerts;
-mod altered;
-mod bad_input;
-#[cfg(feature = "full")]
-mod brokers;
 mod command_line;
-mod costs;
-#[cfg(feature = "webhook")]
-mod dashboard;
-mod dba;
-#[cfg(feature = "webhook")]
+mod crashes;
 mod dead_letters;
-#[cfg(feature = "kafka")]
-mod debezium;
 mod dropped;
-#[cfg(feature = "dynamodb")]
-mod dynamodb;
 mod embedded_default;
 mod erase;
 mod events;
-#[cfg(feature = "full")]
-mod examples;
-mod failover;
 mod fairness;
-#[cfg(feature = "kafka")]
-mod faults;
-#[cfg(feature = "full")]
-mod frameworks;
-#[cfg(feature = "kafka")]
-mod grafana;
-mod guide;
-mod halting;
 mod harness;
-mod incidents;
-#[cfg(feature = "full")]
-mod init;
-#[cfg(feature = "kafka")]
-mod kafka;
-#[cfg(feature = "kafka")]
-mod kafka_failures;
 mod lease;
-#[cfg(feature = "full")]
-mod libraries;
-mod like_psql;
-mod migrate_script;
-#[cfg(feature = "mongodb")]
-mod mongodb;
-mod monitoring;
-mod moves;
-#[cfg(feature = "webhook")]
-mod observability;
-#[cfg(feature = "webhook")]
-mod on_call;
 mod once;
-mod ordinary_input;
-mod outages;
 mod outbox;
-mod oversized;
-#[cfg(feature = "webhook")]
 mod poison;
-mod pooler;
 mod postgres;
-#[cfg(feature = "full")]
-mod real_libraries;
-#[cfg(feature = "full")]
-mod receive;
-#[cfg(feature = "full")]
-mod reconcile;
-#[cfg(feature = "webhook")]
-mod recovery;
-#[cfg(feature = "full")]
-mod registry;
-#[cfg(feature = "webhook")]
-mod relay_failures;
-#[cfg(feature = "kafka")]
-mod replace_guide;
-#[cfg(feature = "schemas")]
-mod schemas;
-mod search;
-#[cfg(feature = "kafka")]
-mod shards;
-mod stalls;
-mod streams;
-mod tables;
-mod takeover;
-#[cfg(feature = "full")]
-mod toolchains;
-mod upgrade;
-mod verify;
-mod version;
-mod wal;
-#[cfg(feature = "webhook")]
 mod webhook;
+
+#[cfg(feature = "postgres-tests")]
+mod postgres_outbox;
+#[cfg(feature = "postgres-tests")]
+mod receive;
+
+#[cfg(feature = "server-tests")]
+mod adversarial;
+#[cfg(feature = "server-tests")]
+mod alerts;
+#[cfg(feature = "server-tests")]
+mod altered;
+#[cfg(feature = "server-tests")]
+mod bad_input;
+#[cfg(feature = "server-tests")]
+mod brokers;
+#[cfg(feature = "server-tests")]
+mod costs;
+#[cfg(feature = "server-tests")]
+mod dashboard;
+#[cfg(feature = "server-tests")]
+mod dba;
+#[cfg(feature = "server-tests")]
+mod debezium;
+#[cfg(feature = "server-tests")]
+mod dynamodb;
+#[cfg(feature = "server-tests")]
+mod examples;
+#[cfg(feature = "server-tests")]
+mod failover;
+#[cfg(feature = "server-tests")]
+mod faults;
+#[cfg(feature = "server-tests")]
+mod frameworks;
+#[cfg(feature = "server-tests")]
+mod grafana;
+#[cfg(feature = "server-tests")]
+mod guide;
+#[cfg(feature = "server-tests")]
+mod halting;
+#[cfg(feature = "server-tests")]
+mod incidents;
+#[cfg(feature = "server-tests")]
+mod init;
+#[cfg(feature = "server-tests")]
+mod kafka;
+#[cfg(feature = "server-tests")]
+mod kafka_failures;
+#[cfg(feature = "server-tests")]
+mod libraries;
+#[cfg(feature = "server-tests")]
+mod like_psql;
+#[cfg(feature = "server-tests")]
+mod limits;
+#[cfg(feature = "server-tests")]
+mod migrate_script;
+#[cfg(feature = "server-tests")]
+mod mongodb;
+#[cfg(feature = "server-tests")]
+mod monitoring;
+#[cfg(feature = "server-tests")]
+mod moves;
+#[cfg(feature = "server-tests")]
+mod observability;
+#[cfg(feature = "server-tests")]
+mod on_call;
+#[cfg(feature = "server-tests")]
+mod ordinary_input;
+#[cfg(feature = "server-tests")]
+mod outages;
+#[cfg(feature = "server-tests")]
+mod oversized;
+#[cfg(feature = "server-tests")]
+mod pooler;
+#[cfg(feature = "server-tests")]
+mod real_libraries;
+#[cfg(feature = "server-tests")]
+mod reconcile;
+#[cfg(feature = "server-tests")]
+mod recovery;
+#[cfg(feature = "server-tests")]
+mod registry;
+#[cfg(feature = "server-tests")]
+mod relay_failures;
+#[cfg(feature = "server-tests")]
+mod replace_guide;
+#[cfg(feature = "server-tests")]
+mod schemas;
+#[cfg(feature = "server-tests")]
+mod search;
+#[cfg(feature = "server-tests")]
+mod shards;
+#[cfg(feature = "server-tests")]
+mod stalls;
+#[cfg(feature = "server-tests")]
+mod streams;
+#[cfg(feature = "server-tests")]
+mod tables;
+#[cfg(feature = "server-tests")]
+mod takeover;
+#[cfg(feature = "server-tests")]
+mod toolchains;
+#[cfg(feature = "server-tests")]
+mod upgrade;
+#[cfg(feature = "server-tests")]
+mod verify;
+#[cfg(feature = "server-tests")]
+mod version;
+#[cfg(feature = "server-tests")]
+mod wal;
+#[cfg(feature = "server-tests")]
 mod writer;

@@ -117,7 +117,6 @@ fn repair_recreates_each_overload_in_its_newest_form() {
     }
 }
 
-#[cfg(feature = "mysql")]
 mod mysql {
     use crate::harness::Folder;
     use postbox_testkit::services::MariaDb;

@@ -102,7 +102,6 @@ fn a_document_with_other_names_is_dead_until_they_are_configured() {
     assert!(line.contains(r#"{"total":9223372036854775807}"#) && line.contains(r#""42""#), "{line}");
 }
 
-#[cfg(feature = "webhook")]
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::on_call::Receiver::start();

@@ -154,7 +154,7 @@ fn metrics_say_what_passed_and_the_same_as_status() {
 
 /// Some events always wait while there is more to do than is done.
 #[test]
-fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow() {
+fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -220,12 +220,12 @@ fn a_relay_that_stands_by_is_ready() {
 }
 
 #[test]
-fn case_v1_rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them() {
+fn case_v1_rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_full_tier() {
     let (folder, database) = migrated();
     let relay = format!("relay_{database}");
     execute(&database, &folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
     execute(&database, &format!("ALTER ROLE {relay} LOGIN"));
-    let port = Postgres::shared(PgVersion::V15).port();
+    let port = Postgres::shared(PgVersion::installed()).port();
     let running = Folder::new().env("DATABASE_URL", &format!("postgres://{relay}@127.0.0.1:{port}/{database}"));
     let running = running.leading_relay();
     ready(&running);
@@ -240,7 +240,7 @@ fn case_v1_rights_revoked_under_the_relay_are_told_with_the_command_that_grants_
 }
 
 #[test]
-fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them() {
+fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     ready(&relay);
@@ -253,9 +253,8 @@ fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them() {
     relay.stop();
 }
 
-#[cfg(feature = "webhook")]
 #[test]
-fn case_v1_a_destination_that_is_out_or_silent_is_told() {
+fn case_v1_a_destination_that_is_out_or_silent_is_told_full_tier() {
     let port = free_port().unwrap();
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{port}/secret\"\nallow_private = true\n\
@@ -286,9 +285,8 @@ fn case_v1_a_destination_that_is_out_or_silent_is_told() {
 }
 
 /// They keep their own events back, which spends no attempt; here there are no others.
-#[cfg(feature = "webhook")]
 #[test]
-fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing() {
+fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing_full_tier() {
     let port = free_port().unwrap();
     let folder = Folder::with_config(&format!(
         "[stream.main]\nsink = \"webhook\"\nroutes = [{{ topic = \"http://127.0.0.1:{port}/\" }}]\n[stream.main.webhook]\nallow_private = true\n\
@@ -303,7 +301,7 @@ fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing() {
 }
 
 #[test]
-fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told() {
+fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told_full_tier() {
     for folder in [migrated().0, Folder::new()] {
         let folder = folder.env("POSTBOX__HEARTBEAT__EVERY", "1s");
         let relay = folder.leading_relay();

@@ -81,8 +81,8 @@ impl Outbox {
 }
 
 #[test]
-fn case_r5_an_outbox_goes_through_pg_upgrade() {
-    let mut server = Postgres::start(PgVersion::V15).unwrap();
+fn case_r5_an_outbox_goes_through_pg_upgrade_full_tier() {
+    let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = server.create_database();
     let database = url.rsplit('/').next().unwrap();
     let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &url);
@@ -115,13 +115,13 @@ fn case_r5_an_outbox_goes_through_pg_upgrade() {
 /// The usual way to a new version without a pause: all tables follow by logical replication, then the applications move.
 #[test]
 fn case_r5_an_outbox_follows_by_logical_replication_to_a_newer_server() {
-    let (old, new) = (Postgres::start(PgVersion::V15).unwrap(), Postgres::start(PgVersion::V18).unwrap());
+    let (old, new) = (Postgres::start(PgVersion::installed()).unwrap(), Postgres::start(PgVersion::V18).unwrap());
     let (from, to) = (old.create_database(), new.create_database());
     let name = |url: &str| url.rsplit('/').next().unwrap().to_owned();
     let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &from);
     let there = Folder::with_config(BLOCKING).env("DATABASE_URL", &to);
     folder.ok(&["migrate"]);
-    let bin = "/usr/lib/postgresql/15/bin";
+    let bin = PgVersion::installed().programs().unwrap().display().to_string();
     let copy = format!("{bin}/pg_dump --schema-only '{from}' | {bin}/psql -q -v ON_ERROR_STOP=1 -o /dev/null '{to}'");
     assert!(Command::new("sh").args(["-c", &copy]).status().unwrap().success());
     let here = |sql: &str| old.execute(&name(&from), sql).unwrap();

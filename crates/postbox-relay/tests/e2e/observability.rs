@@ -73,7 +73,7 @@ fn results_and_attempts_are_counted_by_event_type() {
 }
 
 #[test]
-fn slack_and_pagerduty_hear_of_lag_and_of_dead_events() {
+fn slack_and_pagerduty_hear_of_lag_and_of_dead_events_full_tier() {
     let (seen, requests) = channel();
     let url = serve(move |head, body| {
         let _ = seen.send((head.starts_with("post /slack"), body.parse::<Value>().unwrap())); // the test may have ended
@@ -111,7 +111,6 @@ fn slack_and_pagerduty_hear_of_lag_and_of_dead_events() {
     }
 }
 
-#[cfg(feature = "otlp")]
 #[test]
 fn spans_continue_the_trace_of_the_writer() {
     use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;

@@ -47,7 +47,6 @@ fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
     assert!(once(&outbox.folder, 3, 0).stderr.contains("left: 1 pending; the stream is paused"));
 }
 
-#[cfg(feature = "webhook")]
 #[test]
 fn an_outage_ends_the_run_and_loses_nothing() {
     let (outbox, port) = (Outbox::sqlite(), postbox_testkit::services::free_port().unwrap());
@@ -63,6 +62,7 @@ fn an_outage_ends_the_run_and_loses_nothing() {
     });
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
 fn a_run_ends_although_a_writer_continues() {
     let outbox = Outbox::postgres();

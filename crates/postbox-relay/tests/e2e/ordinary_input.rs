@@ -30,7 +30,7 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
     until("the event is dead", || dead()[0]["event_id"] == refused);
     assert!(dead()[0]["error"].as_str().unwrap().contains("\"event_type\" is reserved"));
 
-    let runbook = include_str!("../../../../docs/guide/runbook.md");
+    let runbook = postbox_testkit::page("docs/guide/runbook.md");
     let repair = runbook.lines().find(|line| line.starts_with("UPDATE postbox.outbox SET headers")).unwrap();
     execute(&database, &repair.replace("EVENT_ID", &refused));
     folder.ok(&["events", "retry", &refused, "--yes"]);
@@ -41,12 +41,12 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
 #[test]
 fn the_schema_in_a_prisma_url_does_not_move_ours() {
     let (folder, database) = fresh();
-    let url = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).url(&database);
+    let url =
+        postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).url(&database);
     folder.env("DATABASE_URL", &format!("{url}?schema=public&connection_limit=5")).ok(&["migrate"]);
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
 }
 
-#[cfg(feature = "kafka")]
 #[test]
 fn a_configuration_may_use_the_usual_spellings() {
     let config = r#"
@@ -102,7 +102,6 @@ fn a_time_without_a_zone_names_the_zone_that_was_used() {
     assert!(listed.stderr.contains("using UTC+09, which gives 2026-12-24T15:00:00Z"), "{listed:?}");
 }
 
-#[cfg(feature = "schemas")]
 #[test]
 fn a_byte_order_mark_is_ignored() {
     let folder = Folder::new();

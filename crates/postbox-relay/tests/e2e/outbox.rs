@@ -84,6 +84,7 @@ pub(crate) fn payloads(stdout: &Lines, count: usize) -> Vec<Value> {
 macro_rules! on_both_databases {
     ($($name:ident $(.$adjust:ident())?)*) => { $(
         mod $name {
+            #[cfg(feature = "postgres-tests")]
             #[test]
             fn postgres() { super::$name(&crate::outbox::Outbox::postgres()$(.$adjust())?) }
             #[test]

@@ -4,10 +4,10 @@ use crate::harness::until;
 use crate::outbox::{Outbox, on_both_databases};
 
 on_both_databases! {
-    a_300_mb_event_does_not_crash_a_256_mb_relay
+    a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier
     every_column_counts_and_the_limit_can_be_raised
     a_dead_event_is_sent_after_its_aggregate_is_corrected.with_short_lease() // a retry is noticed at a renewal
-    a_large_event_is_archived_whole
+    a_large_event_is_archived_whole_full_tier
 }
 
 /// Inserts an event in which one column has `bytes` zeros.
@@ -27,7 +27,7 @@ fn insert(outbox: &Outbox, column: &str, bytes: usize) {
     outbox.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, event_type, {other}, {column}) VALUES ('order', 'large', '1', {value})"));
 }
 
-fn a_300_mb_event_does_not_crash_a_256_mb_relay(outbox: &Outbox) {
+fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
     outbox.configure("[stream.main]\ndead_topic = \"dead\"\n");
     insert(outbox, "payload", 300_000_000);
     let behind = outbox.publish("small");
@@ -70,7 +70,7 @@ fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
 }
 
 /// The archive takes such an event in pieces.
-fn a_large_event_is_archived_whole(outbox: &Outbox) {
+fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
     const BYTES: usize = 17_000_000;
     std::fs::create_dir(outbox.folder.file("archive")).unwrap();
     outbox.configure(

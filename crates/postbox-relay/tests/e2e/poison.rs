@@ -123,12 +123,13 @@ fn is_put_aside(folder: &Folder, database: Option<&str>) {
 }
 
 #[test]
-fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_sqlite() {
+fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_sqlite_full_tier() {
     is_put_aside(&Folder::new(), None);
 }
 
+#[cfg(feature = "postgres-tests")]
 #[test]
-fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_postgresql() {
+fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_postgresql_full_tier() {
     let (folder, database) = migrated();
     is_put_aside(&folder, Some(&database));
 }

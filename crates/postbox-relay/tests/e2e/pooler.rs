@@ -6,7 +6,7 @@ use crate::tables::{check, messages};
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
 
 fn pooler(mode: &str) -> PgBouncer {
-    PgBouncer::start(Postgres::shared(PgVersion::V15).port(), mode).unwrap()
+    PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), mode).unwrap()
 }
 
 #[test]
@@ -14,7 +14,7 @@ fn case_d4_a_pooler_in_transaction_mode_is_refused_with_the_remedy() {
     let (direct, database) = migrated();
     let pooler = pooler("transaction");
     let words = ["pool_mode = transaction", "session mode", "directly to the server", "POSTBOX__SOURCE__URL"];
-    let listen_url = Postgres::shared(PgVersion::V15).url(&database);
+    let listen_url = Postgres::shared(PgVersion::installed()).url(&database);
     let through = Folder::new().env("DATABASE_URL", &pooler.url(&database));
     let through = through.env("POSTBOX__SOURCE__LISTEN_URL", &listen_url);
     for _ in 0..3 {
@@ -98,7 +98,7 @@ fn commands_on_a_table_work_in_transaction_mode() {
 #[test]
 fn a_wrong_password_through_a_pooler_stops_the_relay() {
     let (_, database) = migrated();
-    let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::V15).port(), "secret").unwrap();
+    let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::installed()).port(), "secret").unwrap();
     let folder = Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&database));
     std::fs::write(folder.file("password"), "wrong").unwrap();
     refused(&folder, &["authentication failed", "check the user, the password"]);
@@ -113,7 +113,7 @@ fn case_d4_through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = pooler("session");
     let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
-    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &Postgres::shared(PgVersion::V15).url(&database));
+    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &Postgres::shared(PgVersion::installed()).url(&database));
     let one = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
     folder.ok(&["check"]);
     let relay = folder.leading_relay();
@@ -207,7 +207,7 @@ async fn by_each_driver(url: String, n: usize) -> Vec<String> {
 }
 
 #[test]
-fn a_busy_transaction_pool_never_gets_our_settings() {
+fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
     const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \
                           pg_sleep(random() / 1000)";
     let ((_, database), pooler) = (migrated(), pooler("transaction"));

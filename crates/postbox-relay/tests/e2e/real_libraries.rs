@@ -34,7 +34,7 @@ impl Library {
             preset,
             folder: folder.env(lease::VARIABLE, lease::LONG),
             program,
-            environment: vec![("DATABASE_URL", Postgres::shared(PgVersion::V15).url(&database))],
+            environment: vec![("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&database))],
             stream: "sink = 'stdout'".into(),
         }
     }

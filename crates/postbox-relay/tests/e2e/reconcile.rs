@@ -110,7 +110,7 @@ fn the_outbox_on_mysql() {
 
 #[test]
 fn the_rows_of_a_wal_source() {
-    let server = Postgres::start(PgVersion::V15).unwrap();
+    let server = Postgres::start(PgVersion::installed()).unwrap();
     server.execute("postgres", TABLE).unwrap();
     let config =
         format!("source.type = 'wal'\nsource.wal = {{ table = 'outbox', allow_unbounded_wal = true }}\n{PRINT}");
@@ -128,7 +128,7 @@ fn an_inbox_on_postgres_or_mysql() {
     outbox.wait_for("pending", 0);
     relay.stop();
     let ((on_postgres, database), mysql) = (fresh(), MariaDb::shared());
-    let (schema, url) = (mysql.create_database(), Postgres::shared(PgVersion::V15).url(&database));
+    let (schema, url) = (mysql.create_database(), Postgres::shared(PgVersion::installed()).url(&database));
     on_postgres.ok(&["migrate", "inbox"]);
     execute(&database, &format!("SELECT postbox.accept('billing', '{}')", ids[0]));
     Folder::new()

@@ -8,15 +8,11 @@ use postbox_testkit::services::{PgVersion, Postgres};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
-const PAGE: &str = include_str!("../../../../docs/guide/runbook.md");
+const PAGE: &str = "docs/guide/runbook.md";
 
 /// Returns the lines of the runbook's `sh` or `sql` blocks. Each line is one command.
 fn lines(language: &str) -> Vec<&'static str> {
-    listings(PAGE, language).into_iter().flat_map(str::lines).collect()
-}
-
-fn is_reshard(line: &str) -> bool {
-    line.starts_with("postbox reshard")
+    listings(postbox_testkit::page(PAGE), language).into_iter().flat_map(str::lines).collect()
 }
 
 /// Starts a webhook receiver whose response depends on the payload. Returns its port.
@@ -45,8 +41,25 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
     stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").as_bytes())
 }
 
+/// A shard whose latest sends have all failed counts as stalled, and only a success in that shard ends the stall.
+fn end_stalls(folder: &Folder, aggregate_per_shard: impl Fn(usize) -> Vec<String>) {
+    let shards = || folder.json(&["status", "--json"]).as_array().unwrap().clone();
+
+    for aggregate in aggregate_per_shard(shards().len()) {
+        let id = folder.ok(&["publish", "order", &aggregate, "order.placed", "0"]).stdout;
+        until("the shard delivers", || folder.json(&["trace", id.trim(), "--json"])[0]["state"] == "published");
+    }
+
+    until("no shard reports a stall", || shards().iter().all(|shard| shard["stall"].is_null()));
+}
+
 /// `add_old_stream` creates a stream that no relay serves, for `postbox retire`.
-fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn()) {
+fn each_command_works(
+    folder: Folder,
+    commands: &[&str],
+    aggregate_per_shard: impl Fn(usize) -> Vec<String>,
+    add_old_stream: impl Fn(),
+) {
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\nretry = {{ base = \"9h\", pause_max = \"9h\" }}\n[stream.main.webhook]\n\
          url = \"http://127.0.0.1:{}/hook\"\nallow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n",
@@ -66,11 +79,10 @@ fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn
         let (dead, retry) = (publish("dead", "\"refuse\""), publish("retry", "\"fail\""));
         let state = |id: &str| folder.json(&["trace", id, "--json"])[0]["state"].clone();
         until("one event is dead and one is in retry", || state(&dead) == "dead" && state(&retry) == "retry");
-        // A stream whose latest sends have all failed counts as stalled, so the successes come last.
         let published = [publish("good", "1"), publish("good", "2")];
         until("others are published", || published.iter().all(|id| state(id) == "published"));
         if *line == "postbox check" {
-            until("the relay reports its success", || folder.json(&["status", "--json"])[0]["stall"].is_null());
+            end_stalls(&folder, &aggregate_per_shard);
         }
         // At this rate, the second event stays in state `replay` for about 15 minutes.
         folder.ok(&["events", "replay", "--aggregate", &format!("order/good{n}"), "--rate", "0.001/s", "--yes"]);
@@ -101,12 +113,12 @@ fn each_command_works(folder: Folder, commands: &[&str], add_old_stream: impl Fn
 }
 
 #[test]
-fn each_command_for_people_on_call_works_on_postgresql() {
+fn each_command_for_people_on_call_works_on_postgresql_full_tier() {
     let (folder, database) = migrated();
     let name = execute(&database, "SELECT current_database()")[0][0].clone().unwrap();
     let open = {
         let database = database.clone();
-        let server = Postgres::shared(PgVersion::V15);
+        let server = Postgres::shared(PgVersion::installed());
         std::thread::spawn(move || server.execute(&database, "SELECT 'open', pg_sleep(3600)").unwrap_err().to_string())
     };
     let mut pid = None;
@@ -125,22 +137,33 @@ fn each_command_for_people_on_call_works_on_postgresql() {
     assert!(execute(&database, &format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
     let ended = open.join().unwrap();
     assert!(ended.contains("57P01"), "expected admin_shutdown: {ended}");
-    // Resharding comes last, because a success ends a stall only in its own shard.
-    let mut commands = lines("sh");
-    commands.sort_by_key(|line| is_reshard(line));
-    each_command_works(folder, &commands, || {
+
+    let aggregate_per_shard = |shards: usize| {
+        let sql = format!(
+            "SELECT min(id)
+             FROM generate_series(1, 1000) AS id
+             GROUP BY postbox.slot('order', id::text) % {shards}"
+        );
+        execute(&database, &sql).into_iter().flatten().flatten().collect()
+    };
+    each_command_works(folder, &lines("sh"), aggregate_per_shard, || {
         drop(execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)"))
     });
 }
 
 #[test]
-fn each_command_for_people_on_call_works_on_sqlite() {
+fn each_command_for_people_on_call_works_on_sqlite_full_tier() {
     let folder = Folder::new();
     let file = folder.file("postbox.db");
     // Only PostgreSQL has shards.
-    let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !is_reshard(line)).collect();
-    each_command_works(folder, &commands, || {
-        let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
-        rusqlite::Connection::open(&file).unwrap().execute(insert, []).unwrap();
-    });
+    let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !line.starts_with("postbox reshard")).collect();
+    each_command_works(
+        folder,
+        &commands,
+        |_| vec!["1".into()],
+        || {
+            let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
+            rusqlite::Connection::open(&file).unwrap().execute(insert, []).unwrap();
+        },
+    );
 }

@@ -17,7 +17,8 @@ fn case_w4_ten_thousand_events_in_one_statement_and_the_relay_killed_among_them(
         SELECT 'order', 'a' || n % 100, 'order.moved', n::text::json FROM generate_series(1, 10000) n";
     const COPY: &str = r#"COPY postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
         FROM PROGRAM $$seq 1 10000 | awk '{ print "order\ta" $1 % 100 "\torder.moved\t" $1 }'$$"#;
-    for (version, write) in [(PgVersion::V15, INSERT), (PgVersion::V15, COPY), (PgVersion::V18, INSERT)] {
+    for (version, write) in [(PgVersion::installed(), INSERT), (PgVersion::installed(), COPY), (PgVersion::V18, INSERT)]
+    {
         let server = Postgres::shared(version);
         let url = server.create_database();
         let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, lease::LONG);
@@ -265,7 +266,7 @@ fn case_l7_a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
     cc.args(["-shared", "-fPIC", "-o", &path("shift.so"), &path("shift.c")]);
     assert!(cc.status().unwrap().success());
     let shifted = |seconds: &str| {
-        let url = Postgres::shared(PgVersion::V15).url(&database);
+        let url = Postgres::shared(PgVersion::installed()).url(&database);
         // The test observes the renewals of this lease by the database's clock.
         let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, "2s");
         folder.env("LD_PRELOAD", &path("shift.so")).env("SHIFT", seconds)

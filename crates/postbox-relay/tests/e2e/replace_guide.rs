@@ -11,11 +11,11 @@ use rdkafka::message::{Headers, Message};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::ops::RangeInclusive;
 
-const PAGE: &str = include_str!("../../../../docs/guide/replace-your-relay.md");
+const PAGE: &str = "docs/guide/replace-your-relay.md";
 
 /// The page's code blocks in `language`, which must be exactly `N`.
 fn blocks<const N: usize>(language: &str) -> [&'static str; N] {
-    listings(PAGE, language).try_into().expect("the page has another number of code blocks")
+    listings(postbox_testkit::page(PAGE), language).try_into().expect("the page has another number of code blocks")
 }
 
 /// Writes one event for each number. The number is the payload's `total`, and also becomes the row's id.
@@ -78,7 +78,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     let [first_check, migrate, second_check, start, status, list] = blocks("sh");
     let ([first_config, final_config], [mapping, message]) = (blocks("toml"), blocks("text"));
     let ((folder, database), broker, topic) = (fresh(), Kafka::shared(), topic_name());
-    let url = Postgres::shared(PgVersion::V15).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     let localize = |listing: &str| {
         let listing = listing.replace("postgres://localhost/shop", &url);
         listing.replace("localhost:9092", &broker.bootstrap()).replace("shop.events", &topic)

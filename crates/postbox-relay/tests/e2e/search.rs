@@ -135,7 +135,7 @@ fn pausing_under_load_loses_nothing() {
     // A pause takes effect at the next renewal.
     let outbox = Outbox::postgres().with_short_lease();
     let relay = outbox.folder.leading_relay();
-    let writer = Writer::begin(Postgres::shared(PgVersion::V15).port(), outbox.database.as_deref().unwrap());
+    let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), outbox.database.as_deref().unwrap());
     for round in 1..=3 {
         for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
             writer.writes();

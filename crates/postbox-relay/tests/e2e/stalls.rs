@@ -4,7 +4,7 @@ use crate::monitoring::{not_ready, ready};
 use crate::outbox::Outbox;
 
 #[test]
-fn a_write_that_keeps_failing_is_named_everywhere() {
+fn a_write_that_keeps_failing_is_named_everywhere_full_tier() {
     let outbox = Outbox::postgres();
     let relay = outbox.folder.leading_relay();
     outbox.sql(
@@ -19,9 +19,8 @@ fn a_write_that_keeps_failing_is_named_everywhere() {
     ready(&relay);
 }
 
-#[cfg(feature = "redis")]
 #[test]
-fn a_missing_destination_makes_no_event_dead_and_is_named_everywhere() {
+fn a_missing_destination_makes_no_event_dead_and_is_named_everywhere_full_tier() {
     use postbox_testkit::brokers::redis::{Redis, url};
     let (outbox, server) = (Outbox::sqlite(), Redis::shared().unwrap());
     outbox.configure(&format!(

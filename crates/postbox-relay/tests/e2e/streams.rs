@@ -99,7 +99,7 @@ fn a_process_ends_when_all_its_streams_are_refused_and_none_has_worked() {
 
 /// A SQLite file beside a PostgreSQL database, each with a stream of its own; and the way to the second.
 fn two_databases() -> (Folder, String, TcpProxy) {
-    let server = Postgres::shared(PgVersion::V15);
+    let server = Postgres::shared(PgVersion::installed());
     let database = server.create_database().rsplit('/').next().unwrap().to_owned();
     let proxy = TcpProxy::start(server.port()).unwrap();
     let config = "[source]\nurl = \"sqlite:shop.db\"\n[sources.billing]\nretention = \"30d\"\n\
@@ -109,7 +109,7 @@ fn two_databases() -> (Folder, String, TcpProxy) {
 }
 
 #[test]
-fn one_process_serves_two_databases_and_the_outage_of_one_leaves_the_other_alone() {
+fn one_process_serves_two_databases_and_the_outage_of_one_leaves_the_other_alone_full_tier() {
     let (folder, database, proxy) = two_databases();
     folder.run(&["migrate", "--source", "billing"]).failed_with(0, &["source billing: created the outbox tables"]);
     // Its file is not there yet: refused, while the other one works.

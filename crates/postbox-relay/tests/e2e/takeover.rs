@@ -30,7 +30,7 @@ impl Shop {
     fn new(source: Source, stream: &str) -> Shop {
         let (server, (folder, database)) = match source {
             Source::Wal => {
-                let server = Postgres::start_with(PgVersion::V15, &PgOptions::default()).unwrap();
+                let server = Postgres::start_with(PgVersion::installed(), &PgOptions::default()).unwrap();
                 let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
                 (Some(server), (folder, "postgres".into()))
             }
@@ -165,7 +165,7 @@ fn the_shards_of_a_killed_relay_move_early() {
 fn a_disconnected_relay_stops_sending(source: Source) {
     const EVENTS: u32 = 300;
     let shop = Shop::new(source, "rate_max = 20");
-    let proxy = TcpProxy::start(Postgres::shared(PgVersion::V15).port()).unwrap();
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
     let url = format!(
         "postgres://postgres@127.0.0.1:{}/{}?sslmode=disable&application_name=cut",
         proxy.port(),
@@ -253,7 +253,8 @@ fn a_role_without_advisory_locks_still_relays() {
     shop.sql(&format!(
         "ALTER ROLE {role} LOGIN; REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC"
     ));
-    let url = Postgres::shared(PgVersion::V15).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
+    let url =
+        Postgres::shared(PgVersion::installed()).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
     let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
     shop.publish(1, 1);
     assert_eq!(names(&relay, 1), "a1");
@@ -286,7 +287,6 @@ fn pausing_a_table_beside_a_standby_counts_no_crash() {
 }
 
 /// The leader's sends are queued in the Kafka client when a standby takes over, and Kafka then comes back to it.
-#[cfg(feature = "kafka")]
 #[test]
 fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     use crate::kafka::{Reader, to_topic, topic_name, write};
@@ -295,7 +295,7 @@ fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     direct.create_topic(&topic, 3, &[]).unwrap();
     let (folder, database) = to_topic(&direct.bootstrap(), &topic, "", "");
     let (folder, mut reader) = (folder.env(lease::VARIABLE, lease::LONG), Reader::new(&direct.bootstrap(), &topic));
-    let proxy = TcpProxy::start(Postgres::shared(PgVersion::V15).port()).unwrap();
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable&application_name=cut", proxy.port());
     let mut command = folder.command(&["relay"]);
     command.env("DATABASE_URL", url).env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", proxied.bootstrap());

@@ -4,13 +4,11 @@ use crate::outbox::Outbox;
 
 const SCRATCH_SCHEMAS: &str = "SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'postbox_verify%'";
 
-#[cfg(feature = "kafka")]
 fn outcomes(report: &serde_json::Value) -> Vec<&str> {
     report["checks"].as_array().unwrap().iter().map(|check| check["outcome"].as_str().unwrap()).collect()
 }
 
 /// Returns the name of the scratch destination.
-#[cfg(feature = "kafka")]
 fn passes(outbox: &Outbox) -> String {
     let live = outbox.publish("order.placed");
     let ended = outbox.folder.ok(&["verify", "--yes", "--json", "--timeout", "3m"]);
@@ -23,7 +21,6 @@ fn passes(outbox: &Outbox) -> String {
     destination.rsplit(' ').next().unwrap().into()
 }
 
-#[cfg(feature = "kafka")]
 #[test]
 fn passes_on_kafka() {
     use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -41,7 +38,6 @@ fn passes_on_kafka() {
     });
 }
 
-#[cfg(feature = "full")]
 mod passes_on {
     use super::*;
 
@@ -107,7 +103,6 @@ mod passes_on {
     }
 }
 
-#[cfg(feature = "webhook")]
 #[test]
 fn a_sink_that_cannot_be_read_is_not_verified_and_gets_nothing() {
     let (outbox, receiver) = (Outbox::sqlite(), crate::on_call::Receiver::start());
@@ -119,7 +114,6 @@ fn a_sink_that_cannot_be_read_is_not_verified_and_gets_nothing() {
     assert!(receiver.accepted().is_empty() && !outbox.folder.shell("ls").stdout.contains("verify"));
 }
 
-#[cfg(feature = "mysql")]
 #[test]
 fn the_database_side_holds_on_mysql() {
     let server = postbox_testkit::services::MariaDb::shared();

@@ -200,7 +200,7 @@ fn check_all(setup: Setup) {
 }
 
 #[test]
-fn two_relays_with_events_of_two_keys_break_no_rule_in_any_order() {
+fn two_relays_with_events_of_two_keys_break_no_rule_in_any_order_full_tier() {
     check_all(TWO_KEYS);
 }
 
@@ -210,22 +210,22 @@ fn two_relays_with_three_events_of_one_key_break_no_rule_in_any_order() {
 }
 
 #[test]
-fn two_relays_with_a_delayed_event_break_no_rule_in_any_order() {
+fn two_relays_with_a_delayed_event_break_no_rule_in_any_order_full_tier() {
     check_all(DELAYED);
 }
 
 #[test]
-fn two_relays_beside_an_operator_break_no_rule_in_any_order() {
+fn two_relays_beside_an_operator_break_no_rule_in_any_order_full_tier() {
     check_all(OPERATED);
 }
 
 #[test]
-fn two_relays_with_early_takeover_break_no_rule_in_any_order() {
+fn two_relays_with_early_takeover_break_no_rule_in_any_order_full_tier() {
     check_all(EARLY);
 }
 
 #[test]
-fn a_sink_that_queues_breaks_no_rule_if_its_sends_end_with_the_window() {
+fn a_sink_that_queues_breaks_no_rule_if_its_sends_end_with_the_window_full_tier() {
     check_all(QUEUING);
     let takeover_bug = Some(TakeoverBug::SendsOutliveWindow);
     let checker =

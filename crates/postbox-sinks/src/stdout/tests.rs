@@ -99,7 +99,7 @@ async fn each_event_is_one_line_whatever_its_payload() {
 
 #[tokio::test]
 async fn the_pages_line_is_written() {
-    let page = include_str!("../../../../docs/sinks/stdout.md");
+    let page = postbox_testkit::page("docs/sinks/stdout.md");
     let line = page.split("```json\n").nth(1).unwrap().split("```").next().unwrap();
     let event_id = *b"\x01\x93\xab\xcd\xef\0\x70\x01\x80\x02\x10\x20\x30\x40\x50\x60";
     let paid =

@@ -302,7 +302,7 @@ async fn without_a_leader(topic: &str, partition: i32) {
 
 /// Where brokers create topics automatically, the first event costs no attempt, and `postbox check` warns.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_may_make_the_topic_when_it_is_named_first() {
+async fn a_broker_may_make_the_topic_when_it_is_named_first_full_tier() {
     let extra = vec![("auto.create.topics.enable".into(), "true".into())];
     let kafka = Kafka::start_with(&KafkaOptions { extra, ..KafkaOptions::default() }).unwrap();
     let sink = sink(&kafka.bootstrap());
@@ -451,7 +451,7 @@ async fn case_k1_an_outage_is_nobodys_fault_and_says_what_to_do() {
 
 /// Nothing is lost, nothing overtakes, through a crash and a restart in the middle of a stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k4_a_broker_that_crashes_and_comes_back() {
+async fn case_k4_a_broker_that_crashes_and_comes_back_full_tier() {
     let mut kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 3, &[]).unwrap();
     let bootstrap = kafka.bootstrap();
@@ -492,7 +492,7 @@ fn halt(kafka: &Kafka) {
 /// A broker that hangs, and a relay that gives a batch up: what was not on the wire is not sent any more, and what was
 /// called behind it does not overtake it.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k2_a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it() {
+async fn case_k2_a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it_full_tier() {
     let kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 1, &[]).unwrap();
     let sink = sink(&kafka.bootstrap());
@@ -534,7 +534,7 @@ async fn case_k2_a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it() {
 
 /// A broker that takes long is no broker that is gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k2_a_slow_broker_is_waited_for() {
+async fn case_k2_a_slow_broker_is_waited_for_full_tier() {
     let kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 1, &[]).unwrap();
     let sink = sink(&kafka.bootstrap());

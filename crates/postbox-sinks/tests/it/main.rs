@@ -1,18 +1,26 @@
 //! Integration tests of the sinks against real brokers, AWS emulators and a misbehaving HTTP server.
 #![allow(clippy::unwrap_used)] // helpers of tests are tests
+#![cfg_attr(
+    not(feature = "server-tests"),
+    allow(dead_code, unused_imports, unused_macros, reason = "the server tests use them")
+)]
 
-#[cfg(all(feature = "rabbitmq", feature = "sqs", feature = "sns", feature = "eventbridge"))]
-#[cfg(all(feature = "nats", feature = "redis", feature = "postgres", feature = "amqp", feature = "pubsub"))]
-mod brokers;
-mod consumer;
-mod kafka;
-#[cfg(feature = "kafka-tls")]
-mod kafka_tls;
-mod kafka_verbatim;
-mod kafka_wire;
 mod suite;
 mod webhook;
 mod webhook_options;
+
+#[cfg(feature = "server-tests")]
+mod brokers;
+#[cfg(feature = "server-tests")]
+mod consumer;
+#[cfg(feature = "server-tests")]
+mod kafka;
+#[cfg(feature = "server-tests")]
+mod kafka_tls;
+#[cfg(feature = "server-tests")]
+mod kafka_verbatim;
+#[cfg(feature = "server-tests")]
+mod kafka_wire;
 
 use postbox_engine::{Envelope, Event, EventParts, Message, Route, Rule, SendError, SendErrorKind};
 use std::time::Duration;

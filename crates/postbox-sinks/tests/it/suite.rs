@@ -14,6 +14,7 @@ fn id_of(text: &[u8]) -> [u8; 16] {
     u128::from_str_radix(&digits, 16).unwrap().to_be_bytes()
 }
 
+#[cfg(feature = "server-tests")]
 mod kafka {
     use super::*;
     use crate::consumer::{plaintext, read_all};

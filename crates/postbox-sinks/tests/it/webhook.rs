@@ -512,6 +512,7 @@ fn tls_receiver(config: Arc<rustls::ServerConfig>) -> Receiver {
     })
 }
 
+#[cfg(feature = "server-tests")]
 #[tokio::test]
 async fn case_t1_certificates_are_verified() {
     let _ = rustls::crypto::ring::default_provider().install_default();

@@ -15,7 +15,7 @@ mod statements;
 #[cfg(feature = "mysql")]
 mod target;
 #[cfg(test)]
-#[cfg(feature = "mysql")]
+#[cfg(feature = "server-tests")]
 mod tests;
 
 pub use script::script;

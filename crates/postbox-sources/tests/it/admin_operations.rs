@@ -234,7 +234,7 @@ pub(crate) async fn what_is_brought_back_keeps_its_time(outbox: &impl Administer
 }
 
 /// A large replay is done in pieces, each a transaction of its own, and the record tells of one command.
-pub(crate) async fn a_large_act_is_done_in_pieces(outbox: &impl Outbox, admin: &AnyAdmin) {
+pub(crate) async fn a_large_act_is_done_in_pieces_full_tier(outbox: &impl Outbox, admin: &AnyAdmin) {
     const MANY: usize = 2 * PIECE + 500;
     let draft = |n: usize| Draft { aggregate_id: (n % 50).to_string(), ..Draft::default() };
     outbox.write(&(0..MANY).map(draft).collect::<Vec<_>>(), End::Commit).await;

@@ -1,6 +1,10 @@
 //! The sources against real databases.
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
+#![cfg_attr(
+    not(feature = "server-tests"),
+    allow(dead_code, unused_imports, unused_macros, reason = "the server tests use them")
+)]
 
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -9,18 +13,20 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 mod admin_operations;
-#[cfg(any(feature = "dynamodb", feature = "mongodb"))]
-mod change_log;
 mod crashes;
-#[cfg(feature = "dynamodb")]
-mod dynamodb;
-#[cfg(feature = "mongodb")]
-mod mongodb;
-#[cfg(feature = "postgres")]
-mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
-#[cfg(feature = "postgres")]
+
+#[cfg(feature = "postgres-tests")]
+mod postgres;
+
+#[cfg(feature = "server-tests")]
+mod change_log;
+#[cfg(feature = "server-tests")]
+mod dynamodb;
+#[cfg(feature = "server-tests")]
+mod mongodb;
+#[cfg(feature = "server-tests")]
 mod table;
 
 /// Outlasts every deadline, so that it never expires by accident on a busy machine.

@@ -5,7 +5,7 @@ use anyhow::Result;
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};
 
 fn main() -> Result<()> {
-    let postgres = Postgres::start(PgVersion::V15)?;
+    let postgres = Postgres::start(PgVersion::installed())?;
     println!("postgres {} pid {} folder {}", postgres.admin_url(), postgres.pid(), postgres.folder().display());
     let kafka = Kafka::start()?;
     println!("kafka {} pid {} folder {}", kafka.bootstrap(), kafka.pid(), kafka.folder().display());

@@ -41,8 +41,7 @@ pub fn url(port: u16) -> String {
 impl Artemis {
     /// Starts a separate broker.
     pub fn start() -> Result<Artemis> {
-        let artifact = format!("org.apache.activemq:apache-artemis:{VERSION}:tar.gz:bin");
-        let home = cache::once(&format!("artemis-{VERSION}"), |folder| cache::maven_archive(&artifact, folder))?;
+        let home = home()?;
         let (port, folder) = (free_port()?, cache::server_folder()?);
         let command = vec![folder.join("broker/bin/artemis").display().to_string(), "run".into()];
         let env = vec![("JAVA_ARGS", "-Xmx768m -XX:+UseSerialGC".into())];
@@ -170,4 +169,10 @@ impl Target for Queue {
         }
         Ok(())
     }
+}
+
+/// Downloads the server, unless it is cached.
+pub(super) fn home() -> Result<std::path::PathBuf> {
+    let artifact = format!("org.apache.activemq:apache-artemis:{VERSION}:tar.gz:bin");
+    cache::once(&format!("artemis-{VERSION}"), |folder| cache::maven_archive(&artifact, folder))
 }

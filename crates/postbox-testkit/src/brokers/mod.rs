@@ -19,15 +19,20 @@ use anyhow::{Result, bail};
 use aws::AwsTarget;
 use serde_json::json;
 
-/// Downloads the emulators of AWS in advance, so that tests do not wait for them.
+/// Downloads the servers and emulators in advance, so that tests do not wait for them.
 pub fn ensure_all() -> Result<()> {
-    eprintln!("services: preparing the AWS emulators");
-    std::thread::scope(|scope| {
-        let moto = scope.spawn(emulators::moto_home);
-        emulators::elasticmq_jars()?;
-        dynamodb::home()?;
-        moto.join().expect("the download does not panic").map(drop)
-    })
+    eprintln!("services: preparing Artemis, MongoDB and the emulators");
+    let downloads = [
+        artemis::home,
+        dynamodb::home,
+        emulators::elasticmq_jars,
+        emulators::moto_home,
+        mongodb::program,
+        pubsub::home,
+    ];
+
+    let threads = downloads.map(std::thread::spawn);
+    threads.into_iter().try_for_each(|thread| thread.join().expect("a download does not panic").map(drop))
 }
 
 /// Creates an empty destination for the sink with this name, on a server that tests share.

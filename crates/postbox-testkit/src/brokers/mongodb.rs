@@ -14,7 +14,7 @@ pub(crate) static SHARED: Shared = Shared::new("MongoDB", start_shared);
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn program() -> Result<PathBuf> {
+pub(super) fn program() -> Result<PathBuf> {
     let folder = cache::once("mongodb-8.0", |folder| {
         let mut install = Command::new("micromamba");
         install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "mongodb=8.0", "-p"]);

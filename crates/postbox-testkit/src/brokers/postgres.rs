@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use tokio_postgres::{Client, NoTls};
 
-const MANUAL: &str = include_str!("../../../../docs/sinks/postgres.md");
+const MANUAL: &str = "docs/sinks/postgres.md";
 
 /// The server that the process shares. It syncs its commits, as a real destination would.
 pub fn server() -> Result<&'static Postgres> {
     static SHARED: LazyLock<Result<Postgres>> =
-        LazyLock::new(|| Postgres::start_with(PgVersion::V15, &PgOptions { fsync: true, extra: Vec::new() }));
+        LazyLock::new(|| Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra: Vec::new() }));
     SHARED.as_ref().map_err(|error| anyhow!("{error:#}"))
 }
 
@@ -31,7 +31,7 @@ impl Table {
     pub async fn create(url: String) -> Result<Table> {
         let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
         tokio::spawn(connection);
-        let listing = MANUAL.split("```").find_map(|listing| listing.strip_prefix("sql\n"));
+        let listing = crate::page(MANUAL).split("```").find_map(|listing| listing.strip_prefix("sql\n"));
         client.batch_execute(listing.context("the manual has no SQL listing")?).await?;
         Ok(Table { url, client })
     }

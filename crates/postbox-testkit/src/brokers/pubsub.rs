@@ -16,14 +16,19 @@ pub const PROJECT: &str = "test";
 const PROGRAM: &str = include_str!("../../resources/pubsub.go");
 const MODULE: &str = "module fake\ngo 1.24\nrequire cloud.google.com/go/pubsub/v2 v2.9.0\n";
 
-pub(crate) static SHARED: Shared = Shared::new("the Pub/Sub fake", || {
+/// Compiles the fake server, unless it is cached.
+pub(super) fn home() -> Result<std::path::PathBuf> {
     let name = format!("pubsub-{:016x}", postbox_engine::key_of(MODULE, PROGRAM));
-    let home = cache::once(&name, |folder| {
+    cache::once(&name, |folder| {
         std::fs::write(folder.join("go.mod"), MODULE)?;
         std::fs::write(folder.join("main.go"), PROGRAM)?;
         let script = "go build -mod=mod -buildvcs=false -o fake . && go vet -mod=mod . && test -z \"$(gofmt -l .)\"";
         cache::run(Command::new("sh").args(["-c", script]).current_dir(folder), "install Go, and format pubsub.go")
-    })?;
+    })
+}
+
+pub(crate) static SHARED: Shared = Shared::new("the Pub/Sub fake", || {
+    let home = home()?;
     let (ports, Certificates { certificate, key, .. }) = (free_ports::<3>()?, Certificates::shared()?);
     let mut command = vec![home.join("fake").display().to_string()];
     command.extend(ports.map(|port| port.to_string()));

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const POM: &str = include_str!("../../resources/kafka.pom.xml");
 const NODE: &str = include_str!("../../resources/node.sh");
@@ -241,7 +241,21 @@ impl Kafka {
     /// Returns the Kafka error code: 36 if the topic exists, 17 if the name is invalid.
     pub fn create_topic(&self, name: &str, partitions: u32, settings: &[(&str, &str)]) -> Result<()> {
         let (port, login) = self.admin_endpoint();
-        KafkaWire::connect(port, login)?.create_topic(name, partitions, self.brokers, settings)
+        let mut wire = KafkaWire::connect(port, login)?;
+        wire.create_topic(name, partitions, self.brokers, settings)?;
+        if self.brokers > 1 {
+            return Ok(()); // other brokers lead some of the partitions
+        }
+
+        // The controller confirms a topic before the broker serves it.
+        let deadline = Instant::now() + Duration::from_secs(120);
+        for partition in 0..partitions {
+            while !wire.leads(name, partition)? {
+                ensure!(Instant::now() < deadline, "the broker does not serve partition {partition} of {name}");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+        Ok(())
     }
 
     /// Grants `user` the Describe permission on a topic, or Write if `write` is set. Requires a broker with SASL.

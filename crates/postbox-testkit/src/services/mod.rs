@@ -30,7 +30,6 @@ pub use pgbouncer::PgBouncer;
 pub use postgres::{FILL_DISK, PgOptions, PgVersion, Postgres};
 pub use proxy::{Mode, Side, TcpProxy};
 pub use requests::Api;
-pub use supervisor::is_running;
 pub use wire::postgres as execute;
 
 use anyhow::{Context, Result};
@@ -57,6 +56,7 @@ pub fn ensure_all() -> Result<()> {
 /// Reserves a port of 127.0.0.1 until this process exits, for a test server or as an address that refuses connections.
 ///
 /// Without the reservation, a new server could get the port of a crashed server and receive that server's clients.
+/// Only Linux lets a server bind a reserved port, so other systems get one that is merely free now.
 ///
 /// # Errors
 /// Fails if the operating system cannot bind a port.
@@ -69,7 +69,9 @@ pub fn free_port() -> Result<u16> {
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
         let port = socket.local_addr()?.as_socket().map_or(0, |address| address.port());
-        KEPT.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+        if cfg!(target_os = "linux") {
+            KEPT.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+        }
         std::io::Result::Ok(port)
     };
     keep().context("no free port on 127.0.0.1")

@@ -3,8 +3,10 @@
 
 mod disk;
 mod upgrade;
+mod version;
 
 pub use disk::FILL_DISK;
+pub use version::PgVersion;
 
 use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port, wire};
@@ -14,66 +16,10 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// A supported major version of PostgreSQL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum PgVersion {
-    V14,
-    V15,
-    V16,
-    V17,
-    V18,
-}
-
-const POM: &str = include_str!("../../resources/postgres.pom.xml");
+/// A locale with UTF-8 that the system is sure to have.
+const LOCALE: &str = if cfg!(target_os = "macos") { "en_US.UTF-8" } else { "C.UTF-8" };
 
 impl PgVersion {
-    /// The versions that most tests use: the oldest, the one that Debian packages, and the newest.
-    pub const ALL: [PgVersion; 3] = [PgVersion::V14, PgVersion::V15, PgVersion::V18];
-    /// Every supported version.
-    pub const PROMISED: [PgVersion; 5] =
-        [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
-
-    /// The versions in [`PgVersion::ALL`] that the current test tier covers.
-    pub fn tested() -> impl Iterator<Item = PgVersion> {
-        PgVersion::ALL.into_iter().filter(PgVersion::is_in_tier)
-    }
-
-    /// Whether the current test tier covers this version. The fast tier covers only PostgreSQL 15.
-    pub fn is_in_tier(&self) -> bool {
-        *self == PgVersion::V15 || std::env::var_os(crate::TIER_VARIABLE).is_none_or(|tier| tier != "fast")
-    }
-
-    fn number(self) -> u32 {
-        match self {
-            PgVersion::V14 => 14,
-            PgVersion::V15 => 15,
-            PgVersion::V16 => 16,
-            PgVersion::V17 => 17,
-            PgVersion::V18 => 18,
-        }
-    }
-
-    /// Returns the directory of this version's binaries, downloading them if necessary.
-    ///
-    /// # Errors
-    /// Fails with an installation hint if the binaries are unavailable.
-    pub fn programs(self) -> Result<PathBuf> {
-        match self {
-            PgVersion::V15 => {
-                let bin = PathBuf::from("/usr/lib/postgresql/15/bin");
-                ensure!(
-                    bin.join("postgres").exists(),
-                    "PostgreSQL 15 is not installed; hint: run `apt-get install postgresql-15`"
-                );
-                Ok(bin)
-            }
-            PgVersion::V14 => fetched("14.23.0"),
-            PgVersion::V16 => fetched("16.14.0"),
-            PgVersion::V17 => fetched("17.10.0"),
-            PgVersion::V18 => fetched("18.6.0"),
-        }
-    }
-
     /// Returns the cached output of `initdb`, which each new server copies.
     pub(super) fn template(self) -> Result<PathBuf> {
         cache::once(&format!("initdb-{}", self.number()), |folder| {
@@ -88,23 +34,9 @@ impl PgVersion {
         words.push(&initdb);
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg("-D").arg(data);
-        command.args(["-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8", "--locale=C.UTF-8"]);
+        command.args(["-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8", "--locale", LOCALE]);
         cache::run(&mut command, "if permission was denied, set POSTBOX_CACHE to a directory that all users can access")
     }
-}
-
-/// Downloads the binaries of a version that has no system package.
-fn fetched(version: &str) -> Result<PathBuf> {
-    let folder = cache::once(&format!("postgres-{version}"), |folder| {
-        cache::maven(&POM.replace("{version}", version), "unpack-dependencies", folder)?;
-        let archive = folder.join("postgres-linux-x86_64.txz");
-        cache::run(
-            Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(folder),
-            "run `apt-get install xz-utils`",
-        )?;
-        Ok(std::fs::remove_file(archive)?)
-    })?;
-    Ok(folder.join("bin"))
 }
 
 const NAMESPACE: &[&str] = &["unshare", "--user", "--map-user=65534", "--map-group=65534"];
@@ -171,13 +103,13 @@ impl Postgres {
         Ok(Postgres { server, port })
     }
 
-    /// Starts a streaming-replication standby of this server (PostgreSQL 15 only). It listens on `port`, for example
+    /// Starts a streaming-replication standby of this server (the installed version only). It listens on `port`, for example
     /// the port of a stopped server, or on a free port if `None`.
     ///
     /// # Errors
     /// As [`Postgres::start`].
     pub fn standby(&self, port: Option<u16>) -> Result<Postgres> {
-        let (version, port) = (PgVersion::V15, port.map_or_else(free_port, Ok)?);
+        let (version, port) = (PgVersion::installed(), port.map_or_else(free_port, Ok)?);
         let mut server = Postgres::prepare(version, port, &PgOptions::default())?;
         let mut words = as_ordinary_user().to_vec();
         let program = version.programs()?.join("pg_basebackup").display().to_string();
@@ -196,7 +128,7 @@ impl Postgres {
             "--no-sync",
         ]);
         copy.args(["-p", &self.port.to_string(), "-D"]).arg(server.folder().join("data"));
-        cache::run(&mut copy, "run `apt-get install postgresql-client-15`")?;
+        cache::run(&mut copy, "install PostgreSQL's client programs")?;
         server.start(|| ready(port))?;
         Ok(Postgres { server, port })
     }

@@ -1,6 +1,6 @@
 //! Servers that are slow to start, and that all tests of a run therefore share.
 //!
-//! `cargo x test` runs each test in a process of its own, which asks the [host](crate::host) for the server's address.
+//! The server tier runs each test in a process of its own, which asks the [host](crate::host) for the server's address.
 //! Without a host, as under `cargo test`, the test process starts the server itself.
 
 use anyhow::{Context, Result, anyhow};

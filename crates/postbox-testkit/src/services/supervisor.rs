@@ -136,7 +136,7 @@ impl Supervisor {
 
     /// Whether the server is running. A zombie process counts as stopped.
     pub(crate) fn running(&self) -> bool {
-        is_running(self.pid)
+        crate::is_running(self.pid)
     }
 
     /// The last lines of the server's log.
@@ -174,11 +174,4 @@ impl Drop for Supervisor {
 #[cfg(feature = "brokers")]
 pub(crate) fn listens(port: u16) -> bool {
     std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-}
-
-/// Whether a process is running. A zombie process counts as stopped.
-pub fn is_running(pid: u32) -> bool {
-    // "pid (name) S ..": the name may hold anything, so the state is after its last parenthesis.
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }

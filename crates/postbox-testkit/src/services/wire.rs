@@ -150,6 +150,22 @@ impl KafkaWire {
         Ok(())
     }
 
+    /// Whether this broker serves the partition as its leader.
+    pub(super) fn leads(&mut self, topic: &str, partition: u32) -> Result<bool> {
+        let mut body = (-1_i32).to_be_bytes().to_vec(); // a client, not a replica
+        body.extend_from_slice(&1_u32.to_be_bytes());
+        string(&mut body, topic);
+        body.extend_from_slice(&1_u32.to_be_bytes());
+        body.extend_from_slice(&partition.to_be_bytes());
+        body.extend_from_slice(&(-1_i64).to_be_bytes()); // the latest offset
+
+        let answer = self.request(2, 1, &body)?; // ListOffsets
+        let mut rest = answer.get(4..).context("truncated Kafka response")?; // one topic
+        read_string(&mut rest)?;
+        let code = rest.get(8..10).context("truncated Kafka response")?; // after the count and the partition
+        Ok(code == [0, 0])
+    }
+
     /// Grants `user` the Describe permission on a topic, or Write (which implies Describe) if `write` is set.
     pub(super) fn allow(&mut self, user: &str, topic: &str, write: bool) -> Result<()> {
         let mut body = 1_u32.to_be_bytes().to_vec();

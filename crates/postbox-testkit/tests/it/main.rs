@@ -5,6 +5,7 @@ mod faulty;
 mod memory;
 mod planted;
 mod proxy;
+#[cfg(feature = "server-tests")]
 mod services;
 mod sink_suite;
 mod source_suite;

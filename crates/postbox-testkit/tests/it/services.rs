@@ -1,6 +1,7 @@
 //! Tests that the test servers start, restart after a crash, and are cleaned up however their parent process exits.
 
-use postbox_testkit::services::{self, Kafka, PgOptions, PgVersion, Postgres, free_port, is_running};
+use postbox_testkit::is_running;
+use postbox_testkit::services::{self, Kafka, PgOptions, PgVersion, Postgres, free_port};
 use socket2::{Domain, Socket, Type};
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -49,7 +50,7 @@ fn postgres_14_starts_crashes_and_comes_back() {
 
 #[test]
 fn postgres_15_starts_crashes_and_comes_back() {
-    assert_postgres_restarts(PgVersion::V15);
+    assert_postgres_restarts(PgVersion::installed());
 }
 
 #[test]
@@ -65,7 +66,7 @@ fn all_servers_can_be_installed() {
 #[test]
 fn postgres_takes_settings_and_encodings() {
     let extra = vec![("TimeZone".into(), "Asia/Kathmandu".into())];
-    let server = Postgres::start_with(PgVersion::V15, &PgOptions { fsync: true, extra }).unwrap();
+    let server = Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra }).unwrap();
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'");
     let sql = "SELECT current_setting('server_encoding'), current_setting('fsync'), current_setting('TimeZone')";
     let row = server.execute(url.rsplit_once('/').unwrap().1, sql).unwrap().remove(0);
@@ -73,7 +74,7 @@ fn postgres_takes_settings_and_encodings() {
 }
 
 #[test]
-fn kafka_makes_topics_crashes_and_comes_back() {
+fn kafka_makes_topics_crashes_and_comes_back_full_tier() {
     let mut kafka = Kafka::start().unwrap();
     kafka.create_topic("orders", 3, &[("max.message.bytes", "2000")]).unwrap();
     let pid = kafka.pid();

@@ -169,7 +169,7 @@ async fn an_overlong_id_is_reported_with_the_limit() {
 /// The server is hardened, so the role cannot execute the functions that the upgrade adds. Its long ids compress.
 #[tokio::test]
 async fn an_existing_role_loses_nothing_in_the_upgrade() {
-    let db = Db { url: Postgres::shared(PgVersion::V15).create_database() };
+    let db = Db { url: Postgres::shared(PgVersion::installed()).create_database() };
     let (client, role) = (db.client().await, db.url.rsplit('/').next().unwrap());
     let steps = |first: bool| -> String {
         let all = POSTGRES.iter().flat_map(|part| part.steps);
@@ -193,7 +193,7 @@ async fn an_existing_role_loses_nothing_in_the_upgrade() {
 
 #[tokio::test]
 async fn published_reads_headers_that_are_not_strings() {
-    let mut client = Db::fresh(PgVersion::V15).await.client().await;
+    let mut client = Db::fresh(PgVersion::installed()).await.client().await;
     let tx = client.transaction().await.unwrap();
     let insert = r#"INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
         VALUES ('order', '1', 'placed', '{"a": "text", "b": 7, "c": null}')"#;

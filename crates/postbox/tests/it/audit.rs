@@ -96,7 +96,7 @@ async fn two_schemas_have_a_trail_each() {
 /// A migration with another retention changes where new events go, also while a transaction runs.
 #[tokio::test]
 async fn an_audited_event_is_known_wherever_it_was_put() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let (client, migration) = (db.client().await, db.client().await);
     client
         .batch_execute(
@@ -117,7 +117,7 @@ async fn an_audited_event_is_known_wherever_it_was_put() {
 /// The SQL of the guide, as it stands there.
 #[tokio::test]
 async fn the_guides_sql_runs() {
-    let guide = include_str!("../../../../docs/guide/consumers.md").split("## On MySQL").next().unwrap();
+    let guide = postbox_testkit::page("docs/guide/consumers.md").split("## On MySQL").next().unwrap();
     let db = Db::fresh(PgVersion::V18).await;
     let client = db.client().await;
     let tables = "CREATE TABLE orders (id integer, state text, version bigint);

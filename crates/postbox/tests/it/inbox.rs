@@ -177,7 +177,7 @@ async fn events_with_numbers_are_applied_in_their_order_and_a_gap_is_told() {
 /// Two who are given the next event at the same instant: one applies it.
 #[tokio::test(flavor = "multi_thread")]
 async fn case_i1_the_next_number_is_applied_once() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let ids = [event_id(), event_id()];
     for (n, id) in ids.into_iter().enumerate() {
         let mut deliveries = tokio::task::JoinSet::new();
@@ -329,7 +329,7 @@ async fn case_i5_the_inbox_lets_go_what_is_older_than_its_retention_and_nothing_
 /// Two events that were born around the instant at which the partition changes, and come again when the other one is the current one.
 #[tokio::test]
 async fn case_i5_no_duplicate_passes_at_the_edge_of_two_partitions() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let client = db.client().await;
     for time in ["019a1fff-ffff", "019a2000-0000"] {
         let accept = format!("SELECT postbox.accept('billing', '{time}-7000-8000-000000000000')");
@@ -348,7 +348,7 @@ async fn case_i5_no_duplicate_passes_at_the_edge_of_two_partitions() {
 /// Writers call it: with millions of young rows, a look at all of them would be most of what accepting costs.
 #[tokio::test]
 async fn a_look_for_what_may_go_reads_little() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let mut client = db.client().await;
     let fill = "INSERT INTO postbox.inbox (event_id, consumer) SELECT gen_random_uuid(), 'billing' FROM generate_series(1, 80000)";
     client.batch_execute(fill).await.unwrap();
@@ -381,7 +381,7 @@ async fn case_i5_an_old_event_that_comes_again_is_kept_from_then_on() {
 
 #[tokio::test]
 async fn who_builds_anew_forgets_and_has_its_effects_again() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let (mut client, id) = (db.client().await, event_id());
     let tx = client.transaction().await.unwrap();
     for consumer in ["search", "billing"] {
@@ -406,7 +406,7 @@ async fn without_the_tables_the_command_is_named() {
 /// As any write of the same row does: begin again.
 #[tokio::test]
 async fn under_serializable_the_second_of_two_deliveries_begins_again() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let (first, second, id) = (db.client().await, db.client().await, event_id());
     for (accept, again) in [
         (format!("accept('billing', '{id}')"), "false"),

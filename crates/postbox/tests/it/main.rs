@@ -2,22 +2,45 @@
 //! newest supported PostgreSQL versions, and one in between.
 
 #![allow(clippy::unwrap_used)] // in a test it is the report
+#![cfg_attr(
+    not(feature = "server-tests"),
+    allow(dead_code, unused_imports, unused_macros, reason = "the server tests use them")
+)]
 
-mod arguments;
-mod audit;
-mod db;
-mod drivers;
-mod event_ids;
-mod http;
-mod inbox;
-mod mysql;
-mod mysql_outbox;
-mod payload;
-mod receipts;
-mod reference;
-mod refusals;
-mod sequence;
 mod sqlite;
+
+#[cfg(feature = "postgres-tests")]
+mod arguments;
+#[cfg(feature = "postgres-tests")]
+mod db;
+#[cfg(feature = "postgres-tests")]
+mod payload;
+
+#[cfg(feature = "server-tests")]
+mod audit;
+#[cfg(feature = "server-tests")]
+mod drivers;
+#[cfg(feature = "server-tests")]
+mod event_ids;
+#[cfg(feature = "server-tests")]
+mod http;
+#[cfg(feature = "server-tests")]
+mod inbox;
+#[cfg(feature = "server-tests")]
+mod mysql;
+#[cfg(feature = "server-tests")]
+mod mysql_outbox;
+#[cfg(feature = "server-tests")]
+mod receipts;
+#[cfg(feature = "server-tests")]
+mod reference;
+#[cfg(feature = "server-tests")]
+mod refusals;
+#[cfg(feature = "server-tests")]
+mod sequence;
+#[cfg(feature = "server-tests")]
 mod trace_and_lag;
+#[cfg(feature = "server-tests")]
 mod transactions;
+#[cfg(feature = "server-tests")]
 mod waking;

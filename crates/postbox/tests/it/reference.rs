@@ -6,8 +6,8 @@ use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
 use postbox_testkit::services::PgVersion;
 use std::collections::BTreeSet;
 
-const SQL: &str = include_str!("../../../../docs/reference/sql.md");
-const TABLES: &str = include_str!("../../../../docs/reference/tables.md");
+const SQL: &str = "docs/reference/sql.md";
+const TABLES: &str = "docs/reference/tables.md";
 
 type Set = BTreeSet<String>;
 
@@ -37,12 +37,12 @@ fn cells(text: &str, columns: &[usize]) -> Set {
 
 /// Returns the signatures in a section's `text` blocks, without the schema name.
 fn signatures(heading: &str) -> Set {
-    let blocks = between(section(SQL, heading), "```text\n", "```");
+    let blocks = between(section(postbox_testkit::page(SQL), heading), "```text\n", "```");
     blocks.iter().flat_map(|block| block.split("postbox.").skip(1)).map(one_line).collect()
 }
 
 fn first_example(heading: &str) -> &'static str {
-    between(section(SQL, heading), "```sql\n", "```")[0]
+    between(section(postbox_testkit::page(SQL), heading), "```sql\n", "```")[0]
 }
 
 fn migrations(parts: &[Part]) -> String {
@@ -52,7 +52,7 @@ fn migrations(parts: &[Part]) -> String {
 /// Returns the tables and views documented for a database. `postbox migrate` creates `migration` and
 /// `migration_progress` outside the migrations, so they are left out.
 fn documented_tables(database: &str) -> Set {
-    let rows = cells(section(TABLES, "All tables and views"), &[0, 2]);
+    let rows = cells(section(postbox_testkit::page(TABLES), "All tables and views"), &[0, 2]);
     let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
     names.filter(|name| !["migration", "migration_progress"].contains(name)).map(String::from).collect()
 }
@@ -81,14 +81,14 @@ fn query_sqlite(db: &rusqlite::Connection, sql: &str) -> Set {
 
 #[tokio::test]
 async fn postgres_functions_match_the_catalog() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     // The page omits the casts that PostgreSQL adds to defaults. It describes overloads by a rule, not by signatures.
     let sql = r"SELECT regexp_replace(replace(
             format('%s(%s) RETURNS %s', proname, pg_get_function_arguments(oid), pg_get_function_result(oid)),
             'timestamp with time zone', 'timestamptz'), '::\w+', '', 'g')
         FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace
           AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')";
-    let internal = cells(section(SQL, "Internal functions"), &[0]);
+    let internal = cells(section(postbox_testkit::page(SQL), "Internal functions"), &[0]);
     let as_documented = |signature: String| {
         let name = signature.split('(').next().unwrap();
         internal.get(name).unwrap_or(&signature).clone()
@@ -99,7 +99,7 @@ async fn postgres_functions_match_the_catalog() {
 
 #[tokio::test]
 async fn postgres_tables_match_the_catalog() {
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     let tables = "SELECT relname::text FROM pg_class
         WHERE relnamespace = 'postbox'::regnamespace AND relkind IN ('r', 'p', 'v') AND NOT relispartition";
     assert_same(&documented_tables("PostgreSQL"), &query(&db, tables).await);
@@ -112,12 +112,21 @@ async fn postgres_tables_match_the_catalog() {
             FROM information_schema.columns WHERE table_schema = 'postbox' AND table_name = '{table}'"
         )
     };
-    assert_same(&cells(section(TABLES, "Outbox on PostgreSQL"), &[0, 1, 2]), &query(&db, &columns("outbox")).await);
-    assert_same(&cells(section(TABLES, "Stream lag"), &[0, 1]), &query(&db, &columns("lag")).await);
+    assert_same(
+        &cells(section(postbox_testkit::page(TABLES), "Outbox on PostgreSQL"), &[0, 1, 2]),
+        &query(&db, &columns("outbox")).await,
+    );
+    assert_same(
+        &cells(section(postbox_testkit::page(TABLES), "Stream lag"), &[0, 1]),
+        &query(&db, &columns("lag")).await,
+    );
 
     let view = "CREATE VIEW postbox.traced AS SELECT * FROM postbox.trace(NULL)";
     db.client().await.batch_execute(view).await.unwrap();
-    assert_same(&cells(section(TABLES, "Event trace"), &[0, 1]), &query(&db, &columns("traced")).await);
+    assert_same(
+        &cells(section(postbox_testkit::page(TABLES), "Event trace"), &[0, 1]),
+        &query(&db, &columns("traced")).await,
+    );
 }
 
 #[test]
@@ -129,11 +138,14 @@ fn sqlite_tables_match_the_catalog() {
     let outbox = "SELECT name || ' ' || type || iif([notnull], ' NOT NULL', '')
             || coalesce(' ' || iif(pk OR dflt_value LIKE '%(%', 'generated', dflt_value), '')
         FROM pragma_table_info('postbox_outbox')";
-    assert_same(&cells(section(TABLES, "Outbox on SQLite"), &[0, 1, 2]), &query_sqlite(&db, outbox));
+    assert_same(
+        &cells(section(postbox_testkit::page(TABLES), "Outbox on SQLite"), &[0, 1, 2]),
+        &query_sqlite(&db, outbox),
+    );
 
     // The computed columns of a SQLite view have no declared type, so only their names are compared.
     for (heading, view) in [("Stream lag", "postbox_lag"), ("Event trace", "postbox_trace")] {
-        let rows = cells(section(TABLES, heading), &[0, 2]);
+        let rows = cells(section(postbox_testkit::page(TABLES), heading), &[0, 2]);
         let names = rows.iter().map(|row| row.split(' ').next().unwrap().to_owned()).collect();
         assert_same(&names, &query_sqlite(&db, &format!("SELECT name FROM pragma_table_info('{view}')")));
     }
@@ -156,7 +168,8 @@ fn mysql_routines_and_tables_match_the_migrations() {
 
 #[test]
 fn error_codes_match_the_migrations() {
-    let documented = |heading: &str, columns: &[usize]| cells(between(SQL, heading, "\n#")[0], columns);
+    let documented =
+        |heading: &str, columns: &[usize]| cells(between(postbox_testkit::page(SQL), heading, "\n#")[0], columns);
 
     let sql = migrations(POSTGRES);
     let conditions = [between(&sql, "ERRCODE = '", "'"), between(&sql, "RAISE ", " ")].concat();
@@ -180,7 +193,7 @@ fn error_codes_match_the_migrations() {
 
 #[test]
 fn reserved_headers_match_the_library() {
-    let list = between(SQL, "These names are reserved:", ".")[0];
+    let list = between(postbox_testkit::page(SQL), "These names are reserved:", ".")[0];
     let documented = list.split('`').skip(1).step_by(2).map(String::from).collect();
     assert_same(&documented, &postbox::HEADERS_RESERVED.map(String::from).into());
 }
@@ -191,7 +204,7 @@ async fn the_examples_publish_an_event_with_headers() {
     let published = "SELECT event_type || ' ' || (headers ->> 'tenant_id') FROM";
     let expected = Set::from(["order.placed acme".to_owned()]);
 
-    let db = Db::fresh(PgVersion::V15).await;
+    let db = Db::fresh(PgVersion::installed()).await;
     db.client().await.batch_execute(&format!("{orders}; {}", first_example("Publish an event"))).await.unwrap();
     assert_eq!(query(&db, &format!("{published} postbox.outbox")).await, expected);
     assert_eq!(query(&db, &first_example("PostgreSQL functions").replace(")) FROM", "))::text FROM")).await.len(), 1);

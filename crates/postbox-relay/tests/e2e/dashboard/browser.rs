@@ -9,7 +9,7 @@ use std::process::Command;
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 fn run(command: &mut Command) {
-    let output = command.output().expect("cannot run Node; hint: run .ci/packages");
+    let output = command.output().expect("cannot run Node; hint: run `cargo x test --servers --install`");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 

@@ -54,7 +54,6 @@ sources! {
     wal: Wal,
 }
 
-#[cfg(feature = "mysql")]
 sources! {
     mysql_outbox: MySqlOutbox,
     mysql_table: MySqlTable,
@@ -62,7 +61,7 @@ sources! {
 
 fn run(source: Source) {
     // A slot, and an event store's reader, wait for the transactions of the whole server.
-    let server = Postgres::start(PgVersion::V15).unwrap();
+    let server = Postgres::start(PgVersion::installed()).unwrap();
     let mut failed = Vec::new();
     for seed in seeds().filter(|seed| SOURCES[*seed as usize % SOURCES.len()] == source) {
         let mut rng = Rng::new(seed);

@@ -22,7 +22,8 @@ struct Database {
 impl Database {
     fn start() -> Database {
         let extra = ["max_replication_slots", "max_wal_senders"].map(|name| (name.into(), "64".into())).into();
-        let server = Postgres::start_with(PgVersion::V15, &PgOptions { extra, ..PgOptions::default() }).unwrap();
+        let server =
+            Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
         server.execute("postgres", "CREATE DATABASE shop").unwrap();
         Database { server }
     }

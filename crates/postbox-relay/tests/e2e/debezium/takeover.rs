@@ -7,7 +7,7 @@ use postbox_testkit::services::{Debezium, DebeziumSetup, Kafka};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-const PAGE: &str = include_str!("../../../../../docs/guide/replace-debezium.md");
+const PAGE: &str = "docs/guide/replace-debezium.md";
 const KEYS: u64 = 7;
 const ROWS_PER_TRANSACTION: u64 = 10;
 /// How many further events each phase waits for.
@@ -15,7 +15,7 @@ const PHASE_EVENTS: usize = 500;
 
 /// The page's code blocks in `language`, which must be exactly `N`.
 fn blocks<const N: usize>(language: &str) -> [&'static str; N] {
-    listings(PAGE, language).try_into().expect("the page has another number of code blocks")
+    listings(postbox_testkit::page(PAGE), language).try_into().expect("the page has another number of code blocks")
 }
 
 /// Writes numbered events until `stop` is set. Each row is deleted at once, so only the WAL has it.

@@ -72,7 +72,7 @@ fn test_language(language: &str, sinks: &[&str]) {
         let options = ["--language", language, "--broker", sink, "--existing", existing, "--domain", &name];
         regenerate(&project, &options, "order.placed");
         lint(&project, language, &library);
-        project.set_up(&Postgres::shared(PgVersion::V15).url(""), "");
+        project.set_up(&Postgres::shared(PgVersion::installed()).url(""), "");
         run_own_test(&project, &name);
     }
 }
@@ -105,7 +105,7 @@ fn lint(project: &Project, language: &str, (variable, library): &(&str, String))
 }
 
 fn database_environment(name: &str) -> Environment {
-    let url = Postgres::shared(PgVersion::V15).url(name);
+    let url = Postgres::shared(PgVersion::installed()).url(name);
     let jdbc = url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres";
     vec![("DATABASE_URL", url), ("JDBC_URL", jdbc)]
 }
@@ -210,7 +210,7 @@ fn create_topic_once(topic: &str) {
 }
 
 fn run(project: &Project, sink: &str, name: &str, table: &str) {
-    let server = Postgres::shared(PgVersion::V15);
+    let server = Postgres::shared(PgVersion::installed());
     let mut environment = prepare(project, sink, name);
     let exports: Vec<String> = environment.iter().map(|(name, value)| format!("export {name}='{value}'")).collect();
     project.set_up(&server.url(""), &exports.join("\n"));

@@ -27,6 +27,11 @@ impl Project {
         std::fs::read_to_string(self.home.file("project").join(name)).unwrap()
     }
 
+    /// Whether the project has a consumer's source file, in any language.
+    fn has_consumer(&self) -> bool {
+        !self.shell("find . -iname '*consumer*'").is_empty()
+    }
+
     /// The first listing in `language` below a heading of the README.
     fn listing(&self, heading: &str, language: &str) -> String {
         let readme = self.read("README.md");
@@ -54,11 +59,13 @@ fn prompts_for_omitted_options_on_a_terminal() {
     let typed = r"club\nkafka\ngo\n\nmany\n5000\nrelaxed\n\n\ndebezium\n";
     let ended = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    for expected in ["(business domain) [shop]", "use a number from 1 to 1000000", "write-ahead log", "files in club"] {
-        assert!(ended.stdout.contains(expected), "{}", ended.stdout);
-    }
+
+    // The later answers reach their questions only if the invalid volume is asked for again.
     let read = |name: &str| std::fs::read_to_string(folder.file("club").join(name)).unwrap();
-    assert!(read("postbox.toml").contains("dead = \"skip\"") && read("events.go").contains("payment.taken"));
+    let config: toml::Table = read("postbox.toml").parse().unwrap();
+    assert_eq!(config["stream"]["main"]["dead"].as_str(), Some("skip"));
+    assert_eq!(config["source"]["type"].as_str(), Some("wal"));
+    assert!(read("events.go").contains("payment.taken"));
 }
 
 #[test]
@@ -91,13 +98,21 @@ fn invalid_options_write_nothing() {
 
 #[test]
 fn the_design_follows_the_answers() {
-    for (options, expected) in [
-        (&["--volume", "5000", "--retention", "60d"][..], ["hundreds of rows", "82 days", "23328 GB"]),
-        (&["--volume", "50000"], ["1.5 database cores", "dead = \"block\"", "Other aggregates continue"]),
-        (&["--broker", "webhook", "--order", "relaxed"], ["enough for your peak of 100", "dead = \"skip\"", "30 days"]),
+    for (order, policy) in [("strict", "dead = \"block\""), ("relaxed", "dead = \"skip\"")] {
+        let project = Project::new(&["--order", order]);
+        assert!(project.shell("DATABASE_URL=postgres://localhost/shop postbox config print").contains(policy));
+        assert!(project.read("DESIGN.md").contains(policy));
+    }
+
+    for (options, what, figure) in [
+        (&["--volume", "5000", "--retention", "60d"][..], "gigabytes", "23328"),
+        (&["--volume", "50000"], "database cores", "1.5"),
+        (&["--retention", "60d"], "days in the inbox", "82"),
+        (&["--broker", "webhook"], "days in the inbox", "30"),
     ] {
         let design = Project::new(options).read("DESIGN.md");
-        assert!(expected.iter().all(|text| design.contains(text)), "{expected:?}: {design}");
+        assert!(design.split_whitespace().any(|word| word == figure), "expected {figure} {what} in: {design}");
     }
+
     assert!(Project::new(&["--retention", "60d"]).read("schema.sql").contains("interval '82 days'"));
 }

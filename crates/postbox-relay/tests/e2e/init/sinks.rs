@@ -7,7 +7,7 @@ use postbox_sinks::registry::SinkType;
 use postbox_testkit::services::{PgVersion, Postgres};
 
 const ALERTS: &str = include_str!("../../../../../deploy/alerts/postbox.yml");
-const RUNBOOK: &str = include_str!("../../../../../docs/guide/runbook.md");
+const RUNBOOK: &str = "docs/guide/runbook.md";
 
 #[test]
 fn every_sink_has_a_configuration_that_loads() {
@@ -33,7 +33,7 @@ pub(super) fn check_operations_files(project: &Project) {
     }
     for command in listings(&runbook, "sh").into_iter().flat_map(str::lines) {
         let command = command.split(" --type ").next().unwrap();
-        assert!(RUNBOOK.contains(command), "docs/guide/runbook.md lacks `{command}`");
+        assert!(postbox_testkit::page(RUNBOOK).contains(command), "docs/guide/runbook.md lacks `{command}`");
     }
 }
 
@@ -64,18 +64,19 @@ fn a_missing_consumer_is_reported() {
     for sink in SinkType::all().map(SinkType::name) {
         for language in ["go", "java", "python", "rust", "typescript"] {
             let is_generated = !["postgres", "stdout"].contains(&sink);
-            let folder = Folder::new();
-            let notices = folder.ok(&["init", "--broker", sink, "--language", language]).stderr;
-            let readme = std::fs::read_to_string(folder.file("shop/README.md")).unwrap();
-            assert_eq!(notices.contains("no consumer was generated"), !is_generated, "{notices}");
-            assert_eq!(readme.contains(&format!("docs/sinks/{sink}.md")), !is_generated, "{readme}");
+            let project = Project { home: Folder::new() };
+            let notices = project.home.ok(&["init", "project", "--broker", sink, "--language", language]).stderr;
+
+            assert_eq!(project.has_consumer(), is_generated, "{sink}, {language}");
+            assert_eq!(notices.contains("no consumer"), !is_generated, "{notices}");
+            assert_eq!(project.read("README.md").contains(&format!("docs/sinks/{sink}.md")), !is_generated);
         }
     }
 }
 
 #[test]
 fn the_postgres_sink_accepts_the_generated_table() {
-    let server = Postgres::shared(PgVersion::V15).url("");
+    let server = Postgres::shared(PgVersion::installed()).url("");
     let project = Project::new(&["--broker", "postgres", "--domain", "init_postgres_sink"]);
     project.shell(&project.listing("Prepare", "sh").replace("postgres://localhost/", &server));
     // The README's commands end with `postbox check`, which verifies the table.

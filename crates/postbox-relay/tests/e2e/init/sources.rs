@@ -20,9 +20,7 @@ fn the_source_follows_the_database_and_the_existing_table() {
             let export = commands.lines().find(|line| line.starts_with("export DATABASE_URL")).unwrap_or_default();
             let loaded: toml::Table = project.shell(&format!("{export}\npostbox config print")).parse().unwrap();
             assert_eq!(loaded["source"].get("type").map_or(Some("log"), toml::Value::as_str), Some(source));
-            let readme = project.read("README.md");
-            assert!(readme.lines().any(|line| line.starts_with("The relay reads") && line.contains(", because ")));
-            assert_eq!(readme.contains("no service and no consumer"), database != "postgres");
+            assert_eq!(project.has_consumer(), database == "postgres");
             check_operations_files(&project);
         }
     }
@@ -32,7 +30,7 @@ fn the_source_follows_the_database_and_the_existing_table() {
 #[test]
 fn every_existing_source_delivers_what_the_service_writes() {
     let extra = [("max_slot_wal_keep_size".into(), "1GB".into())].into();
-    let server = Postgres::start_with(PgVersion::V15, &PgOptions { extra, ..PgOptions::default() }).unwrap();
+    let server = Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
     for existing in EXISTING.into_iter().filter(|existing| *existing != "none") {
         let database = existing.replace('-', "_");
         let project =

@@ -2,8 +2,10 @@
 //! commands for operators.
 
 mod erase;
+#[cfg(feature = "server-tests")]
 mod operations;
 mod queue;
+#[cfg(feature = "server-tests")]
 mod suite;
 mod worker;
 
@@ -20,6 +22,7 @@ macro_rules! on_both {
                 super::$test(crate::receive::Server::Postgres);
             }
         )*}
+        #[cfg(feature = "server-tests")]
         mod mysql {$(
             #[test]
             fn $test() {
@@ -59,7 +62,7 @@ impl Shop {
 
     fn new(server: Server, stream: &str, consumer: &str) -> Shop {
         let url = match server {
-            Server::Postgres => Postgres::shared(PgVersion::V15).create_database(),
+            Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
             Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
         };
         let shop = Shop { folder: Folder::new(), server, database: url.rsplit('/').next().unwrap().into(), url };
@@ -113,7 +116,7 @@ impl Shop {
 
     fn try_sql(&self, sql: &str) -> Result<Vec<Vec<String>>, String> {
         let rows = match self.server {
-            Server::Postgres => Postgres::shared(PgVersion::V15).execute(&self.database, sql).map(|rows| {
+            Server::Postgres => Postgres::shared(PgVersion::installed()).execute(&self.database, sql).map(|rows| {
                 rows.into_iter()
                     .map(|row| row.into_iter().map(|cell| cell.unwrap_or("NULL".into())).collect())
                     .collect()

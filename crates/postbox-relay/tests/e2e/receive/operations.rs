@@ -83,7 +83,7 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
 }
 
 #[test]
-fn a_topic_without_a_consumer_is_held() {
+fn a_topic_without_a_consumer_is_held_full_tier() {
     let shop = Shop::direct(Server::Postgres, "topics = ['invoice.*']");
     let relay = shop.folder.relay(&[]);
     shop.publish("a1 b1");

@@ -27,13 +27,7 @@ macro_rules! suite {
     )*};
 }
 
-suite!(kafka nats rabbitmq redis sqs);
-
-mod full_tier {
-    use super::*;
-
-    suite!(amqp pubsub);
-}
+suite!(amqp kafka nats pubsub rabbitmq redis sqs);
 
 /// A new topic, and a shop whose stream writes to it and whose consumer reads it.
 struct Scene {

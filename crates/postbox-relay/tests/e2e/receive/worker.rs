@@ -4,7 +4,9 @@ use super::{Server, Shop};
 use crate::harness::{DEADLINE, until};
 use postbox::worker::{HandlerError, QueuedEvent, Worker};
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
-use sqlx::{AssertSqlSafe, MySql, MySqlPool, PgPool, Transaction, raw_sql};
+use sqlx::{AssertSqlSafe, PgPool, Transaction, raw_sql};
+#[cfg(feature = "server-tests")]
+use sqlx::{MySql, MySqlPool};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -71,7 +73,8 @@ fn feed(shop: &Shop) {
 fn on_postgres(level: &str, is_pooled: bool) {
     let shop = shop(Server::Postgres);
     shop.sql(&format!("ALTER DATABASE {} SET default_transaction_isolation = '{level}'", shop.database));
-    let pooler = is_pooled.then(|| PgBouncer::start(Postgres::shared(PgVersion::V15).port(), "transaction").unwrap());
+    let pooler =
+        is_pooled.then(|| PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), "transaction").unwrap());
     let url = pooler.as_ref().map_or(shop.url.clone(), |pooler| pooler.url(&shop.database));
     let config = std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap();
     std::fs::write(shop.folder.file("postbox.toml"), config.replace(&shop.url, &url)).unwrap();
@@ -89,11 +92,13 @@ fn one_effect_on_postgres_at_serializable() {
     on_postgres("serializable", false);
 }
 
+#[cfg(feature = "server-tests")]
 #[test]
 fn one_effect_on_postgres_at_repeatable_read_through_a_pooler() {
     on_postgres("repeatable read", true);
 }
 
+#[cfg(feature = "server-tests")]
 #[test]
 fn one_effect_on_mysql() {
     for level in ["REPEATABLE READ", "SERIALIZABLE"] {
@@ -106,6 +111,7 @@ fn one_effect_on_mysql() {
     }
 }
 
+#[cfg(feature = "server-tests")]
 #[test]
 fn a_mistyped_consumer_ends_the_worker() {
     let (postgres, mysql) = (shop(Server::Postgres), shop(Server::MySql));

@@ -18,7 +18,7 @@ struct Billing(String);
 
 impl Billing {
     fn new() -> Billing {
-        Billing(Postgres::shared(PgVersion::V15).create_database())
+        Billing(Postgres::shared(PgVersion::installed()).create_database())
     }
 
     /// `broker` has the keys that name the broker and its topics.

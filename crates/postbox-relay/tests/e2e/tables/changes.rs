@@ -136,7 +136,7 @@ fn the_printed_grants_suffice_and_hidden_rows_are_an_error() {
             "source.type = '{kind}'\nsource.{kind}.name = 'outbox'\nstream.main.sink = 'stdout'"
         ));
         shop.sql(&format!("CREATE ROLE {role} LOGIN"));
-        let url = Postgres::shared(PgVersion::V15).url(&shop.database);
+        let url = Postgres::shared(PgVersion::installed()).url(&shop.database);
         let folder = Folder::with_config(&std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap());
         let relay = Shop { folder: folder.env("DATABASE_URL", &url.replace("postgres@", &format!("{role}@"))), ..shop };
         relay.check(3, &["permission denied", "--roles"]);

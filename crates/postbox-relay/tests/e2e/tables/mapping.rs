@@ -174,7 +174,6 @@ fn text_ids_stay_text(shop: &Shop) {
     }
 }
 
-#[cfg(feature = "mysql")]
 #[test]
 fn mysql_binary_ids_and_bit_flags() {
     let (shop, hex) = (Shop::mysql(), UUID.replace('-', ""));

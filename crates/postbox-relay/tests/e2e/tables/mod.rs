@@ -10,7 +10,6 @@ macro_rules! on_both_servers {
                 super::$name(&crate::tables::Shop::postgres()$(.$adjust())?);
             }
 
-            #[cfg(feature = "mysql")]
             #[test]
             fn mysql() {
                 super::$name(&crate::tables::Shop::mysql()$(.$adjust())?);
@@ -20,7 +19,6 @@ macro_rules! on_both_servers {
 }
 
 mod changes;
-#[cfg(feature = "webhook")]
 pub(crate) mod failures;
 mod keys;
 mod mapping;
@@ -55,7 +53,6 @@ impl Shop {
     }
 
     /// The server is shared, so postbox's tables go into the service's database.
-    #[cfg(feature = "mysql")]
     fn mysql() -> Shop {
         let database = MariaDb::shared().create_database();
         let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));

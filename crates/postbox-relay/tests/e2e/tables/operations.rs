@@ -173,7 +173,6 @@ fn an_event_store_is_never_written_and_serves_several_streams() {
     assert_eq!(shop.sql(contents), before);
 }
 
-#[cfg(feature = "mysql")]
 #[test]
 fn mysql_has_an_outbox_of_its_own() {
     let shop = Shop::mysql();
@@ -196,7 +195,6 @@ fn mysql_has_an_outbox_of_its_own() {
     relay.stop();
 }
 
-#[cfg(feature = "mysql")]
 #[test]
 fn mysql_can_be_migrated_from_the_printed_script() {
     let shop = Shop::mysql();
@@ -222,7 +220,8 @@ fn what_a_table_cannot_do_is_refused() {
         (format!("{printing}heartbeat.every = '1m'"), &["never inserts into"]),
         (format!("{printing}source.url = 'sqlite:shop.db'"), &["only on PostgreSQL, MySQL and MariaDB"]),
     ] {
-        let url = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).admin_url();
+        let url =
+            postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).admin_url();
         Folder::with_config(&config).env("DATABASE_URL", &url).run_relay(&[]).failed_with(2, words);
     }
 }

@@ -51,7 +51,6 @@ fn contains(actual: &Value, expected: &Value) -> bool {
 
 fn is_delivered(shop: &Shop, preset: &str) {
     let fixture = Fixture::install(shop, preset);
-    #[cfg(feature = "rabbitmq")]
     if let Some(line) = &fixture.on_rabbitmq {
         fixture.configure(shop, "", &on_rabbitmq());
         let preview = shop.folder.run(&["check"]).stdout;
@@ -73,7 +72,6 @@ fn is_delivered(shop: &Shop, preset: &str) {
     relay.stop();
 }
 
-#[cfg(feature = "rabbitmq")]
 fn on_rabbitmq() -> String {
     use postbox_testkit::brokers::rabbitmq::{RabbitMq, url};
     format!("sink = 'rabbitmq'\nrabbitmq.url = '{}'", url(RabbitMq::shared().unwrap().port))
@@ -95,7 +93,6 @@ macro_rules! presets {
 
 presets!(postgres: axon brighter cap django_outbox_pattern eventuate_tram marten masstransit message_db namastack
     pg_transactional_outbox sbmt_outbox spring_modulith symfony_messenger watermill);
-#[cfg(feature = "mysql")]
 presets!(mysql: brighter cap django_outbox_pattern eventuate_tram masstransit namastack sbmt_outbox spring_modulith
     symfony_messenger);
 
@@ -163,14 +160,13 @@ fn the_printed_grants_cover_large_objects_and_sequences() {
     let role = format!("relay_{}", shop.database);
     shop.sql(&format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"));
     shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &role]).stdout);
-    let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::V15).port();
+    let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).port();
     let url = format!("postgres://{role}:secret@127.0.0.1:{port}/{}", shop.database);
     let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
     assert!(!shop.check(0, &["body: {\"no\":1}"]).contains("may not read"));
     assert_eq!(shop.relay_once(2).len(), 2);
 }
 
-#[cfg(feature = "rabbitmq")]
 #[test]
 fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
     use lapin::types::AMQPValue;
@@ -201,7 +197,6 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
     });
 }
 
-#[cfg(feature = "kafka")]
 #[test]
 fn kafka_gets_an_integer_header_as_eight_bytes() {
     use rdkafka::consumer::{BaseConsumer, Consumer};

@@ -27,7 +27,6 @@ fn a_payload_that_becomes_binary_is_sent_as_its_bytes() {
     }
 }
 
-#[cfg(feature = "mysql")]
 #[test]
 fn broken_json_in_a_mysql_expression_is_dead_and_no_tombstone() {
     let shop = Shop::mysql();

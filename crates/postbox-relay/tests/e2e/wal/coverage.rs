@@ -122,7 +122,8 @@ fn a_byte_without_a_character_costs_at_most_its_event() {
 
 #[test]
 fn the_hints_on_amazon_name_the_parameter_group() {
-    let shop = Shop::on(postbox_testkit::services::PgVersion::V15, "wal_level=replica rds.logical_replication=off");
+    let shop =
+        Shop::on(postbox_testkit::services::PgVersion::installed(), "wal_level=replica rds.logical_replication=off");
     shop.install("", "");
     assert!(!crate::tables::check(&shop.folder, 3, &["parameter group"]).contains("ALTER SYSTEM"));
 }

@@ -60,7 +60,7 @@ fn full_tier_a_failover_slot_survives_a_promotion() {
 
 #[test]
 fn a_promotion_without_the_slot_stops_the_stream() {
-    let shop = Shop::on(PgVersion::V15, "");
+    let shop = Shop::on(PgVersion::installed(), "");
     shop.sql("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'");
     shop.sql("SELECT pg_reload_conf()");
     let standby = shop.server.standby(None).unwrap();

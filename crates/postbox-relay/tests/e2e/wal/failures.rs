@@ -60,7 +60,7 @@ fn receive_through(port: u16, last: u64) {
 }
 
 #[test]
-fn an_outage_moves_events_into_the_spool() {
+fn an_outage_moves_events_into_the_spool_full_tier() {
     let (shop, port) = (Shop::new(), free_port().unwrap());
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
     shop.install("wal_bytes_max = '1MB'", &stream);

@@ -148,7 +148,7 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
 
 #[test]
 fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
-    let shop = Shop::on(PgVersion::V15, "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
+    let shop = Shop::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
     shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, kind char(9), body jsonb, created timestamp)");
     let keys = "aggregate_type = 'kind'\ntime_zone = '+01:00'\npayload = \"convert_to(body ->> 'text', 'UTF8')\"";
     let stream = "routes = [{ topic = '{aggregate_type}', envelope = 'cloudevents-binary' }]";

@@ -3,7 +3,6 @@
 
 mod coverage;
 mod failover;
-#[cfg(feature = "webhook")]
 mod failures;
 mod mapping;
 mod recovery;
@@ -42,7 +41,7 @@ fn insert(names: &str) -> String {
 
 impl Shop {
     fn new() -> Shop {
-        Shop::on(PgVersion::V15, "max_slot_wal_keep_size=1GB")
+        Shop::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB")
     }
 
     fn on(version: PgVersion, settings: &str) -> Shop {

@@ -8,7 +8,7 @@ use postbox_testkit::services::PgVersion;
 
 /// Lets a stream send `a1`, stops it, and writes the retained row `a2` and the deleted row `b1`.
 fn interrupted(settings: &str) -> Shop {
-    let shop = Shop::on(PgVersion::V15, settings);
+    let shop = Shop::on(PgVersion::installed(), settings);
     shop.install("", "");
     let relay = shop.folder.leading_relay();
     shop.sql(&insert("a1"));

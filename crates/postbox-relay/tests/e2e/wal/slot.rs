@@ -22,7 +22,7 @@ fn an_idle_outbox_in_a_busy_database_releases_wal() {
 
 #[test]
 fn what_endangers_the_server_is_refused() {
-    let shop = Shop::on(PgVersion::V15, "");
+    let shop = Shop::on(PgVersion::installed(), "");
     shop.install("", "");
     shop.check(3, &["max_slot_wal_keep_size is not set"]);
     shop.refused(&["max_slot_wal_keep_size", "allow_unbounded_wal"]);
@@ -32,7 +32,7 @@ fn what_endangers_the_server_is_refused() {
     shop.configure("allow_unbounded_wal = true", "");
     shop.folder.leading_relay().stop();
     shop.check(0, &["can fill the server's disk"]);
-    let shop = Shop::on(PgVersion::V15, "wal_level=replica");
+    let shop = Shop::on(PgVersion::installed(), "wal_level=replica");
     shop.install("", "");
     shop.check(3, &["wal_level is replica"]);
     shop.refused(&["wal_level = logical"]);

@@ -1,6 +1,6 @@
 //! The sinks beyond Kafka and webhooks, one module each, against their servers.
 
-mod amqp_full_tier;
+mod amqp;
 mod amqp_service_bus;
 mod aws;
 mod aws_scripted;
@@ -8,6 +8,6 @@ mod clusters;
 mod common;
 mod nats;
 mod postgres;
-mod pubsub_full_tier;
+mod pubsub;
 mod rabbitmq;
 mod redis;

@@ -144,7 +144,7 @@ fn commits_are_synchronous_through_a_pooler_without_affecting_others() {
 #[test]
 fn tls_and_the_password_are_verified() {
     run_rule(async {
-        let mut server = Postgres::start(PgVersion::V15).unwrap();
+        let mut server = Postgres::start(PgVersion::installed()).unwrap();
         let table = Table::create(server.admin_url()).await.unwrap();
         table.client.batch_execute("ALTER ROLE postgres PASSWORD 'p@ss'").await.unwrap();
         table.client.batch_execute("ALTER SYSTEM SET ssl = on").await.unwrap();
@@ -185,7 +185,7 @@ fn no_row_is_blamed_while_the_table_accepts_none() {
 #[test]
 fn a_server_that_refuses_writes_to_avoid_wraparound_is_an_outage() {
     run_rule(async {
-        let server = Postgres::start(PgVersion::V15).unwrap();
+        let server = Postgres::start(PgVersion::installed()).unwrap();
         let table = Table::create(server.admin_url()).await.unwrap();
         let sink = sink(&table.url, "");
         send_one(&sink, "order").await.unwrap();

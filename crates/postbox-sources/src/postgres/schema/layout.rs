@@ -174,12 +174,13 @@ pub(crate) fn sequence_value_sql(schema: &str) -> String {
 }
 
 #[cfg(test)]
+#[cfg(feature = "server-tests")]
 mod tests {
     use super::*;
     use postbox_testkit::services::{PgVersion, Postgres};
 
     #[test]
-    fn the_sequence_value_never_decreases_beside_a_writer() {
+    fn the_sequence_value_never_decreases_beside_a_writer_full_tier() {
         let value = sequence_value_sql("public");
         let write = "DO $$ BEGIN
             WHILE NOT EXISTS (SELECT FROM finished) LOOP

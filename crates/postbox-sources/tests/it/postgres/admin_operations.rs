@@ -1,6 +1,6 @@
 //! Operators' acts on PostgreSQL.
 
-use super::{Db, acquire, client, on_15_and_18, until};
+use super::{Db, acquire, client, on_installed_and_18, until};
 use crate::admin_operations::{self, Administered};
 use postbox_sources::acts::{PIECE, Selection, Verb};
 use postbox_sources::admin::Admin;
@@ -9,8 +9,8 @@ use postbox_sources::{Location, open_admin};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::sync::Arc;
 
-on_15_and_18! {
-    a_large_act_is_done_in_pieces
+on_installed_and_18! {
+    a_large_act_is_done_in_pieces_full_tier
     two_commands_at_once_bring_what_was_skipped_once
 }
 
@@ -21,8 +21,8 @@ impl Administered for Db {
     }
 }
 
-mod suite_on_15 {
-    crate::admin_operations::admin_suite!(crate::postgres::suite::Postgres(super::PgVersion::V15));
+mod suite_on_installed {
+    crate::admin_operations::admin_suite!(crate::postgres::suite::Postgres(super::PgVersion::installed()));
 }
 
 mod suite_on_18 {
@@ -30,11 +30,11 @@ mod suite_on_18 {
 }
 
 /// No transaction writes more rows than a piece has, so that no lock is held for long.
-async fn a_large_act_is_done_in_pieces(version: PgVersion) {
+async fn a_large_act_is_done_in_pieces_full_tier(version: PgVersion) {
     // On the shared server, its long writing transaction would hold up the retention of other tests.
     let server = Postgres::start(version).unwrap();
     let db = Db::on(&server, "postbox").await;
-    admin_operations::a_large_act_is_done_in_pieces(&db, &admin_operations::admin_of(&db.url)).await;
+    admin_operations::a_large_act_is_done_in_pieces_full_tier(&db, &admin_operations::admin_of(&db.url)).await;
     let most = "SELECT max(rows) FROM (SELECT count(*) AS rows FROM postbox.held GROUP BY xmin) t";
     assert_eq!(db.one::<i64>(most).await, PIECE as i64);
     // Each event's row is asked for by its key: to walk the stream's rows for each event would be two hundred million.

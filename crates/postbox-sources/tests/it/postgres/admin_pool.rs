@@ -12,7 +12,7 @@ const SESSIONS: &str =
     "FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'postbox admin'";
 
 async fn setup() -> (Db, Arc<dyn Admin>) {
-    let db = Db::new(PgVersion::V15).await;
+    let db = Db::new(PgVersion::installed()).await;
     db.sql("INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0)").await;
     let location = Location { url: db.url.clone(), listen_url: None, password: None, schema: "postbox".into() };
     (db, open_admin(&location, WEEK).unwrap())

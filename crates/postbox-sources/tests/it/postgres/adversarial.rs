@@ -1,7 +1,7 @@
 //! Under the writers of the testkit's adversary, a reader that stops and starts anywhere, bins emptied and resized under it:
 //! every committed event is read once, in the order of its aggregate, and nothing else is.
 
-use super::{Db, LIMIT, acquire, client, on_15_and_18, published, relayed_until};
+use super::{Db, LIMIT, acquire, client, on_installed_and_18, published, relayed_until};
 use postbox_engine::{Log, Rng};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog, PostgresOptions};
 use postbox_testkit::adversary::{Adversary, Judgement, Seen, transactions};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio_postgres::Client;
 
-on_15_and_18! {
+on_installed_and_18! {
     nothing_is_lost_doubled_or_misordered
     shards_that_read_together_lose_double_and_misorder_nothing
 }

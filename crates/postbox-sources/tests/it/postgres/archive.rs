@@ -1,6 +1,6 @@
 //! What retention removes is in the archive before, whole and once, whoever removes it.
 
-use super::{Db, LIMIT, SECOND, acquire, client, drain, on_15_and_18, page, published, relayed_until, until};
+use super::{Db, LIMIT, SECOND, acquire, client, drain, on_installed_and_18, page, published, relayed_until, until};
 use crate::{admin_operations, archived, before_a_restore};
 use postbox_engine::{Changes, Event, HeldChange, HeldQuery, HeldState, Log};
 use postbox_sources::acts::{Act, Selection, Verb};
@@ -8,10 +8,10 @@ use postbox_sources::postgres::{PostgresLog, PostgresOptions, migrate};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::path::Path;
 
-on_15_and_18! {
+on_installed_and_18! {
     what_is_removed_is_in_the_archive_whole_and_once
     archived_events_are_sent_once_more
-    large_events_come_back_from_the_archive_in_small_pieces
+    large_events_come_back_from_the_archive_in_small_pieces_full_tier
     text_that_is_no_utf8_comes_back_from_the_archive
     what_was_held_goes_into_the_archive_together
     an_archive_that_cannot_be_written_keeps_the_events_and_is_told
@@ -151,7 +151,7 @@ async fn archived_events_are_sent_once_more(version: PgVersion) {
 }
 
 /// A statement may take a minute.
-async fn large_events_come_back_from_the_archive_in_small_pieces(version: PgVersion) {
+async fn large_events_come_back_from_the_archive_in_small_pieces_full_tier(version: PgVersion) {
     let (server, folder) = (Postgres::start(version).unwrap(), tempfile::tempdir().unwrap());
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = archiving(&db, "main", folder.path());

@@ -1,6 +1,6 @@
 //! What breaks: connections, servers that are none, a relay that does not take its pages.
 
-use super::{Db, LIMIT, SECOND, acquire, client, drain, in_time, on_15_and_18, published, relayed_until, until};
+use super::{Db, LIMIT, SECOND, acquire, client, drain, in_time, on_installed_and_18, published, relayed_until, until};
 use crate::crashes::only_who_was_alone_in_hand_is_blamed;
 use postbox_engine::{Log, SourceErrorKind};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog, PostgresOptions};
@@ -8,7 +8,7 @@ use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-on_15_and_18! {
+on_installed_and_18! {
     a_killed_connection_ends_the_tenure_and_loses_nothing
     a_renewal_tells_whether_to_try_again
     only_an_event_alone_in_hand_is_blamed_for_an_end
@@ -16,7 +16,7 @@ on_15_and_18! {
     case_l2_a_settle_that_meets_a_takeover_waits_and_changes_nothing
     case_l7_a_lease_from_before_the_servers_clock_went_back_holds_nobody_up
     case_l5_a_crashed_server_loses_nothing
-    case_l5_a_half_open_connection_hangs_nothing
+    case_l5_a_half_open_connection_hangs_nothing_full_tier
     case_r5_a_silent_host_keeps_the_next_from_no_turn
     a_relay_that_takes_no_pages_holds_no_statement_open
     pages_are_closed_by_bytes
@@ -161,7 +161,7 @@ async fn case_l5_a_crashed_server_loses_nothing(version: PgVersion) {
     println!("read again after the crash: {again}");
 }
 
-async fn case_l5_a_half_open_connection_hangs_nothing(version: PgVersion) {
+async fn case_l5_a_half_open_connection_hangs_nothing_full_tier(version: PgVersion) {
     let db = Db::new(version).await;
     let proxy = TcpProxy::start(Postgres::shared(version).port()).unwrap();
     let mut options = db.options();
@@ -320,7 +320,7 @@ async fn a_server_that_only_speaks_the_protocol_is_refused_by_name() {
 #[tokio::test]
 async fn case_t2_no_error_shows_the_password() {
     let port = postbox_testkit::services::free_port().unwrap();
-    let missing = Db::new(PgVersion::V15).await;
+    let missing = Db::new(PgVersion::installed()).await;
     let schema = {
         let mut options = missing.options();
         options.schema = "elsewhere".into();
@@ -329,7 +329,7 @@ async fn case_t2_no_error_shows_the_password() {
     let nowhere = PostgresOptions::new(format!("postgres://u:hunter2@127.0.0.1:{port}/d"));
     let unknown = PostgresOptions::new(format!(
         "postgres://postgres:hunter2@127.0.0.1:{}/nowhere",
-        Postgres::shared(PgVersion::V15).port()
+        Postgres::shared(PgVersion::installed()).port()
     ));
     for (options, kind, words) in [
         (nowhere, SourceErrorKind::Unavailable, "could not connect"),

@@ -1,11 +1,11 @@
 //! The relays of one stream, each as a process would have it, and how a stream is divided anew.
 
-use super::{Db, LIMIT, SECOND, on_15_and_18, published, until};
+use super::{Db, LIMIT, SECOND, on_installed_and_18, published, until};
 use postbox_engine::{Log, SourceErrorKind, View};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog, PostgresOptions, reshard};
 use postbox_testkit::services::{PgVersion, Postgres};
 
-on_15_and_18! {
+on_installed_and_18! {
     relays_see_each_other_and_who_owns_what
     case_l6_another_number_of_shards_than_configured_is_refused
     case_d1_a_shard_without_events_keeps_no_bin

@@ -1,7 +1,7 @@
 //! Taking held events: in which order, and what it costs. Memory and traffic follow the bytes that the hand has room for,
 //! entries read follow what is taken, not the rows there are.
 
-use super::{Db, LIMIT, acquire, client, in_time, on_15_and_18, published, until};
+use super::{Db, LIMIT, acquire, client, in_time, on_installed_and_18, published, until};
 use postbox_engine::{
     Changes, ClaimLimit, DeadPolicy, HeldChange, HeldQuery, HeldState, Log, LogSource, Settlement, Source, Verdict,
 };
@@ -48,7 +48,7 @@ async fn waiting(db: &Db, rows: usize) {
     log.release().await.unwrap();
 }
 
-on_15_and_18! {
+on_installed_and_18! {
     replays_asked_for_all_at_once_come_in_order_at_the_cost_of_what_is_taken
     a_held_row_whose_event_was_deleted_holds_up_nobody
     a_stream_that_learns_of_its_rows_slowly_holds_up_no_other
@@ -115,7 +115,7 @@ async fn replays_asked_for_all_at_once_come_in_order_at_the_cost_of_what_is_take
 
 /// A gigabyte, of which one claim after the other takes what fits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_held_events_of_a_megabyte_are_taken_within_the_bytes() {
+async fn a_thousand_held_events_of_a_megabyte_are_taken_within_the_bytes_full_tier() {
     // Of its own: a cluster's snapshots tell of a long transaction in any database, and other tests wait for its end.
     let server = Postgres::start(PgVersion::V18).unwrap();
     let db = Db::on(&server, "postbox").await;

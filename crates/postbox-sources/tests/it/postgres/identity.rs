@@ -1,6 +1,6 @@
 //! Case R5: the cursor is trusted only where it was written. Each refusal says why, and what mends it.
 
-use super::{Db, LIMIT, SECOND, WEEK, acquire, client, drain, in_time, on_15_and_18, published};
+use super::{Db, LIMIT, SECOND, WEEK, acquire, client, drain, in_time, on_installed_and_18, published};
 use postbox_engine::{
     Changes, Claimed, DeadPolicy, HeldChange, HeldState, Log, LogSource, Settlement, Source, SourceErrorKind, Verdict,
 };
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::Instant;
 
-on_15_and_18! {
+on_installed_and_18! {
     case_r5_a_copy_of_the_database_is_refused_and_mended
     case_r5_a_standby_is_refused_until_it_is_promoted
     case_r5_a_cursor_ahead_of_the_server_is_refused_and_mended
@@ -186,7 +186,7 @@ async fn case_r5_an_upgraded_cluster_is_refused_and_mended_for_each_stream(versi
 /// cursor seems to have passed what is written now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn case_r5_r9_a_restored_dump_is_refused_and_mended_under_writers() {
-    let db = used(PgVersion::V15).await;
+    let db = used(PgVersion::installed()).await;
     let ids = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
     db.sql(ids).await;
     let log = db.log();
@@ -197,10 +197,8 @@ async fn case_r5_r9_a_restored_dump_is_refused_and_mended_under_writers() {
     db.insert(5, 3).await;
     let young = Postgres::start(PgVersion::V18).unwrap();
     let target = young.create_database();
-    let script = format!(
-        "/usr/lib/postgresql/15/bin/pg_dump '{}' | /usr/lib/postgresql/15/bin/psql -q -o /dev/null '{target}'",
-        db.url
-    );
+    let bin = PgVersion::installed().programs().unwrap().display().to_string();
+    let script = format!("{bin}/pg_dump '{}' | {bin}/psql -q -o /dev/null '{target}'", db.url);
     let restored = Command::new("sh").arg("-c").arg(script).status().unwrap();
     assert!(restored.success());
     let copied = client(&target).await.query_one("SELECT count(*) FROM postbox.cursor", &[]).await.unwrap();

@@ -1,6 +1,6 @@
 //! Reading, settling and the lease, statement by statement.
 
-use super::{Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, page, published, until};
+use super::{Db, LIMIT, acquire, client, drain, in_time, on_installed_and_18, page, published, until};
 use postbox_engine::{Changes, HeldChange, HeldQuery, HeldState, Log, SourceErrorKind};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
 use postbox_testkit::services::PgVersion;
@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-on_15_and_18! {
+on_installed_and_18! {
     case_r1_the_lower_id_commits_last
     case_r2_an_open_transaction_delays_only_its_own_events
     case_r3_gaps_of_rolled_back_ids_are_not_waited_for
@@ -22,7 +22,7 @@ on_15_and_18! {
     a_trace_tells_by_when_an_event_was_handed_over
     held_events_come_when_they_are_due
     a_delayed_event_is_due_at_its_time_however_late_that_is_written
-    case_k2_no_answer_is_read_for_longer_than_half_a_minute
+    case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier
     case_d5_five_connections_and_settling_waits_behind_no_claim
 }
 
@@ -325,7 +325,7 @@ async fn held_events_come_when_they_are_due(version: PgVersion) {
 }
 
 /// The server ends a statement after a minute, and vacuum waits for it.
-async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute(version: PgVersion) {
+async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier(version: PgVersion) {
     let db = Db::new(version).await;
     db.sql("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
             SELECT 'order', '1', 'placed', to_json((SELECT string_agg(md5((g * r)::text), '') FROM generate_series(1, 3000) r)) FROM generate_series(1, 500) g").await;

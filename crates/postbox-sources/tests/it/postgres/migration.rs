@@ -22,9 +22,6 @@ super::on_all_versions! {
 
 const DONE: Migrated = Migrated { from: 0, to: NEWEST, retention_changed: false };
 const NOTHING: Migrated = Migrated { from: NEWEST, to: NEWEST, retention_changed: false };
-/// Debian's client, which comes with the server of the same package.
-const PSQL: &str = "/usr/lib/postgresql/15/bin/psql";
-
 async fn empty(pg: PgVersion) -> (String, Client) {
     let url = Postgres::shared(pg).create_database();
     let client = client(&url).await;
@@ -111,12 +108,12 @@ async fn the_other_parts_need_no_outbox(pg: PgVersion) {
 }
 
 fn psql(url: &str, sql: &str, round: &str) {
-    let mut child = Command::new(PSQL)
+    let mut child = Command::new(PgVersion::installed().programs().unwrap().join("psql"))
         .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", url, "-f", "-"])
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("psql of postgresql-client-15");
+        .expect("cannot run psql");
     std::io::Write::write_all(&mut child.stdin.take().unwrap(), sql.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{round}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,22 +1,39 @@
-//! The log source on PostgreSQL, on the oldest and the newest version that are promised, and one between.
+//! The log source on PostgreSQL, on the oldest and the newest version that are promised, and on the installed one.
 
-mod admin_operations;
-mod admin_pool;
-mod adversarial;
-mod archive;
-mod faults;
-mod group;
-mod held;
-mod identity;
 mod log;
-mod migration;
-mod monitoring;
-mod names;
-mod plans;
-mod retention;
-mod roles;
 mod suite;
+
+#[cfg(feature = "server-tests")]
+mod admin_operations;
+#[cfg(feature = "server-tests")]
+mod admin_pool;
+#[cfg(feature = "server-tests")]
+mod adversarial;
+#[cfg(feature = "server-tests")]
+mod archive;
+#[cfg(feature = "server-tests")]
+mod faults;
+#[cfg(feature = "server-tests")]
+mod group;
+#[cfg(feature = "server-tests")]
+mod held;
+#[cfg(feature = "server-tests")]
+mod identity;
+#[cfg(feature = "server-tests")]
+mod migration;
+#[cfg(feature = "server-tests")]
+mod monitoring;
+#[cfg(feature = "server-tests")]
+mod names;
+#[cfg(feature = "server-tests")]
+mod plans;
+#[cfg(feature = "server-tests")]
+mod retention;
+#[cfg(feature = "server-tests")]
+mod roles;
+#[cfg(feature = "server-tests")]
 pub(crate) mod tls;
+#[cfg(feature = "server-tests")]
 mod waking;
 
 use postbox_engine::{Changes, ClaimLimit, Log, LogPage};
@@ -163,20 +180,24 @@ pub(crate) async fn drain(log: &PostgresLog, n: usize) -> Vec<i64> {
     ids
 }
 
-/// Runs tests on the versions named.
+/// Runs a test on the installed version, and on the versions named.
 macro_rules! on_versions {
     ([$($on:ident $version:ident),*] $name:ident) => {
-        mod $name { $(
+        mod $name {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn on_installed() { super::$name(postbox_testkit::services::PgVersion::installed()).await }
+        $(
+            #[cfg(feature = "server-tests")]
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $on() { super::$name(postbox_testkit::services::PgVersion::$version).await }
         )* }
     };
 }
 macro_rules! on_all_versions {
-    ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_14 V14, on_15 V15, on_18 V18] $name } )* };
+    ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_14 V14, on_18 V18] $name } )* };
 }
 /// What PostgreSQL 14 does no otherwise than 15, or has no way to be asked about.
-macro_rules! on_15_and_18 {
-    ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_15 V15, on_18 V18] $name } )* };
+macro_rules! on_installed_and_18 {
+    ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_18 V18] $name } )* };
 }
-pub(crate) use {on_15_and_18, on_all_versions, on_versions};
+pub(crate) use {on_all_versions, on_installed_and_18, on_versions};

@@ -8,7 +8,7 @@ use postbox_testkit::services::{PgVersion, Postgres};
 /// People make a server read-only before they move to another one; it goes on answering.
 #[tokio::test]
 async fn who_watches_follows_to_the_new_primary_while_the_old_one_answers() {
-    let servers = [Postgres::start(PgVersion::V15).unwrap(), Postgres::start(PgVersion::V15).unwrap()];
+    let servers = [Postgres::start(PgVersion::installed()).unwrap(), Postgres::start(PgVersion::installed()).unwrap()];
     let urls = servers.each_ref().map(|server| server.url("postgres"));
     for (url, stream) in urls.iter().zip(["old", "new"]) {
         let db = Db { url: url.clone(), client: client(url).await };

@@ -1,7 +1,7 @@
 //! What reading costs the database, in index entries read, not in time: the plans hold whatever the statistics say, and
 //! the cost of a poll depends neither on retained rows nor on what others leave open.
 
-use super::{Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, until};
+use super::{Db, LIMIT, acquire, client, drain, in_time, on_installed_and_18, until};
 use postbox_engine::{DeadPolicy, Log, LogSource, Settlement, Source, Verdict};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog};
 use postbox_testkit::services::PgVersion;
@@ -9,13 +9,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-on_15_and_18! {
+on_installed_and_18! {
     case_r6_statistics_of_an_empty_table_do_not_spoil_the_plans
     case_r7_retained_rows_and_old_snapshots_cost_a_poll_nothing
     a_bulk_writer_is_not_walked_at_every_poll
     shards_of_one_process_read_each_event_once
     a_late_commit_is_found_without_reading_all_between
-    a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due
+    a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due_full_tier
 }
 
 /// A database whose bins autovacuum leaves alone: it scans them for the index by time.
@@ -182,7 +182,9 @@ async fn publish(source: &LogSource<PostgresLog>, n: usize) -> Vec<(String, i64)
     events
 }
 
-async fn a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due(version: PgVersion) {
+async fn a_hundred_thousand_delayed_events_cost_a_poll_nothing_and_come_when_they_are_due_full_tier(
+    version: PgVersion,
+) {
     const DELAYED: i64 = 100_000;
     const DUE: usize = 10_000;
     let db = unvacuumed(version).await;

@@ -1,7 +1,7 @@
 //! Bins are emptied when every stream has passed them, and what is held stays; never sooner, and nobody waits.
 //! Each test has a server of its own: transactions of other databases hold a snapshot's xmin back, too.
 
-use super::{Db, LIMIT, SECOND, acquire, client, drain, in_time, on_15_and_18, page, published, until};
+use super::{Db, LIMIT, SECOND, acquire, client, drain, in_time, on_installed_and_18, page, published, until};
 use crate::admin_operations;
 use postbox_engine::{Changes, Event, HeldChange, HeldQuery, HeldState, Log, LogPage};
 use postbox_sources::acts::{Selection, Verb};
@@ -10,7 +10,7 @@ use postbox_testkit::services::{PgVersion, Postgres};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-on_15_and_18! {
+on_installed_and_18! {
     case_d1_what_committed_after_a_long_time_is_not_passed_by_older_rows
     case_d1_rows_of_another_cluster_pass_nothing
     what_was_held_is_told_rightly_as_long_as_it_is_there

@@ -78,14 +78,16 @@ async fn write(tx: &Transaction<'_>, d: &Draft) {
     .unwrap();
 }
 
+#[cfg(feature = "server-tests")]
 mod on_14 {
     postbox_testkit::source_suite!(super::Postgres(super::PgVersion::V14));
 }
 
-mod on_15 {
-    postbox_testkit::source_suite!(super::Postgres(super::PgVersion::V15));
+mod on_installed {
+    postbox_testkit::source_suite!(super::Postgres(super::PgVersion::installed()));
 }
 
+#[cfg(feature = "server-tests")]
 mod on_18 {
     postbox_testkit::source_suite!(super::Postgres(super::PgVersion::V18));
 }

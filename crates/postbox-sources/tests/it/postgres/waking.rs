@@ -1,12 +1,12 @@
 //! Sleep and what ends it. Counted in statements and facts of the database, not in time.
 
-use super::{DEADLINE, Db, LIMIT, acquire, client, drain, in_time, on_15_and_18, until};
+use super::{DEADLINE, Db, LIMIT, acquire, client, drain, in_time, on_installed_and_18, until};
 use postbox_engine::Log;
 use postbox_sources::postgres::PostgresLog;
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::time::{Duration, Instant};
 
-on_15_and_18! {
+on_installed_and_18! {
     sleep_waits_for_writers_that_may_stay_silent
     case_d4_a_lost_listener_is_survived
     case_d4_asleep_the_log_finds_what_nobody_told_it_of
@@ -18,8 +18,8 @@ mod asleep_the_log_is_quiet_and_writers_wake_it {
     use postbox_testkit::services::PgVersion;
 
     #[tokio::test]
-    async fn on_15() {
-        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::V15).await;
+    async fn on_installed() {
+        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::installed()).await;
     }
 
     #[tokio::test]

@@ -22,10 +22,10 @@ impl Administered for File {
 admin_operations::admin_suite!(super::suite::Sqlite);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_act_is_done_in_pieces() {
+async fn a_large_act_is_done_in_pieces_full_tier() {
     let file = File::new();
     let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
-    admin_operations::a_large_act_is_done_in_pieces(&file, &admin).await;
+    admin_operations::a_large_act_is_done_in_pieces_full_tier(&file, &admin).await;
 }
 
 /// The runtime has one thread. If the operation blocked it, the lock could never be released.

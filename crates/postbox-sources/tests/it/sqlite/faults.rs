@@ -284,6 +284,7 @@ async fn disk_full_in_a_record_changes_nothing() {
 }
 
 /// The same on a real disk of 4 MiB, in a mount namespace of its own.
+#[cfg(feature = "server-tests")]
 #[test]
 fn a_full_disk_is_named_and_the_relay_goes_on_when_there_is_room() {
     let folder = tempfile::tempdir().unwrap();
@@ -299,6 +300,7 @@ fn a_full_disk_is_named_and_the_relay_goes_on_when_there_is_room() {
 
 /// A file that may not be written, and a folder in which SQLite's own files cannot be made: by mounts, since root may
 /// write everything else.
+#[cfg(feature = "server-tests")]
 #[test]
 fn a_read_only_file_and_folder_are_named() {
     for read_only in ["shop.db", "."] {

@@ -55,11 +55,7 @@ impl Process {
     }
     /// A signal takes effect only some time after `kill` has returned, and for each thread separately.
     fn wait_until_stopped(&self) {
-        let is_stopped = |thread: std::fs::DirEntry| {
-            std::fs::read_to_string(thread.path().join("status")).map_or(true, |status| status.contains("State:\tT"))
-        };
-        let threads = format!("/proc/{}/task", self.child.id());
-        super::until("the process stops", || std::fs::read_dir(&threads).unwrap().flatten().all(is_stopped));
+        super::until("the process stops", || postbox_testkit::is_stopped(self.child.id()));
     }
     /// SIGKILL, then all that it had printed and was not read.
     fn kill(mut self) -> Vec<String> {
@@ -201,21 +197,17 @@ fn case_l2_a_paused_relay_finds_its_lease_lost() {
     let writer = Process::start(&file, &["write", "a", "400"]);
     let mut paused = Process::start(&file, &["relay", "paused"]);
     let mut sent: Vec<String> = (0..20).map(|_| paused.line().expect("the relay runs")).collect();
-    let signal = |name: &str, process: &Process| {
-        let pid = process.child.id().to_string();
-        assert!(Command::new("kill").args([name, &pid]).status().unwrap().success());
-    };
     // A process that is paused in the middle of a write would keep the file locked for everyone.
     let lock = file.connect();
     lock.execute_batch("BEGIN IMMEDIATE").unwrap();
-    signal("-STOP", &paused);
+    postbox_testkit::signal(paused.child.id(), "STOP");
     paused.wait_until_stopped();
     drop(lock);
     sent.extend(paused.lines.try_iter());
     while writer.line().is_some() {}
     let relay = Process::start(&file, &["relay", "two"]);
     finish(&file, &relay, &mut sent);
-    signal("-CONT", &paused);
+    postbox_testkit::signal(paused.child.id(), "CONT");
     assert!(!paused.child.wait().unwrap().success(), "it ends with an error");
     sent.extend(paused.lines.iter());
     assert_complete(&file, &sent);

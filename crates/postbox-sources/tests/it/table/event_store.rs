@@ -10,7 +10,7 @@ use std::time::Duration;
 const CREATE: &str = "CREATE TABLE events (position bigserial PRIMARY KEY, stream_id text DEFAULT 'a', data text)";
 
 async fn store() -> (Db, Table) {
-    let db = Db::postgres(PgVersion::V15);
+    let db = Db::postgres(PgVersion::installed());
     db.sql(CREATE).await;
     let (table, _) = db.migrated(TableKind::EventStore, "events").await;
     (db, table)
@@ -63,7 +63,7 @@ async fn a_position_drawn_early_survives_the_closing_of_gaps_and_a_restart() {
 #[tokio::test]
 async fn a_prepared_transaction_keeps_its_gap() {
     let options = PgOptions { extra: vec![("max_prepared_transactions".into(), "1".into())], ..PgOptions::default() };
-    let server = Postgres::start_with(PgVersion::V15, &options).unwrap();
+    let server = Postgres::start_with(PgVersion::installed(), &options).unwrap();
     let db = Db::at(server.create_database(), "postbox".into());
     db.sql(CREATE).await;
     db.sql("BEGIN; INSERT INTO events (data) VALUES ('prepared'); PREPARE TRANSACTION 'p'").await;

@@ -9,7 +9,7 @@ macro_rules! on_both_servers {
         mod $name {
             #[tokio::test]
             async fn postgres() {
-                super::$name(super::Db::postgres(super::PgVersion::V15)).await;
+                super::$name(super::Db::postgres(super::PgVersion::installed())).await;
             }
 
             #[cfg(feature = "mysql")]

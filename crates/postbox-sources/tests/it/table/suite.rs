@@ -165,8 +165,8 @@ macro_rules! suites {
 }
 
 suites! {
-    table: Db::postgres(PgVersion::V15), Marked;
-    event_store: Db::postgres(PgVersion::V15), EventStore;
+    table: Db::postgres(PgVersion::installed()), Marked;
+    event_store: Db::postgres(PgVersion::installed()), EventStore;
     deleting_on_14: Db::postgres(PgVersion::V14), Deleted;
     event_store_on_14: Db::postgres(PgVersion::V14), EventStore;
     table_on_18: Db::postgres(PgVersion::V18), Marked;

@@ -110,7 +110,7 @@ impl Administered for Source {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_works_over_tls_with_channel_binding() {
-    let mut server = Postgres::start(PgVersion::V15).unwrap();
+    let mut server = Postgres::start(PgVersion::installed()).unwrap();
     with_tls(&server);
     server.execute("postgres", &format!("CREATE ROLE relay SUPERUSER LOGIN PASSWORD 'secret'; {POSTGRES}")).unwrap();
     let rules = "host all postgres 127.0.0.1/32 trust\nhostssl all relay 127.0.0.1/32 scram-sha-256\n";
@@ -129,17 +129,17 @@ async fn replication_works_over_tls_with_channel_binding() {
 }
 
 macro_rules! suites {
-    ($($name:ident: $version:ident, $kind:ident;)*) => { $(
+    ($($name:ident: $version:expr, $kind:ident;)*) => { $(
         mod $name {
             use super::*;
-            postbox_testkit::source_suite!(Wal(PgVersion::$version, Kind::$kind));
-            admin_suite!(Wal(PgVersion::$version, Kind::$kind));
+            postbox_testkit::source_suite!(Wal($version, Kind::$kind));
+            admin_suite!(Wal($version, Kind::$kind));
         }
     )* };
 }
 
 suites! {
-    deleted_rows: V15, Deleted;
-    retained_rows_on_14: V14, Retained;
-    messages_on_18: V18, Messages;
+    suite_deleted_rows: PgVersion::installed(), Deleted;
+    suite_retained_rows_on_14: PgVersion::V14, Retained;
+    suite_messages_on_18: PgVersion::V18, Messages;
 }

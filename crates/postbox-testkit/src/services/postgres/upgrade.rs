@@ -8,13 +8,13 @@ use std::process::Command;
 
 impl Postgres {
     /// Stops the server, migrates it to a new cluster with `pg_upgrade`, and starts that cluster on the same port. Both
-    /// clusters are PostgreSQL 15: `pg_upgrade` performs the same steps as between versions.
+    /// clusters have the installed version: `pg_upgrade` performs the same steps as between versions.
     ///
     /// # Errors
     /// Returns the output of `pg_upgrade` if it fails.
     pub fn upgrade(&mut self) -> Result<()> {
         ensure!(self.server.end("INT")? == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
-        let (folder, version) = (self.folder().to_owned(), PgVersion::V15);
+        let (folder, version) = (self.folder().to_owned(), PgVersion::installed());
         let bin = version.programs()?;
         let path = |name: &str| folder.join(name);
         if path("upgrade").exists() {
@@ -29,7 +29,7 @@ impl Postgres {
         upgrade.args(&words[1..]).current_dir(path("upgrade")).args(["-U", "postgres", "--no-sync"]);
         upgrade.arg("-b").arg(&bin).arg("-B").arg(&bin).arg("-d").arg(path("data")).arg("-D").arg(path("new"));
         upgrade.args(["-p", &free_port()?.to_string(), "-P", &free_port()?.to_string()]);
-        cache::run(&mut upgrade, "run `apt-get install postgresql-15`")?;
+        cache::run(&mut upgrade, "install PostgreSQL's `pg_upgrade`")?;
         rename(path("data"), path("old"))
             .and_then(|()| rename(path("new"), path("data")))
             .context("cannot swap the data directories")?;

@@ -1,0 +1,259 @@
+//! The AMQP 1.0 sink against Artemis and RabbitMQ 4: the sink suite on both, and each broker's own ways to lose a message.
+
+use super::common::*;
+use postbox_engine::SendErrorKind::{PlaceUnavailable, Rejected, Unavailable};
+use postbox_engine::Sink;
+use postbox_sinks::amqp::{AmqpConfig, AmqpSink};
+use postbox_sinks::connector::SinkOptions;
+use postbox_sinks::internal::receive::{Reader, Start, Subscription};
+use postbox_testkit::brokers::Target;
+use postbox_testkit::run_rule;
+use std::time::Duration;
+
+fn config(url: &str, options: &str) -> AmqpConfig {
+    toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()
+}
+
+fn sink(url: &str, options: &str) -> AmqpSink {
+    AmqpSink::new(&config(url, options)).unwrap()
+}
+
+/// How many messages a receiver gets at first.
+async fn reader(url: &str, address: &str) -> Result<Box<dyn Reader>, String> {
+    let reservation = Duration::from_secs(10);
+    let subscription =
+        Subscription { topic: address.into(), group: String::new(), start: Start::Oldest, batch_max: 10, reservation };
+    config(url, "").receiver().unwrap().open(&subscription).await
+}
+
+async fn receive(url: &str, address: &str) -> Result<usize, String> {
+    next_batch(&mut *reader(url, address).await?).await
+}
+
+async fn next_batch(reader: &mut dyn Reader) -> Result<usize, String> {
+    loop {
+        if let count @ 1.. = reader.fetch().await?.len() {
+            return Ok(count);
+        }
+    }
+}
+
+mod artemis {
+    use super::*;
+    use postbox_testkit::brokers::artemis::{Artemis, Queue, url};
+    use postbox_testkit::services::TcpProxy;
+
+    postbox_testkit::sink_suite!(Suite(|| async {
+        let queue = Queue::shared().await.unwrap();
+        let port = queue.port;
+        Proxied::new(queue, port, Some(1 << 20), |port| sink(&url(port), "message_bytes_max = '1MB'"))
+    }));
+
+    #[test]
+    fn an_address_that_would_drop_the_message_holds_it() {
+        run_rule(async {
+            let queue = Queue::shared().await.unwrap();
+            let sink = sink(&url(queue.port), "");
+            let batch = [&queue.topic(), "no-queue", "no-subscription", "forbidden"].map(|to| message(to, 1));
+            let outcomes = sink.send(&batch).await;
+            assert_eq!(
+                kinds(&outcomes),
+                [None, Some(PlaceUnavailable), Some(PlaceUnavailable), Some(PlaceUnavailable)]
+            );
+            assert_error(&outcomes[3], PlaceUnavailable, "permission");
+        });
+    }
+
+    #[test]
+    fn a_topic_is_read_only_through_a_durable_subscription() {
+        run_rule(async {
+            let url = url(Queue::shared().await.unwrap().port);
+            send_one(&sink(&url, "address_type = 'topic'"), "news").await.unwrap();
+            assert!(receive(&url, "news").await.unwrap_err().contains("hint"));
+            assert_eq!(receive(&url, "news::billing").await, Ok(1));
+        });
+    }
+
+    #[test]
+    fn a_full_address_holds_only_its_own_events() {
+        run_rule(async {
+            let queue = Queue::shared().await.unwrap();
+            let sink = sink(&url(queue.port), "");
+            for address in ["full.fail", "full.block"] {
+                let mut refused = Ok(());
+                while refused.is_ok() {
+                    let mut batch = Vec::from_iter((0..500).map(|_| message(address, 1_000)));
+                    batch.push(message(&queue.topic(), 1));
+                    let mut outcomes = sink.send(&batch).await;
+                    outcomes.pop().unwrap().unwrap();
+                    refused = outcomes.into_iter().collect();
+                }
+                assert_error(&refused, PlaceUnavailable, "full");
+            }
+        });
+    }
+
+    #[test]
+    fn an_accepted_message_survives_a_crash() {
+        let mut broker = Artemis::start().unwrap();
+        run_rule(async {
+            let sink = sink(&url(broker.port), "");
+            let batch = Vec::from_iter((0..200).map(|_| message("events.kept", 10)));
+            let outcomes = sink.send(&batch).await;
+            broker.crash_and_restart().unwrap();
+            assert_eq!(
+                arrived(&Box::pin(Queue::open(broker.port, "events.kept")).await.unwrap()).await,
+                accepted(&batch, &outcomes)
+            );
+            assert_eq!(kinds(&outcomes), [None; 200]);
+        });
+    }
+
+    #[test]
+    fn wrong_credentials_cost_no_attempt() {
+        run_rule(async {
+            let queue = Queue::shared().await.unwrap();
+            assert_error(
+                &send_one(&sink(&url(queue.port), "password = 'wrong'"), &queue.topic()).await,
+                Unavailable,
+                "password",
+            );
+            assert_error(&sink(&format!("amqp://127.0.0.1:{}", queue.port), "").check().await, Unavailable, "password");
+        });
+    }
+
+    #[test]
+    fn an_abandoned_send_replaces_a_half_open_connection() {
+        run_rule(async {
+            let queue = Queue::shared().await.unwrap();
+            let proxy = TcpProxy::start(queue.port).unwrap();
+            assert_replaces_half_open(&sink(&url(proxy.port()), ""), &proxy, &queue.topic()).await;
+        });
+    }
+}
+
+/// The tests read these queues over AMQP 0-9-1, with another client library.
+mod rabbitmq_4_full_tier {
+    use super::*;
+    use lapin::types::{AMQPValue, FieldTable};
+    use postbox_testkit::brokers::rabbitmq::{MESSAGE_BYTES_MAX, PASSWORD, Queue, RabbitMq, url};
+    use postbox_testkit::sink_suite::Received;
+
+    postbox_testkit::sink_suite!(Suite(|| async {
+        let (server, queue) = queue("quorum", FieldTable::default()).await;
+        let mut proxied = Proxied::new(queue, server.port, Some(MESSAGE_BYTES_MAX), |port| sink(&url(port), ""));
+        proxied.capabilities.missing = Some("/queues/missing".into());
+        proxied
+    }));
+
+    struct Address(Queue);
+
+    #[async_trait::async_trait]
+    impl Target for Address {
+        fn topic(&self) -> String {
+            format!("/queues/{}", self.0.name)
+        }
+
+        fn options(&self) -> String {
+            self.0.options()
+        }
+
+        fn keeps_order(&self) -> bool {
+            true
+        }
+
+        async fn received(&self) -> anyhow::Result<Vec<Received>> {
+            self.0.received().await
+        }
+
+        async fn send_bare(&self, count: usize, body: &[u8]) -> anyhow::Result<()> {
+            self.0.send_bare(count, body).await
+        }
+    }
+
+    async fn queue(kind: &str, arguments: FieldTable) -> (RabbitMq, Address) {
+        let server = tokio::task::spawn_blocking(RabbitMq::shared_version_4).await.unwrap().unwrap();
+        let queue = server.queue(&uuid::Uuid::now_v7().to_string(), kind, arguments).await.unwrap();
+        (server, Address(queue))
+    }
+
+    #[test]
+    fn an_unroutable_or_refused_message_is_held() {
+        run_rule(async {
+            let mut arguments = FieldTable::default();
+            arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
+            arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+            let (server, full) = queue("classic", arguments).await;
+            let sink = sink(&url(server.port), "");
+            let batch = [&full.topic(), &full.topic(), "/exchanges/amq.direct/nobody", "", "/management"]
+                .map(|to| message(to, 1));
+            let held = Some(PlaceUnavailable);
+            assert_eq!(kinds(&sink.send(&batch).await), [None, held, held, Some(Rejected), Some(Rejected)]);
+        });
+    }
+
+    #[test]
+    fn more_addresses_than_the_server_allows_sessions_are_served() {
+        run_rule(async {
+            let (server, queue) = queue("classic", FieldTable::default()).await;
+            let bind = queue.0.channel.queue_bind(
+                queue.0.name.as_str().into(),
+                "amq.topic".into(),
+                "many.*".into(),
+                Default::default(),
+                Default::default(),
+            );
+            bind.await.unwrap();
+            let batch = Vec::from_iter((0..300).map(|n| message(&format!("/exchanges/amq.topic/many.{n}"), 1)));
+            let sink = sink(&url(server.port), "");
+            let outcomes = futures_util::future::join_all(batch.chunks(75).map(|part| sink.send(part))).await.concat();
+            assert_eq!(outcomes, vec![Ok(()); 300]);
+            assert_eq!(arrived(&queue).await.len(), 300);
+        });
+    }
+
+    #[test]
+    fn a_queue_is_received_and_a_stream_is_refused() {
+        run_rule(async {
+            let (server, quorum) = queue("quorum", FieldTable::default()).await;
+            send_one(&sink(&url(server.port), ""), &quorum.topic()).await.unwrap();
+            assert_eq!(receive(&url(server.port), &quorum.topic()).await, Ok(1));
+            let stream = queue("stream", FieldTable::default()).await.1;
+            let mut reader = reader(&url(server.port), &stream.topic()).await.unwrap();
+            send_one(&sink(&url(server.port), ""), &stream.topic()).await.unwrap();
+            assert!(next_batch(&mut *reader).await.unwrap_err().contains("keeps no position"));
+            assert!(reader.must_not_reopen());
+        });
+    }
+
+    #[test]
+    fn a_paused_reader_gets_no_message_and_a_backlog_arrives_once() {
+        run_rule(async {
+            let (server, queue) = queue("quorum", FieldTable::default()).await;
+            let (url, address) = (url(server.port), queue.topic());
+            let mut paused = reader(&url, &address).await.unwrap();
+            assert!(paused.fetch().await.unwrap().is_empty());
+            let backlog = Vec::from_iter((0..95).map(|_| message(&address, 1)));
+            assert_eq!(sink(&url, "").send(&backlog).await, vec![Ok(()); 95]);
+            let (mut active, mut count) = (reader(&url, &address).await.unwrap(), 0);
+            while count < 95 {
+                count += next_batch(&mut *active).await.unwrap();
+                active.acknowledge().await.unwrap();
+            }
+            assert_eq!((count, active.fetch().await.unwrap().len()), (95, 0));
+        });
+    }
+
+    #[test]
+    fn tls_verifies_both_sides() {
+        run_rule(async {
+            let ((server, queue), (ca, client)) = (queue("quorum", FieldTable::default()).await, tls_options());
+            let with =
+                |options: &str| sink(&format!("amqps://relay:{PASSWORD}@127.0.0.1:{}", server.tls_port), options);
+            send_one(&with(&format!("{ca}{client}")), &queue.topic()).await.unwrap();
+            assert_error(&send_one(&with(&client), &queue.topic()).await, Unavailable, "certificate");
+            assert_error(&send_one(&with(&ca), &queue.topic()).await, Unavailable, "is unavailable");
+            assert_eq!(arrived(&queue).await.len(), 1);
+        });
+    }
+}

@@ -1,0 +1,100 @@
+//! The supported versions of PostgreSQL, and where their programs come from: one is installed, and the others are
+//! downloaded.
+
+use crate::services::cache;
+use anyhow::Result;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::LazyLock;
+
+/// A supported major version of PostgreSQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PgVersion {
+    V14,
+    V15,
+    V16,
+    V17,
+    V18,
+}
+
+const POM: &str = include_str!("../../../resources/postgres.pom.xml");
+const FIND: &str = include_str!("../../../resources/find-postgres.sh");
+
+static INSTALLED: LazyLock<(PgVersion, PathBuf)> = LazyLock::new(find_installed);
+
+impl PgVersion {
+    /// Every supported version.
+    pub const PROMISED: [PgVersion; 5] =
+        [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
+
+    /// The version that is installed on this machine, which most tests use. Only it has client programs such as `psql`.
+    ///
+    /// # Panics
+    /// If no supported version is installed.
+    pub fn installed() -> PgVersion {
+        INSTALLED.0
+    }
+
+    /// The installed version and, in the full tier, the oldest and the newest.
+    pub fn tested() -> impl Iterator<Item = PgVersion> {
+        let wanted = [PgVersion::V14, PgVersion::installed(), PgVersion::V18];
+        PgVersion::PROMISED.into_iter().filter(move |version| wanted.contains(version) && version.is_in_tier())
+    }
+
+    /// Whether the current test tier covers this version. Only the full tier covers more than the installed one.
+    pub fn is_in_tier(&self) -> bool {
+        *self == PgVersion::installed() || std::env::var_os(crate::TIER_VARIABLE).is_some_and(|tier| tier == "full")
+    }
+
+    pub(super) fn number(self) -> u32 {
+        match self {
+            PgVersion::V14 => 14,
+            PgVersion::V15 => 15,
+            PgVersion::V16 => 16,
+            PgVersion::V17 => 17,
+            PgVersion::V18 => 18,
+        }
+    }
+
+    /// Returns the directory of this version's binaries, downloading them if necessary.
+    ///
+    /// # Errors
+    /// Fails with an installation hint if the binaries are unavailable.
+    pub fn programs(self) -> Result<PathBuf> {
+        match self {
+            _ if self == PgVersion::installed() => Ok(INSTALLED.1.clone()),
+            PgVersion::V14 => fetched("14.23.0"),
+            PgVersion::V15 => fetched("15.18.0"),
+            PgVersion::V16 => fetched("16.14.0"),
+            PgVersion::V17 => fetched("17.10.0"),
+            PgVersion::V18 => fetched("18.6.0"),
+        }
+    }
+}
+
+/// Downloads the binaries of a version that is not installed.
+fn fetched(version: &str) -> Result<PathBuf> {
+    let folder = cache::once(&format!("postgres-{version}"), |folder| {
+        cache::maven(&POM.replace("{version}", version), "unpack-dependencies", folder)?;
+        let archive = folder.join("postgres-linux-x86_64.txz");
+        cache::run(
+            Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(folder),
+            "run `apt-get install xz-utils`",
+        )?;
+        Ok(std::fs::remove_file(archive)?)
+    })?;
+    Ok(folder.join("bin"))
+}
+
+fn find_installed() -> (PgVersion, PathBuf) {
+    let output = Command::new("sh").args(["-c", FIND]).output().expect("cannot start sh");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let Some((major, folder)) = printed.trim_end().split_once(' ') else {
+        panic!("this test needs PostgreSQL 14 to 18; hint: install it, or set TEST_POSTGRES to the folder with initdb")
+    };
+
+    let version = PgVersion::PROMISED.into_iter().find(|version| version.number().to_string() == major);
+    (version.expect("the script prints only supported versions"), folder.into())
+}

@@ -1,0 +1,185 @@
+//! `cargo x bench peers`: compares postbox's sources with Debezium's outbox router, tuned for speed, and with the textbook
+//! polling loop. Each runs as a separate process, in turn, on the same servers. Only a wrong delivery fails the benchmark.
+
+mod backlog;
+mod chart;
+mod delivery;
+mod kill;
+mod latency;
+mod publisher;
+mod report;
+mod writers;
+
+pub(super) use publisher::Peer;
+
+use super::{ResultFields, Scale, line, median, round};
+use crate::builds;
+use crate::machine::CpuMonitor;
+use crate::source_world::{SourceWorld, Textbook};
+use crate::world::{PARTITIONS, Setup};
+use anyhow::{Context, Result, ensure};
+use kill::Successor;
+use postbox_engine::Rng;
+use publisher::Publishers;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The second size of topic on which latency is measured.
+const MANY_PARTITIONS: i32 = 48;
+
+/// The measurements, in the order in which they run.
+#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+pub(super) enum Part {
+    Drain,
+    Latency,
+    Writers,
+    Kill,
+}
+
+/// One peer's measurements by name, with one value per round.
+#[derive(Default)]
+struct Samples(BTreeMap<String, Vec<f64>>);
+
+impl Samples {
+    /// The median of each measurement, and all values under `samples`.
+    fn json(&self) -> Value {
+        let mut fields = Value::from_iter(self.0.iter().map(|(name, values)| (name, median(values.clone()))));
+        fields["samples"] = json!(self.0);
+        fields
+    }
+}
+
+struct Comparison {
+    publishers: Publishers,
+    scale: Scale,
+    events: u64,
+    random: Rng,
+    results: BTreeMap<Peer, Samples>,
+    /// The rates of `pg_recvlogical`.
+    decoded_per_s: Vec<f64>,
+}
+
+pub(super) async fn run(scale: Scale) -> Result<()> {
+    let (events, rounds) = (scale.events(if scale.small { 90_000 } else { 500_000 }), scale.rounds(3));
+    ensure!(events > 0 && rounds > 0 && scale.rate > 0, "--events, --rounds and --rate must be at least 1");
+    let is_whole = !scale.small && scale.part.is_none() && scale.peer.is_none();
+    ensure!(is_whole || !scale.publish, "--publish needs a whole run; hint: omit --small, --part and --peer");
+    let (relay, textbook) = (builds::full_relay(scale.small)?, Textbook::build(scale.small)?);
+    let world = SourceWorld::start(&relay, Setup { bench: true, ..Setup::default() })?;
+    let mut publishers = Publishers { world, textbook };
+    // This also warms up the broker's JIT compiler.
+    let in_one = if is_whole { 1_000_000 } else { events };
+    let large = backlog::alone(&mut publishers, Peer::Wal, in_one, in_one, scale.size).await?;
+
+    let (watch, random) = (CpuMonitor::start()?, Rng::new(events));
+    let mut comparison =
+        Comparison { publishers, scale, events, random, results: BTreeMap::new(), decoded_per_s: Vec::new() };
+    for part in [Part::Drain, Part::Latency, Part::Writers, Part::Kill] {
+        for round in (0..rounds).filter(|_| scale.part.is_none_or(|only| only == part)) {
+            Box::pin(comparison.round(part, round)).await?;
+        }
+    }
+    let mut figures: ResultFields = vec![
+        ("scenario", "peers".into()),
+        ("events", events.into()),
+        ("size", scale.size.into()),
+        ("rate", scale.rate.into()),
+    ];
+    figures.extend(comparison.results.iter().map(|(peer, samples)| (peer.key(), samples.json())));
+    figures.extend([
+        ("pg_recvlogical_per_s", median(comparison.decoded_per_s).into()),
+        ("large_transaction_events", in_one.into()),
+        ("large_transaction_rss_mb", large.rss_mb.into()),
+        ("foreign_cores", watch.foreign_cores()?.into()),
+        ("stolen_percent", watch.stolen_percent()?.into()),
+        ("cores", std::thread::available_parallelism()?.get().into()),
+    ]);
+    println!("{}", line(&figures));
+    if scale.publish {
+        report::publish(&Value::from_iter(figures))?;
+    }
+    Ok(())
+}
+
+impl Comparison {
+    fn add(&mut self, peer: Peer, name: impl Into<String>, value: f64) {
+        self.results.entry(peer).or_default().0.entry(name.into()).or_default().push(round(value));
+    }
+
+    /// Every second round runs backwards, so that a drift of the machine favors no peer.
+    async fn round(&mut self, part: Part, round: usize) -> Result<()> {
+        let mut peers = self.scale.peer.map_or(Peer::ALL.to_vec(), |peer| vec![peer]);
+        let is_backwards = round % 2 == 1;
+        if is_backwards {
+            peers.reverse();
+        }
+        if part == Part::Drain {
+            return self.drain(&peers).await;
+        }
+        for peer in peers {
+            let measured = match part {
+                Part::Latency => self.latency(peer, is_backwards).await,
+                Part::Writers => self.writers(peer).await,
+                Part::Drain | Part::Kill => self.kill(peer).await,
+            };
+            measured.with_context(|| format!("{peer:?}"))?;
+        }
+        Ok(())
+    }
+
+    async fn drain(&mut self, peers: &[Peer]) -> Result<()> {
+        let (drains, decoded_per_s) = backlog::round(&mut self.publishers, peers, self.events, self.scale.size).await?;
+        self.decoded_per_s.extend(decoded_per_s);
+        for (peer, drained) in drains {
+            self.add(peer, "events_per_s", drained.events_per_s);
+            self.add(peer, "cpu_us_per_event", drained.cpu_us_per_event);
+            self.add(peer, "rss_mb", drained.rss_mb);
+        }
+        Ok(())
+    }
+
+    /// Logical messages take the path of the WAL source, and partitions make no difference to a loop that sleeps.
+    async fn latency(&mut self, peer: Peer, is_busy_first: bool) -> Result<()> {
+        let topics: &[i32] = match peer {
+            Peer::Log | Peer::Wal | Peer::Debezium => &[PARTITIONS, MANY_PARTITIONS],
+            Peer::Table | Peer::Textbook => &[PARTITIONS],
+            Peer::Messages => &[],
+        };
+        for &partitions in topics {
+            let busy = [is_busy_first, !is_busy_first];
+            for phase in latency::measure(&mut self.publishers, peer, partitions, busy, self.scale).await? {
+                let name = |figure| format!("{}_{partitions}_{figure}", if phase.is_busy { "busy" } else { "quiet" });
+                self.add(peer, name("p50_ms"), phase.p50_ms);
+                self.add(peer, name("p99_ms"), phase.p99_ms);
+                self.add(peer, name("broker_us_per_event"), phase.broker_us_per_event);
+                self.add(peer, name("stolen_percent"), phase.stolen_percent);
+            }
+        }
+        Ok(())
+    }
+
+    async fn writers(&mut self, peer: Peer) -> Result<()> {
+        let rate = writers::rate(&mut self.publishers, peer, self.scale).await?;
+        self.add(peer, "writers_per_s", rate);
+        Ok(())
+    }
+
+    /// Two textbook loops would break the order, and this Debezium is a standalone worker.
+    async fn kill(&mut self, peer: Peer) -> Result<()> {
+        let successors: &[Successor] = match peer {
+            Peer::Log | Peer::Wal => &[Successor::Restart, Successor::Standby],
+            Peer::Debezium | Peer::Textbook => &[Successor::Restart],
+            Peer::Table | Peer::Messages => &[],
+        };
+        for &successor in successors {
+            let killed = kill::measure(&mut self.publishers, peer, successor, self.scale, &mut self.random).await?;
+            if successor == Successor::Standby {
+                self.add(peer, "standby_pause_ms", killed.pause_ms as f64);
+            } else {
+                self.add(peer, "restart_pause_ms", killed.pause_ms as f64);
+                self.add(peer, "duplicates", killed.duplicates as f64);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! `cargo x crash --matrix`: crashes a relay at a failpoint while a writer is active and some events are held. After a
+//! restart, the relay must deliver every committed event in order, with a bounded number of duplicates.
+//!
+//! A cell is one combination of failpoint, source and sink. It fails if no crash happened. By default, the matrix
+//! covers every failpoint on each source, but only the sending failpoints on each additional sink.
+
+mod cell;
+mod destination;
+mod outbox;
+
+use crate::{Reported, builds};
+use anyhow::{Result, bail, ensure};
+use cell::{Cell, Outcome};
+use postbox_engine::failpoint::Failpoint;
+use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+use tokio::runtime::Handle;
+
+const SOURCES: [&str; 2] = ["postgres", "sqlite"];
+const SINKS: [&str; 3] = ["kafka", "webhook", "stdout"];
+/// The failpoints whose effect depends on the sink.
+const SENDING: [Failpoint; 2] = [Failpoint::Sending, Failpoint::Sent];
+/// Concurrent cells per core. A cell mostly waits for a crashed relay's lease to expire.
+const CELLS: usize = 3;
+
+/// The servers and binary that all cells share.
+struct Servers {
+    binary: PathBuf,
+    postgres: Postgres,
+    kafka: Kafka,
+    runtime: Handle,
+}
+
+/// Runs the default cells if `filter` is empty. Otherwise runs every combination whose name contains `filter`, such as
+/// `sent` or `sqlite/kafka`.
+pub(super) fn run(filter: &str, runtime: Handle) -> Result<()> {
+    let cells = cells(filter);
+    ensure!(
+        !cells.is_empty(),
+        "no cell matches {filter:?}; hint: names are FAILPOINT/SOURCE/SINK, such as sent/sqlite/kafka"
+    );
+    let binary = builds::with_failpoints()?;
+    let servers =
+        Servers { binary, postgres: Postgres::start(PgVersion::installed())?, kafka: Kafka::start()?, runtime };
+    let (begin, count) = (Instant::now(), cells.len());
+    let (cells, outcomes) = (Mutex::new(cells), Mutex::new(Vec::new()));
+    // The slowest cells are at the end of the list, so start there.
+    let next = || cells.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    let work = || {
+        while let Some(cell) = next() {
+            let (begin, outcome) = (Instant::now(), cell.run(&servers));
+            eprintln!("{:<32}{}   {:.1} s", cell.name(), row(&outcome), begin.elapsed().as_secs_f64());
+            outcomes.lock().unwrap_or_else(PoisonError::into_inner).push((cell.name(), outcome));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..CELLS * std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    judge(&outcomes.into_inner().unwrap_or_else(PoisonError::into_inner), count, begin.elapsed().as_secs())
+}
+
+fn cells(filter: &str) -> Vec<Cell> {
+    let mut cells = Vec::new();
+    for &point in Failpoint::ALL {
+        for source in SOURCES {
+            if (point, source) == (Failpoint::Resharding, "sqlite") {
+                continue; // SQLite streams have only one shard
+            }
+            cells.extend(SINKS.map(|sink| Cell { point, source, sink }));
+        }
+    }
+    cells.retain(|cell| match filter {
+        "" => cell.sink == SINKS[0] || cell.source == SOURCES[0] && SENDING.contains(&cell.point),
+        _ => cell.name().contains(filter),
+    });
+    cells
+}
+
+fn row(outcome: &Result<Outcome>) -> String {
+    match outcome {
+        Ok(Outcome { crashes, written, lost, reordered, duplicated }) => format!(
+            "{crashes} crashes   {written:>5} events   lost {lost}   reordered {reordered}   duplicated {duplicated:>4}"
+        ),
+        Err(error) => format!("FAILED: {error:#}"),
+    }
+}
+
+/// Prints the totals, and fails if any cell failed or lost or reordered an event.
+fn judge(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> Result<()> {
+    let (mut sum, mut wrong) = (Outcome::default(), Vec::new());
+    for (name, outcome) in outcomes {
+        if let Ok(one) = outcome {
+            sum.add(one);
+        }
+        if !outcome.as_ref().is_ok_and(|one| one.lost + one.reordered == 0) {
+            wrong.push(name.as_str());
+        }
+    }
+    let Outcome { crashes, written, lost, reordered, duplicated } = sum;
+    println!(
+        "{{\"cells\":{cells},\"wrong\":{},\"crashes\":{crashes},\"written\":{written},\"lost\":{lost},\"reordered\":{reordered},\
+         \"duplicated\":{duplicated},\"seconds\":{seconds}}}",
+        wrong.len()
+    );
+    if !wrong.is_empty() {
+        bail!(Reported(format!("failed cells (out of {cells}): {}", wrong.join(", "))));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_failpoint_has_its_cells_and_a_filter_finds_one() {
+        assert_eq!(cells("").len(), Failpoint::ALL.len() * SOURCES.len() - 1 + SENDING.len() * (SINKS.len() - 1));
+        assert_eq!(cells("/").len(), Failpoint::ALL.len() * SOURCES.len() * SINKS.len() - SINKS.len());
+        for point in Failpoint::ALL {
+            assert_eq!(cells(&format!("{}/postgres/kafka", point.name())).len(), 1);
+        }
+        assert_eq!(cells("nowhere").len(), 0);
+    }
+
+    #[test]
+    fn a_cell_that_did_not_crash_or_lost_an_event_is_wrong() {
+        let fine = || ("a".to_owned(), Ok(Outcome { crashes: 2, written: 9, duplicated: 3, ..Outcome::default() }));
+        assert!(judge(&[fine(), fine()], 2, 1).is_ok());
+        assert!(judge(&[fine(), ("b".into(), Err(anyhow::anyhow!("never passed")))], 2, 1).is_err());
+        assert!(judge(&[fine(), ("b".into(), Ok(Outcome { lost: 1, ..Outcome::default() }))], 2, 1).is_err());
+        assert!(judge(&[fine(), ("b".into(), Ok(Outcome { reordered: 1, ..Outcome::default() }))], 2, 1).is_err());
+    }
+}

@@ -1,0 +1,159 @@
+//! `cargo x crash --receive NAME`: kills relays, receivers and workers in turn, and the consumer's database, while events
+//! flow. Every committed event must then have exactly one effect, in order per aggregate.
+
+use crate::audit::Mismatch;
+use crate::receive_world::{BROKERS, EFFECTS, ReceiveWorld};
+use crate::relay::Relay;
+use crate::world::{Setup, connect};
+use crate::{Reported, builds};
+use anyhow::{Result, ensure};
+use postbox::worker::{QueuedEvent, Worker};
+use postbox_engine::Rng;
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// Few, so that each batch has several events of one aggregate.
+const AGGREGATES: u64 = 20;
+/// The consumer's database is killed once in this many rounds, and in the first.
+const DATABASE_ROUNDS: u64 = 7;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+/// Short leases make takeovers quick. Each kill can cost an event an attempt.
+const RELAY: &str = "lease = '1s'\nevents_max = 100";
+const POLICY: &str =
+    "lease = '300ms'\nbatch_max = 30\nretry = { base = '10ms', pause_max = '100ms', attempts_max = 1000 }";
+
+pub(super) async fn run(brokers: &[String], kills: u64, seed: u64) -> Result<()> {
+    let binary = builds::with_failpoints()?;
+    for broker in BROKERS.iter().filter(|broker| brokers.iter().any(|name| name == *broker || name == "all")) {
+        let world = ReceiveWorld::start(&binary, broker, Setup { relay: RELAY, ..Setup::default() }, POLICY).await?;
+        Box::pin(run_one(world, broker, kills, seed)).await?;
+    }
+    Ok(())
+}
+
+/// The worker process. It runs until it is killed.
+pub(crate) fn worker(url: &str) -> Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let handler = async |tx: &mut sqlx::Transaction<'_, sqlx::Postgres>, event: &QueuedEvent| {
+            let insert = sqlx::query("INSERT INTO effect (aggregate, seq, event_id) VALUES ($1::bigint, $2, $3::uuid)");
+            insert
+                .bind(&event.aggregate_id)
+                .bind(event.aggregate_seq)
+                .bind(event.event_id.to_string())
+                .execute(&mut **tx)
+                .await?;
+            Ok(())
+        };
+        let worker = Worker::new(sqlx::PgPool::connect_lazy(url)?, "billing").concurrency(2).batch(10);
+        Ok(Box::pin(worker.run(std::future::pending(), handler)).await?)
+    })
+}
+
+#[derive(Clone, Copy)]
+enum Role {
+    Relay,
+    Receiver,
+    Worker,
+}
+
+impl Role {
+    fn start(self, world: &ReceiveWorld) -> Result<Relay> {
+        match self {
+            Role::Relay => world.relay(),
+            Role::Receiver => world.receiver(),
+            Role::Worker => world.worker(),
+        }
+    }
+
+    /// A count that grows while a process in this role works, and the process that holds the lease, if there is one.
+    async fn progress(self, world: &ReceiveWorld) -> Result<(i64, String)> {
+        let row = match self {
+            Role::Relay => {
+                let sql = "SELECT coalesce(max(max_id), 0), (SELECT max(owner) FROM postbox.lease) FROM postbox.cursor";
+                world.outbox.query_one(sql, &[]).await?
+            }
+            Role::Receiver => ask(world, "SELECT received, owner FROM postbox.queue_receiver").await?,
+            Role::Worker => ask(world, "SELECT count(*), NULL::text FROM effect").await?,
+        };
+        Ok((row.get(0), row.get::<_, Option<String>>(1).unwrap_or_default()))
+    }
+}
+
+async fn ask(world: &ReceiveWorld, sql: &str) -> Result<tokio_postgres::Row> {
+    Ok(connect(&world.consumer_url).await?.query_one(sql, &[]).await?)
+}
+
+async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -> Result<()> {
+    connect(&world.consumer_url).await?.batch_execute(EFFECTS).await?;
+    let roles: &[Role] =
+        if broker == "queue" { &[Role::Relay, Role::Worker] } else { &[Role::Relay, Role::Receiver, Role::Worker] };
+    let mut pairs = Vec::new();
+    for role in roles {
+        pairs.push([role.start(&world)?, role.start(&world)?]);
+    }
+    let (mut random, mut restarts) = (Rng::new(seed), 0);
+    let burst = if broker == "sqs" { 40 } else { 150 };
+    for round in 0..kills {
+        for (n, role) in roles.iter().enumerate() {
+            // The kill comes just after the role has made progress on a new burst, so it is likely to be busy.
+            let (before, _) = role.progress(&world).await?;
+            world.write(burst, AGGREGATES, 200).await?;
+            let (_, owner) = wait_for(&world, *role, before + 1, &mut pairs).await?;
+            tokio::time::sleep(Duration::from_micros(random.below(5_000))).await;
+            let owns = |process: &Relay| super::relays::owns(&owner, process.pid());
+            let victim = pairs[n].iter().position(owns).unwrap_or(random.below(2) as usize);
+            pairs[n][victim].kill()?;
+            pairs[n][victim] = role.start(&world)?;
+        }
+        if round % DATABASE_ROUNDS == 0 {
+            world.write(burst, AGGREGATES, 200).await?;
+            tokio::time::sleep(Duration::from_millis(random.below(100))).await;
+            world.consumer.crash()?;
+            world.consumer.restart()?;
+            restarts += 1;
+        }
+        eprintln!("{broker}: round {}/{kills}, {} events written", round + 1, world.written);
+    }
+    wait_for(&world, Role::Worker, world.written as i64, &mut pairs).await?;
+    judge(&world, json!({ "receive": broker, "kills_of_each": kills, "database_restarts": restarts, "seed": seed }))
+        .await
+}
+
+/// Waits for as long as the count grows. After many crashes, a relay sends few events at a time to find their cause.
+async fn wait_for(world: &ReceiveWorld, role: Role, count: i64, pairs: &mut [[Relay; 2]]) -> Result<(i64, String)> {
+    let (mut reached, mut deadline) = (0, Instant::now() + WAIT_TIMEOUT);
+    loop {
+        let progress = role.progress(world).await?;
+        if progress.0 >= count {
+            return Ok(progress);
+        } else if progress.0 > reached {
+            (reached, deadline) = (progress.0, Instant::now() + WAIT_TIMEOUT);
+        }
+        pairs.iter_mut().flatten().try_for_each(Relay::alive)?;
+        let logs = || Vec::from_iter(pairs.iter().map(|[process, _]| process.log_tail())).join("\n\n");
+        ensure!(Instant::now() < deadline, "progress stopped at {} of {count}:\n{}", progress.0, logs());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Prints the result, and fails unless every event had one effect.
+async fn judge(world: &ReceiveWorld, mut result: serde_json::Value) -> Result<()> {
+    let (audit, Mismatch { lost, phantom }) = world.audit_effects().await?;
+    let dropped: i64 = ask(world, "SELECT duplicates FROM postbox.queue_receiver").await?.get(0);
+    let counts = [
+        ("written", world.written),
+        ("lost", lost),
+        ("reordered", audit.reordered),
+        ("applied_twice", audit.duplicated),
+    ];
+    counts
+        .into_iter()
+        .chain([("duplicates_dropped", dropped as u64)])
+        .for_each(|(name, count)| result[name] = count.into());
+    println!("{result}");
+    ensure!(
+        lost + phantom + audit.reordered + audit.duplicated == 0,
+        Reported(format!("{phantom} never committed; {result}"))
+    );
+    Ok(())
+}

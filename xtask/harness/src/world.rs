@@ -1,0 +1,178 @@
+//! The temporary environment for crash, soak and benchmark runs: PostgreSQL 15 with a migrated database, Kafka with a
+//! topic, and the `postbox` binary. The servers use free local ports.
+//!
+//! The harness uses postbox only as a user would: through its binary, tables and topic.
+
+use crate::relay::Relay;
+use crate::{builds, shell};
+use anyhow::{Context, Result};
+use postbox_testkit::services::{Kafka, KafkaOptions, PgOptions, PgVersion, Postgres};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+use tokio_postgres::{Client, NoTls};
+
+/// Matches the partition count of the third-party benchmarks used for comparison.
+pub(crate) const PARTITIONS: i32 = 6;
+pub(crate) const TOPIC: &str = "events";
+/// The topic for events from the in-memory source. It is not audited.
+pub(crate) const MEMORY_TOPIC: &str = "memory";
+
+pub(crate) struct World {
+    pub(crate) postgres: Postgres,
+    /// A synchronous standby of `postgres`.
+    pub(crate) standby: Option<Postgres>,
+    pub(crate) kafka: Vec<Kafka>,
+    binary: PathBuf,
+    folder: TempDir,
+    url: String,
+    setup: Setup,
+}
+
+/// How the servers run.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Setup {
+    /// Gives Kafka its full JIT and a 1 GB heap, and prevents PostgreSQL checkpoints during a run.
+    pub(crate) bench: bool,
+    /// Loads `pg_stat_statements`, which adds a small overhead.
+    pub(crate) statements: bool,
+    /// Makes PostgreSQL record the time of each commit.
+    pub(crate) commit_times: bool,
+    /// Lines of `postbox.toml` for `[relay]`.
+    pub(crate) relay: &'static str,
+    /// Lines for `[stream.main]`.
+    pub(crate) stream: &'static str,
+    /// Three brokers instead of one.
+    pub(crate) cluster: bool,
+    /// Starts a PostgreSQL standby for failover.
+    pub(crate) standby: bool,
+}
+
+impl World {
+    /// Builds the binary, starts the servers, migrates a fresh database and makes the topic.
+    pub(crate) fn start(setup: Setup) -> Result<World> {
+        // An optimized harness has built the relay with all connectors already.
+        let binary = if cfg!(debug_assertions) { builds::default_relay()? } else { builds::full_relay(false)? };
+        eprintln!("starting PostgreSQL 15 (fsync on) and Kafka");
+        let postgres = start_postgres(setup)?;
+        let kafka = match setup.cluster {
+            true => Vec::from(Kafka::cluster()?),
+            false => vec![Kafka::start_with(&KafkaOptions { bench_jit: setup.bench, ..KafkaOptions::default() })?],
+        };
+        for topic in [TOPIC, MEMORY_TOPIC] {
+            kafka[0].create_topic(topic, PARTITIONS as u32, &[])?;
+        }
+        let database = postgres.create_database().rsplit('/').next().unwrap_or_default().to_owned();
+        let standby = setup.standby.then(|| standby(&postgres, None)).transpose()?;
+        let hosts = std::iter::once(&postgres).chain(&standby).map(|server| format!("127.0.0.1:{}", server.port()));
+        let hosts = hosts.collect::<Vec<_>>().join(",");
+        let url = format!("postgres://postgres@{hosts}/{database}?sslmode=disable&target_session_attrs=read-write");
+        let world = World { postgres, standby, kafka, binary, folder: tempfile::tempdir()?, url, setup };
+        world.configure("postbox.toml", &world.url, TOPIC)?;
+        world.run_postbox(&["migrate"])?;
+        Ok(world)
+    }
+
+    fn configure(&self, file: &str, url: &str, topic: &str) -> Result<()> {
+        let (Setup { relay, stream, .. }, brokers) = (self.setup, self.bootstrap());
+        let config = format!(
+            "[source]\nurl = \"{url}\"\n[relay]\n{relay}\n[stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n{stream}\n\
+             [stream.main.kafka]\nbrokers = \"{brokers}\"\n"
+        );
+        Ok(std::fs::write(self.folder.path().join(file), config)?)
+    }
+
+    /// A `postbox` command that uses this environment's configuration.
+    pub(crate) fn postbox(&self, args: &[&str]) -> Command {
+        postbox(&self.binary, self.folder.path(), args)
+    }
+
+    /// Runs a `postbox` command. Its output goes to stderr, because stdout is reserved for JSON results.
+    pub(crate) fn run_postbox(&self, args: &[&str]) -> Result<()> {
+        let mut command = self.postbox(args);
+        command.stdout(std::io::stderr());
+        shell::run(command)
+    }
+
+    /// Starts a relay that logs to the file `log`. It keeps its default name, which is unique per process.
+    pub(crate) fn relay(&self, log: &str) -> Result<Relay> {
+        let command = self.postbox(&["relay"]);
+        Relay::spawn(command, self.folder.path().join(format!("{log}.log")))
+    }
+
+    /// Starts a relay that generates events in memory and sends them to `MEMORY_TOPIC`. This measures the engine and
+    /// sink without a database.
+    pub(crate) fn relay_from_memory(&self, events: u64) -> Result<Relay> {
+        self.configure("memory.toml", &format!("memory:{events}"), MEMORY_TOPIC)?;
+        Relay::spawn(self.postbox(&["relay", "--config", "memory.toml"]), self.folder.path().join("memory.log"))
+    }
+
+    /// The bootstrap addresses of all brokers.
+    pub(crate) fn bootstrap(&self) -> String {
+        self.kafka.iter().map(Kafka::bootstrap).collect::<Vec<_>>().join(",")
+    }
+
+    /// Kills the primary, promotes the standby, and starts a new standby on the old primary's port.
+    pub(crate) fn fail_over(&mut self) -> Result<()> {
+        let promoted = self.standby.take().context("there is no standby")?;
+        let mut old = std::mem::replace(&mut self.postgres, promoted);
+        old.crash()?;
+        self.postgres.execute("postgres", "SELECT pg_promote()")?;
+        let port = old.port();
+        drop(old);
+        self.standby = Some(standby(&self.postgres, Some(port))?);
+        Ok(())
+    }
+
+    /// Connects to the database.
+    pub(crate) async fn connect(&self) -> Result<Client> {
+        connect(&self.url).await
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+}
+
+/// Starts PostgreSQL 15 with fsync on.
+pub(crate) fn start_postgres(setup: Setup) -> Result<Postgres> {
+    let mut extra = vec![];
+    if setup.bench {
+        // Restore PostgreSQL's default. Test servers allow prepared transactions, and then writers do not wake an
+        // idle relay.
+        extra.push(("max_prepared_transactions", "0"));
+        extra.extend([("shared_buffers", "512MB"), ("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
+    }
+    if setup.statements {
+        extra.push(("shared_preload_libraries", "pg_stat_statements"));
+    }
+    if setup.commit_times {
+        extra.push(("track_commit_timestamp", "on"));
+    }
+    let extra = extra.into_iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
+    Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra })
+}
+
+/// A `postbox` command that uses the configuration in `folder`.
+pub(crate) fn postbox(binary: &Path, folder: &Path, args: &[&str]) -> Command {
+    // The parent-death signal makes the kernel kill the relay however the harness exits.
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "--"]).arg(binary).args(args);
+    command.current_dir(folder).env("RUST_BACKTRACE", "0").env_remove("DATABASE_URL");
+    command
+}
+
+/// Starts a synchronous standby. ALTER SYSTEM stores the setting in the data directory, so later standbys inherit it.
+fn standby(primary: &Postgres, port: Option<u16>) -> Result<Postgres> {
+    let standby = primary.standby(port)?;
+    primary.execute("postgres", "ALTER SYSTEM SET synchronous_standby_names = '*'")?;
+    primary.execute("postgres", "SELECT pg_reload_conf()")?;
+    Ok(standby)
+}
+
+/// Connects to `url` and spawns the task that drives the connection.
+pub(crate) async fn connect(url: &str) -> Result<Client> {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.context("cannot connect to PostgreSQL")?;
+    tokio::spawn(connection);
+    Ok(client)
+}

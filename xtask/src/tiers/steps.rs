@@ -1,0 +1,67 @@
+//! What the parts of the full tier run after their tests.
+
+use super::harness;
+use super::report::Report;
+use super::runner::{Profile, Tests};
+use crate::{builds, lean, shell, tools};
+use anyhow::Result;
+
+pub(super) enum Step {
+    /// A `cargo x` command that starts servers, such as a crash run.
+    Harness(&'static str),
+    /// The MariaDB tests that this filterset selects, on MySQL.
+    OnMysql(&'static str),
+    Simulation,
+    AuditedBenchmarks,
+    /// The README's commands as they are printed, on the optimized build.
+    Readme,
+    LeanBuilds,
+    Documentation,
+}
+
+impl Step {
+    pub(super) fn run(&self, report: &mut Report) {
+        match self {
+            Step::Harness(line) => report.step(line, || shell::run(harness(line))),
+            Step::OnMysql(filterset) => report.tests("tests on MySQL", || on_mysql(filterset)),
+            Step::Simulation => report.step("simulation", simulation),
+            Step::AuditedBenchmarks => report.step("audited benchmarks", audited_benchmarks),
+            Step::Readme => report.step("the README's commands", readme),
+            Step::LeanBuilds => report.step("lean builds", lean::check),
+            Step::Documentation => {
+                report.tests("documentation tests", || Ok(Tests::documentation()));
+                report.step("API documentation", rustdoc);
+            }
+        }
+    }
+}
+
+/// MySQL comes from conda-forge, because Debian does not package it.
+fn on_mysql(filterset: &str) -> Result<Tests> {
+    let home = std::env::var_os("TEST_MYSQL").map_or_else(|| shell::target().join("services/mysql"), Into::into);
+    tools::from_conda(&home, "mysql-server", "mysqld")?;
+
+    Ok(Tests::new(Profile::Full, &["--filterset".into(), filterset.into()])?.env("TEST_MYSQL", home))
+}
+
+fn simulation() -> Result<()> {
+    shell::run(shell::command_in(&shell::root(), builds::simulator(true)?, &["0", "5000"]))
+}
+
+fn audited_benchmarks() -> Result<()> {
+    let mut script = shell::command("bash", &[".ci/bench"]);
+    script.arg(builds::harness()?);
+    shell::run(script)
+}
+
+fn readme() -> Result<()> {
+    let mut script = shell::command("bash", &[".ci/readme"]);
+    script.arg(builds::harness()?);
+    shell::run(script)
+}
+
+fn rustdoc() -> Result<()> {
+    let mut cargo = shell::cargo(&["doc", "--workspace", "--all-features", "--no-deps", "--quiet"]);
+    cargo.env("RUSTDOCFLAGS", "-D warnings");
+    shell::run(cargo)
+}
