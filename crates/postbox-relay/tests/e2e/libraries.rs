@@ -45,11 +45,11 @@ fn the_rust_crate_conforms() {
     conforms("rust", "");
 }
 
-fn tasks(library: &str, arguments: &str) -> Command {
+pub(crate) fn tasks(library: &str, arguments: &str) -> Command {
     toolchains::shell(&format!("'{CLIENTS}/{library}/tasks' {arguments}"))
 }
 
-fn prepare(library: &str) {
+pub(crate) fn prepare(library: &str) {
     let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
     toolchains::run(&mut tasks(library, "prepare"));
 }

@@ -1,6 +1,8 @@
 //! Upgrades. Release 0.1.0 wrote the data in `tests/fixtures/v1`, which is format version 1.
 
+mod fixture;
 mod version_2;
+mod version_3;
 
 use crate::harness::Folder;
 use crate::outbox::{Outbox, on_both_databases, payloads};
@@ -19,6 +21,7 @@ on_both_databases! {
 }
 
 /// Existing databases would be refused if a migration changed, even in a comment. Add a migration instead, and pin it.
+/// The programs that were written against a release are pinned too, because an edit could hide a breaking change.
 #[test]
 fn released_files_are_unchanged() {
     let crates = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -121,7 +124,8 @@ fn migrating_under_load_loses_nothing() {
     let (folder, database) = fresh();
     install_version_1(&database);
     assert!(folder.ok(&["check"]).stdout.contains("needs schema version 2"));
-    let (relay, writer) = (folder.leading_relay(), Writer::begin(Postgres::shared(PgVersion::V15).port(), &database));
+    let (relay, writer) =
+        (folder.leading_relay(), Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database));
     // An open transaction makes the migration give up instead of blocking the other writers.
     execute(
         &database,

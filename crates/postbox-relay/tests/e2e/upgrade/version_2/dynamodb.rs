@@ -4,7 +4,7 @@
 //! replaces the stream's ARN, the shard id and the sequence number in the checkpoint with the new ones. The stream of
 //! DynamoDB Local has one shard, so this does not cover a stored checkpoint with parents or finished shards.
 
-use super::{Fixture, unzip};
+use super::{Fixture, VERSION};
 use crate::harness::{DEADLINE, Folder};
 use postbox_testkit::brokers::aws::{self, REGION};
 use postbox_testkit::brokers::dynamodb::DynamoDbLocal;
@@ -94,7 +94,7 @@ fn list(array: &Value) -> std::slice::Iter<'_, Value> {
 
 #[test]
 fn the_state_table_and_its_checkpoint() {
-    let fixture: Value = unzip("dynamodb.json.gz").parse().unwrap();
+    let fixture: Value = VERSION.unzip("dynamodb.json.gz").parse().unwrap();
     for migrate in [false, true] {
         let database = Database::new();
         database.restore(&fixture);
@@ -113,6 +113,6 @@ fn the_state_table_and_its_checkpoint() {
             });
             database.put("outbox", &item);
         };
-        Fixture { name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers(migrate);
+        Fixture { version: VERSION, name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The database keeps its original name, because the lease and the derived event ids depend on it. No other test uses it.
 
-use super::{Fixture, MAKE_DUE, insert, unzip};
+use super::{Fixture, VERSION, insert, refresh_held_times};
 use crate::harness::Folder;
 use crate::upgrade::ACCEPTED;
 use postbox_testkit::services::MariaDb;
@@ -13,9 +13,9 @@ fn run(database: &str, sql: &str) -> String {
 }
 
 fn restore(name: &str, database: &str) -> Folder {
-    let (server, dump) = (MariaDb::shared(), unzip(&format!("{name}.sql.gz")));
+    let (server, dump) = (MariaDb::shared(), VERSION.unzip(&format!("{name}.sql.gz")));
     server.run("root", &format!("DROP DATABASE IF EXISTS {database};\n{dump}")).unwrap();
-    run(database, &format!("UPDATE table_held SET {MAKE_DUE}"));
+    run(database, &refresh_held_times(database));
     Folder::new().env("DATABASE_URL", &server.url(database)).env("POSTBOX__SOURCE__SCHEMA", database)
 }
 
@@ -29,7 +29,8 @@ fn the_outbox_and_its_other_parts() {
             "UPDATE inbox SET accepted_at = utc_timestamp(); UPDATE request SET created_at = utc_timestamp()",
         );
         let write = &|name: &str| drop(run(database, &insert("outbox", name)));
-        Fixture { name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }.delivers(migrate);
+        Fixture { version: VERSION, name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }
+            .delivers(migrate);
         for (query, expected) in [
             ("SELECT accept('billing', 'ID')", "0"),
             ("SELECT accept_any('billing', 'evt_1')", "0"),
@@ -48,6 +49,6 @@ fn an_existing_table() {
     for migrate in [false, true] {
         let folder = restore(name, database);
         let write = &|name: &str| drop(run(database, &insert("outbox", name)));
-        Fixture { name, folder: &folder, source, parts: &[], write }.delivers(migrate);
+        Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }

@@ -1,13 +1,13 @@
 //! The outbox, an existing table and an event store on PostgreSQL, each restored from a dump of its whole database.
 
-use super::{FIXTURES, Fixture, MAKE_DUE, insert, unzip};
+use super::{FIXTURES, Fixture, VERSION, insert, refresh_held_times};
 use crate::harness::Folder;
 use crate::postgres::{execute, fresh};
 use crate::upgrade::{ACCEPTED, ALL_PARTS};
 
 fn restore(name: &str) -> (Folder, String) {
     let (folder, database) = fresh();
-    execute(&database, &unzip(&format!("{name}.sql.gz")));
+    execute(&database, &VERSION.unzip(&format!("{name}.sql.gz")));
     (folder, database)
 }
 
@@ -35,7 +35,8 @@ fn the_outbox_and_its_other_parts() {
         adopt(&folder, &database);
         let write = &|name: &str| drop(execute(&database, &insert("postbox.outbox", name)));
         let source = "archive = 'archive'";
-        Fixture { name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }.delivers(migrate);
+        Fixture { version: VERSION, name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }
+            .delivers(migrate);
         for (query, expected) in [
             ("SELECT postbox.accept('billing', 'ID')", "f"),
             ("SELECT postbox.accept_any('billing', 'evt_1')", "f"),
@@ -54,9 +55,9 @@ fn the_outbox_and_its_other_parts() {
 fn side_tables(name: &str, source: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore(name);
-        execute(&database, &format!("UPDATE postbox.table_held SET {MAKE_DUE}"));
+        execute(&database, &refresh_held_times("postbox"));
         let write = &|name: &str| drop(execute(&database, &insert("outbox", name)));
-        Fixture { name, folder: &folder, source, parts: &[], write }.delivers(migrate);
+        Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The outbox on SQLite, in the very file that 0.2.0 wrote.
 
-use super::{FIXTURES, Fixture, MAKE_DUE, insert};
+use super::{FIXTURES, Fixture, VERSION, insert};
 use crate::harness::Folder;
 use crate::upgrade::{ACCEPTED, ALL_PARTS};
 use postbox::rusqlite::{Inbox, Receipt};
@@ -12,15 +12,16 @@ fn the_outbox_and_its_other_parts() {
         let copy = format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db && cp -r '{FIXTURES}/sqlite-archive' archive");
         assert_eq!(folder.shell(&copy).code, Some(0));
         let mut file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
-        file.execute_batch(&format!(
-            "UPDATE postbox_held SET {MAKE_DUE};
+        file.execute_batch(
+            "UPDATE postbox_held SET due_at = 0 WHERE state IN ('retry', 'replay');
              UPDATE postbox_inbox SET accepted_at = unixepoch() * 1000;
-             UPDATE postbox_request SET created_at = unixepoch() * 1000"
-        ))
+             UPDATE postbox_request SET created_at = unixepoch() * 1000",
+        )
         .unwrap();
         let write = &|name: &str| file.execute_batch(&insert("postbox_outbox", name)).unwrap();
         let source = "archive = 'archive'";
-        Fixture { name: "sqlite", folder: &folder, source, parts: &ALL_PARTS[1..], write }.delivers(migrate);
+        Fixture { version: VERSION, name: "sqlite", folder: &folder, source, parts: &ALL_PARTS[1..], write }
+            .delivers(migrate);
         assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
 
         let tx = file.transaction().unwrap();

@@ -6,24 +6,22 @@
 //!
 //! The slot itself and its unread WAL therefore come from the test. Their format is PostgreSQL's, not postbox's.
 
-use super::{Fixture, MAKE_DUE, insert, unzip};
+use super::{Fixture, VERSION, Version, insert, refresh_held_times};
 use crate::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};
 
-const SOURCE: &str = "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }";
+pub(in crate::upgrade) const SOURCE: &str = "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }";
 const IS_BEFORE_CHECKPOINT: &str =
     "SELECT pg_current_wal_insert_lsn() < split_part(checkpoint, ' ', 1)::pg_lsn FROM postbox.table_lease";
 
-fn restore() -> Postgres {
-    let server = Postgres::start(PgVersion::V15).unwrap();
+pub(in crate::upgrade) fn restore(version: Version) -> Postgres {
+    let server = Postgres::start(PgVersion::installed()).unwrap();
     let sql = |sql: &str| server.execute("postgres", sql).unwrap();
     let is_before_checkpoint = || sql(IS_BEFORE_CHECKPOINT)[0][0].as_deref() == Some("t");
-    sql(&unzip("wal.sql.gz"));
-    sql(&format!(
-        "UPDATE postbox.table_held SET {MAKE_DUE};
-         UPDATE postbox.wal_slot SET cluster = (pg_control_system()).system_identifier,
-           membership = (SELECT concat(prpubid, ' ', oid) FROM pg_publication_rel)"
-    ));
+    sql(&version.unzip("wal.sql.gz"));
+    sql(&refresh_held_times("postbox"));
+    sql("UPDATE postbox.wal_slot SET cluster = (pg_control_system()).system_identifier,
+           membership = (SELECT concat(prpubid, ' ', oid) FROM pg_publication_rel)");
     sql("SELECT pg_create_logical_replication_slot(slot, 'pgoutput') FROM postbox.wal_slot");
     // The slot offers this event, as after a confirmation that was lost. Only the checkpoint keeps it from being sent.
     sql(&insert("outbox", "before the checkpoint"));
@@ -37,9 +35,9 @@ fn restore() -> Postgres {
 #[test]
 fn a_slot_with_held_copies_and_a_spool() {
     for migrate in [false, true] {
-        let server = restore();
+        let server = restore(VERSION);
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
         let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
-        Fixture { name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
+        Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
     }
 }

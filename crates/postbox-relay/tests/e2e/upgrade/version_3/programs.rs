@@ -1,0 +1,53 @@
+//! Runs the programs that were written against the client libraries of release 0.3.0, with the current libraries.
+//! `released.sha256` pins them, and `tests/released_0_3.rs` is their counterpart in Rust.
+
+use crate::libraries::{prepare, tasks};
+use crate::postgres::{execute, fresh};
+use crate::{lease, toolchains};
+use postbox_testkit::services::{PgVersion, Postgres};
+
+const CONFIG: &str = "stream.main.sink = 'queue'
+    receive.billing = { from = 'queue', lease = '10m', retry.base = '10ms' }";
+
+/// What each program's worker leaves behind in its last step.
+const EFFECTS: [&str; 3] = ["billed 10, attempts 1", "reminded for req-1, attempts 0", "skipped order.archived"];
+
+fn runs_unchanged(library: &str) {
+    prepare(library);
+
+    let (folder, database) = fresh();
+    let folder = folder.env(lease::VARIABLE, lease::LONG);
+    std::fs::write(folder.file("postbox.toml"), CONFIG).unwrap();
+    folder.ok(&["migrate"]);
+    execute(&database, "CREATE TABLE effects (id serial, note text)");
+
+    // Another test's Maven could replace the classes that the program loads.
+    let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let relay = folder.leading_relay();
+    toolchains::run(tasks(library, "released").env("DATABASE_URL", url));
+    relay.stop();
+
+    let effects = execute(&database, "SELECT note FROM effects ORDER BY id");
+    assert_eq!(effects, EFFECTS.map(|note| [Some(note.to_owned())]));
+}
+
+#[test]
+fn full_tier_typescript() {
+    runs_unchanged("typescript");
+}
+
+#[test]
+fn full_tier_python() {
+    runs_unchanged("python");
+}
+
+#[test]
+fn full_tier_go() {
+    runs_unchanged("go");
+}
+
+#[test]
+fn full_tier_java() {
+    runs_unchanged("java");
+}

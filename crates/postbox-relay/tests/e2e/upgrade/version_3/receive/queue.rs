@@ -1,0 +1,157 @@
+//! The receive queue on PostgreSQL and on MySQL, which a relay with `sink = "queue"` fills from an outbox on SQLite.
+
+use super::{Database, Taken, VERSION, status};
+use crate::harness::{Folder, until};
+use crate::upgrade::fixture::assert_includes;
+use serde_json::json;
+
+/// A restored queue. An event's type and its payload both name its state:
+///
+/// | Consumer | Aggregate | Events, in order |
+/// |---|---|---|
+/// | `billing` | `a` | `applied`, which only the inbox remembers |
+/// | | `c` | `completed`, whose handler has committed, but which is still in the queue |
+/// | | `d` | `dead`, `behind dead` |
+/// | | `e` | `abandoned`, which is leased to a worker that has crashed |
+/// | | `f` | `deferred` |
+/// | | `l` | `leased`, to a worker that outlives the upgrade; `behind leased` |
+/// | | `p` | `pending` |
+/// | | `r` | `retry`, which has failed once; `behind retry` |
+/// | | `x` | `discarded` |
+/// | `ledger`, paused | `s` | `first`, which is applied; `third` and `fourth`, which are early |
+struct Queue {
+    database: Database,
+    folder: Folder,
+    /// The statements that published these events.
+    events: String,
+}
+
+impl Queue {
+    fn open(database: Database, migrate: bool) -> Queue {
+        let folder = Folder::with_config(&VERSION.read("queue.toml"))
+            .env("POSTBOX__SOURCES__CONSUMERS__URL", &database.url)
+            .env("POSTBOX__SOURCES__CONSUMERS__SCHEMA", database.schema());
+        create_outbox(&folder);
+
+        if migrate {
+            folder.ok(&["migrate"]);
+        }
+        folder.ok(&["check"]);
+
+        Queue { database, folder, events: VERSION.read("queue-events.sql") }
+    }
+
+    /// Each call has a new outbox, because an outbox refuses sequence numbers that are out of order.
+    fn deliver(&self, statements: &str) {
+        let outbox = create_outbox(&self.folder);
+        outbox.execute_batch(statements).unwrap();
+
+        let count = || self.database.sum("received + duplicates");
+        let published: u32 = outbox.query_row("SELECT count(*) FROM postbox_outbox", [], |row| row.get(0)).unwrap();
+        let expected = count() + published as usize;
+
+        let relay = self.folder.leading_relay();
+        until("the events have reached the queue", || count() >= expected);
+        relay.stop();
+    }
+
+    /// Like [`Database::applies`], and the stored events must be intact.
+    fn applies(&self, consumer: &str, expected: &[&str]) -> Vec<Taken> {
+        let applied = self.database.applies(consumer, expected);
+
+        for event in applied.iter().filter(|event| event.name != "new") {
+            let published = self.events.lines().find(|line| line.contains(&event.event_id)).unwrap();
+            assert!(published.contains(&format!("'{}', '{}'", event.aggregate_id, event.name)), "{published}");
+            assert_eq!(event.payload, format!("\"{}\"", event.name));
+            assert_eq!(event.headers["tenant"], "é");
+        }
+        applied
+    }
+
+    fn shows_its_state(&self) {
+        let billing = json!({ "received": 12, "pending": 4, "retry": 2, "waiting": 2, "dead": 1 });
+        let ledger = json!({ "received": 3, "pending": 0, "early": 2, "paused": { "why": "the upgrade" } });
+        assert_includes(&status(&self.folder, "billing"), &billing, "billing");
+        assert_includes(&status(&self.folder, "ledger"), &ledger, "ledger");
+
+        let dead = self.folder.json(&["events", "list", "--consumer", "billing", "--state", "dead", "--json"]);
+        assert_eq!(dead[0]["error"], "no such customer");
+        assert!(self.folder.ok(&["events", "log", "--json"]).stdout.contains("a test order"));
+    }
+
+    fn drops_duplicates(&self) {
+        self.deliver(&self.events);
+
+        assert_includes(&status(&self.folder, "billing"), &json!({ "received": 12, "duplicates": 12 }), "billing");
+        assert_includes(&status(&self.folder, "ledger"), &json!({ "received": 3, "duplicates": 3 }), "ledger");
+    }
+
+    /// New events must join the stored lanes, and so wait behind the old events of their aggregates.
+    fn keeps_arrival_order(&self, lease: &str) {
+        self.deliver(
+            "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type)
+             VALUES ('order', 'd', 'new'), ('order', 'l', 'new'), ('order', 'p', 'new'), ('order', 'r', 'new')",
+        );
+        self.applies("billing", &["pending", "new"]);
+
+        self.database.complete(lease);
+        self.applies("billing", &["behind leased", "new"]);
+
+        until("the abandoned lease has expired", || {
+            self.database.sql("UPDATE postbox.queue_lease SET expires_at = '2000-01-01'");
+            self.applies("billing", &[]);
+            self.database.sql("SELECT 1 FROM postbox.queue_lease").is_empty()
+        });
+
+        self.database.end_backoffs_on("2000-01-01");
+        let retried = self.applies("billing", &["abandoned", "deferred", "retry", "behind retry", "new"]);
+        assert_eq!(Vec::from_iter(retried.iter().map(|event| event.attempts)), [1, 0, 1, 0, 0]);
+
+        self.folder.ok(&["events", "retry", "--consumer", "billing", "--state", "dead,discarded", "--yes"]);
+        self.applies("billing", &["dead", "behind dead", "new", "discarded"]);
+    }
+
+    fn keeps_sequence_order(&self) {
+        self.deliver(
+            "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, aggregate_seq)
+             VALUES ('account', 's', 'new', 2)",
+        );
+        self.applies("ledger", &[]);
+
+        self.folder.ok(&["resume", "ledger"]);
+        self.applies("ledger", &["new", "third", "fourth"]);
+    }
+}
+
+/// Replaces the folder's outbox. It uses another configuration, so that the queue is not migrated too.
+fn create_outbox(folder: &Folder) -> rusqlite::Connection {
+    let file = folder.file("outbox.db");
+    assert_eq!(folder.shell("rm -f outbox.db*").code, Some(0));
+
+    Folder::new().env("DATABASE_URL", &format!("sqlite:{}", file.display())).ok(&["migrate"]);
+    rusqlite::Connection::open(file).unwrap()
+}
+
+fn applies_each_event_once(fixture: &str, restore: fn(&str) -> Database) {
+    let lease = VERSION.read(&format!("{fixture}.lease"));
+
+    for migrate in [false, true] {
+        let queue = Queue::open(restore(fixture), migrate);
+        queue.shows_its_state();
+        queue.drops_duplicates();
+        queue.keeps_arrival_order(lease.trim());
+        queue.keeps_sequence_order();
+
+        assert_eq!(queue.database.sql("SELECT count(*) FROM postbox.queue"), [["0"]]);
+    }
+}
+
+#[test]
+fn postgres_applies_each_event_once() {
+    applies_each_event_once("postgres-queue", Database::on_postgres);
+}
+
+#[test]
+fn mysql_applies_each_event_once() {
+    applies_each_event_once("mysql-queue", Database::on_mysql);
+}

@@ -1,0 +1,124 @@
+//! Existing tables and an event store, with their baselines.
+//!
+//! A real upgrade stays in its database, but a restore gives the table and its sequence new object ids. The tests replace
+//! those in the baseline, and leave its keys and row digests as 0.3.0 wrote them.
+
+use super::{VERSION, restore_on_mysql, run_on_mysql};
+use crate::harness::Folder;
+use crate::postgres::{execute, fresh};
+use crate::upgrade::fixture::{Fixture, insert, refresh_held_times};
+use postbox_testkit::services::MariaDb;
+
+const ADOPT_BASELINE: &str = "
+    UPDATE postbox.table_lease
+    SET baseline = jsonb_set(baseline::jsonb, '{structure}', jsonb_build_object(
+      'members', ARRAY['outbox'::regclass::bigint],
+      'sequence', ARRAY['outbox_id_seq'::regclass::bigint, pg_relation_filenode('outbox_id_seq')::bigint]))";
+
+/// Leaves the unsent rows behind. Only the stored id of the table leads to them.
+const SWAP_TABLE: &str = "
+    ALTER TABLE outbox RENAME TO former;
+    CREATE TABLE outbox (LIKE former INCLUDING ALL)";
+
+/// Gives a new row the key of `published`. The counter stays, so only the stored digest shows the change.
+const REUSE_KEY: &str = "
+    DELETE FROM outbox
+    WHERE id = 1;
+    INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload)
+    VALUES (1, 'order', 'n', 'good', '1')";
+
+/// Asks for `published` to be sent again. It would look like a reused key if the rule for digests changed.
+const RESEND_ROW: &str = "
+    UPDATE outbox
+    SET published_at = NULL
+    WHERE id = 1";
+
+/// A test of a restored source. Its second argument runs SQL in the source's database.
+type Test<'a> = &'a dyn Fn(&Fixture<'_>, &dyn Fn(&str));
+
+fn with_postgres(name: &str, source: &str, test: Test<'_>) {
+    let (folder, database) = fresh();
+    let sql = |sql: &str| drop(execute(&database, sql));
+    sql(&VERSION.unzip(&format!("{name}.sql.gz")));
+    sql(&refresh_held_times("postbox"));
+    sql(ADOPT_BASELINE);
+
+    let write = &|name: &str| sql(&insert("outbox", name));
+    test(&Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }, &sql);
+}
+
+fn with_postgres_table(test: Test<'_>) {
+    with_postgres("postgres-table", "type = 'table'\ntable.name = 'outbox'", test);
+}
+
+fn with_event_store(test: Test<'_>) {
+    with_postgres("event-store", "type = 'event_store'\nevent_store.name = 'outbox'", test);
+}
+
+fn with_mysql_table(test: Test<'_>) {
+    let name = "mysql-table";
+    let database = restore_on_mysql(name);
+    let sql = |sql: &str| drop(run_on_mysql(&database, sql));
+    sql(&refresh_held_times(&database));
+
+    let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
+    let source = &format!("schema = '{database}'\ntype = 'table'\ntable = {{ name = 'outbox', time_zone = '+00:00' }}");
+    let write = &|name: &str| sql(&insert("outbox", name));
+    test(&Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }, &sql);
+}
+
+fn delivers(with_source: fn(Test<'_>)) {
+    for migrate in [false, true] {
+        with_source(&|fixture, _| fixture.delivers(migrate));
+    }
+}
+
+/// Makes the change before the current binary first runs, so that only the baseline of 0.3.0 can reveal it.
+fn detects(with_source: fn(Test<'_>), change: &str, problem: &str) {
+    with_source(&|fixture, sql| {
+        sql(change);
+        fixture.stops_with(problem, false);
+        fixture.stops_with(problem, true);
+    });
+}
+
+fn accepts(with_source: fn(Test<'_>), change: &str) {
+    with_source(&|fixture, sql| {
+        sql(change);
+        for migrate in [false, true] {
+            fixture.upgrade(migrate);
+            fixture.folder.ok(&["check"]);
+        }
+    });
+}
+
+#[test]
+fn postgres_delivers_each_event() {
+    delivers(with_postgres_table);
+}
+
+#[test]
+fn postgres_keeps_its_baseline() {
+    detects(with_postgres_table, SWAP_TABLE, "unsent rows are left in public.former");
+    detects(with_postgres_table, REUSE_KEY, "consumers would drop them as duplicates");
+    accepts(with_postgres_table, RESEND_ROW);
+}
+
+#[test]
+fn mysql_delivers_each_event_and_keeps_its_baseline() {
+    delivers(with_mysql_table);
+    detects(with_mysql_table, REUSE_KEY, "consumers would drop them as duplicates");
+    accepts(with_mysql_table, RESEND_ROW);
+}
+
+/// The checkpoint has a gap at the position of `late`.
+#[test]
+fn an_event_store_delivers_each_event() {
+    delivers(with_event_store);
+}
+
+#[test]
+fn an_event_store_keeps_its_baseline() {
+    detects(with_event_store, SWAP_TABLE, "unsent rows are left in public.former");
+    detects(with_event_store, REUSE_KEY, "they would never be sent");
+}

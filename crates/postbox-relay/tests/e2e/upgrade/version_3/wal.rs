@@ -1,0 +1,71 @@
+//! The WAL source with its baseline. The slot is rebuilt as for [version 2](crate::upgrade::version_2).
+//!
+//! Most of the baseline consists of object ids, transaction ids and hashes of catalog rows, which a restore changes. The
+//! tests compute those again by the rules of 0.3.0, so they fail if the current binary has other rules.
+
+use super::VERSION;
+use crate::harness::Folder;
+use crate::upgrade::fixture::{Fixture, insert};
+use crate::upgrade::version_2::wal::{SOURCE, restore};
+
+/// The path of each value that a restore changes, and the query for its new value.
+const CATALOG_VALUES: [(&str, &str); 7] = [
+    ("version", "SELECT xmin::text FROM pg_publication"),
+    ("settings", "SELECT md5(p::text) FROM pg_publication p"),
+    ("members", "SELECT jsonb_build_object(prrelid, ARRAY[oid || '/', '']) FROM pg_publication_rel"),
+    ("snapshot", "SELECT pg_current_snapshot()::text"),
+    ("keys, sequence", "SELECT 'outbox_id_seq'::regclass::bigint"),
+    ("keys, file", "SELECT pg_relation_filenode('outbox_id_seq')::bigint"),
+    ("keys, settings", "SELECT md5(s::text) FROM pg_sequence s WHERE seqrelid = 'outbox_id_seq'::regclass"),
+];
+
+/// Runs a test before and after `postbox migrate`. The statements run before the current binary first does.
+fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>, bool)) {
+    for migrate in [false, true] {
+        let server = restore(VERSION);
+        let sql = |sql: &str| drop(server.execute("postgres", sql).unwrap());
+        for (path, query) in CATALOG_VALUES {
+            sql(&format!(
+                "UPDATE postbox.table_lease
+                 SET baseline = jsonb_set(baseline::jsonb, '{{{path}}}', to_jsonb(({query})), create_if_missing => false)"
+            ));
+        }
+
+        statements.iter().copied().for_each(sql);
+
+        let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+        let write = &|name: &str| sql(&insert("outbox", name));
+        test(&Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }, migrate);
+    }
+}
+
+#[test]
+fn delivers_each_event() {
+    after_statements(&[], |fixture, migrate| fixture.delivers(migrate));
+}
+
+/// `setval` keeps the sequence's file, so only the highest key that 0.3.0 stored shows the change.
+#[test]
+fn the_baseline_detects_a_reused_key() {
+    let statements = ["SELECT setval('outbox_id_seq', 1)", &insert("outbox", "reused")];
+
+    after_statements(&statements, |fixture, migrate| fixture.stops_with("consumers would drop them", migrate));
+}
+
+#[test]
+fn the_baseline_detects_a_publication_that_was_changed_and_restored() {
+    let statements = [
+        "ALTER PUBLICATION postbox_outbox SET (publish = '')",
+        &insert("outbox", "missed"),
+        "ALTER PUBLICATION postbox_outbox SET (publish = 'insert')",
+    ];
+
+    after_statements(&statements, |fixture, migrate| {
+        fixture.upgrade(migrate);
+        fixture.folder.ok(&["resume"]);
+
+        let relay = fixture.folder.relay(&[]);
+        relay.stderr.wait_for("the publication was altered and restored");
+        relay.stderr.wait_for("the WAL has no insert for 1 of the rows");
+    });
+}
