@@ -1,4 +1,4 @@
-//! A program written against what release 0.3.0 (commit 53b560c) added. This file uses the libraries, and its module
+//! A program written against what the third release (commit 53b560c) added. This file uses the libraries, and its module
 //! `relay` the binary. Never edit either file. If the program stops compiling or passing, a change has broken users'
 //! programs.
 

@@ -1,4 +1,4 @@
-//! What release 0.3.0 added to the relay and its schema: SQL calls, commands, flags, exit codes, JSON fields, metrics and
+//! What the third release added to the relay and its schema: SQL calls, commands, flags, exit codes, JSON fields, metrics and
 //! configuration keys. Never edit this file.
 
 use super::{DEADLINE, EVENT_ID, postgres_database};
