@@ -85,7 +85,8 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
 
 /// Checks that the feature `full`, which the README installs, contains every sink.
 pub(crate) fn check_full() -> Result<()> {
-    let (binary, folder) = (builds::for_users()?, tempfile::tempdir()?);
+    let binary = builds::for_users()?;
+    let folder = tempfile::tempdir()?;
     let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
     let sinks = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
     let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));

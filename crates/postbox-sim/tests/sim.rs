@@ -81,7 +81,8 @@ found! {
     finds_delay_ignored: DelayIgnored within 0..300, by "before it is available";
     finds_held_rows_stale: HeldRowsStale within 0..300, by "again" | "before";
     finds_released_held_forgotten: ReleasedHeldForgotten within 3_400..3_600, by "not settled long after";
-    finds_writes_after_failure_full_tier: WritesAfterFailure within 0..3_000, by "moves backwards" | "held again" | "before it is due";
+    finds_writes_after_failure_full_tier: WritesAfterFailure within 0..3_000,
+        by "moves backwards" | "held again" | "before it is due";
     finds_stop_keeps_lease: StopKeepsLease within 0..300, by "without releasing its lease";
     finds_trouble_not_loaded: TroubleNotLoaded within 0..300, by "reached the broker before" | "before it" | "not settled long after";
     finds_first_row_decides: FirstRowDecides within 0..3_000, by "reached the broker before" | "before it";

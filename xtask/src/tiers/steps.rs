@@ -25,8 +25,8 @@ impl Step {
             Step::Harness(line) => report.step(line, || shell::run(harness(line))),
             Step::OnMysql(filterset) => report.tests("tests on MySQL", || on_mysql(filterset)),
             Step::Simulation => report.step("simulation", simulation),
-            Step::AuditedBenchmarks => report.step("audited benchmarks", audited_benchmarks),
-            Step::Readme => report.step("the README's commands", readme),
+            Step::AuditedBenchmarks => report.step("audited benchmarks", || script(".ci/bench")),
+            Step::Readme => report.step("the README's commands", || script(".ci/readme")),
             Step::LeanBuilds => report.step("lean builds", lean::check),
             Step::Documentation => {
                 report.tests("documentation tests", || Ok(Tests::documentation()));
@@ -48,16 +48,11 @@ fn simulation() -> Result<()> {
     shell::run(shell::command_in(&shell::root(), builds::simulator(true)?, &["0", "5000"]))
 }
 
-fn audited_benchmarks() -> Result<()> {
-    let mut script = shell::command("bash", &[".ci/bench"]);
-    script.arg(builds::harness()?);
-    shell::run(script)
-}
-
-fn readme() -> Result<()> {
-    let mut script = shell::command("bash", &[".ci/readme"]);
-    script.arg(builds::harness()?);
-    shell::run(script)
+/// Runs a script that takes the harness as its argument.
+fn script(path: &str) -> Result<()> {
+    let mut bash = shell::command("bash", &[path]);
+    bash.arg(builds::harness()?);
+    shell::run(bash)
 }
 
 fn rustdoc() -> Result<()> {

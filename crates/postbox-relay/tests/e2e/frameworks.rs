@@ -39,7 +39,8 @@ struct Recipe {
 
 impl Recipe {
     fn new(name: &str) -> Recipe {
-        let (folder, url) = (Folder::new(), Postgres::shared(PgVersion::installed()).create_database());
+        let folder = Folder::new();
+        let url = Postgres::shared(PgVersion::installed()).create_database();
         let database = url.rsplit('/').next().unwrap().to_owned();
         execute(
             &database,
@@ -64,7 +65,8 @@ impl Recipe {
 
     /// Package managers need this machine's environment. Only the page's addresses are replaced.
     fn shell(&self, commands: &str) -> Command {
-        let (database, port) = (&self.database, Postgres::shared(PgVersion::installed()).port());
+        let database = &self.database;
+        let port = Postgres::shared(PgVersion::installed()).port();
         let commands = commands
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));

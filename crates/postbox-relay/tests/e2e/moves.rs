@@ -115,7 +115,8 @@ fn case_r5_an_outbox_goes_through_pg_upgrade_full_tier() {
 /// The usual way to a new version without a pause: all tables follow by logical replication, then the applications move.
 #[test]
 fn case_r5_an_outbox_follows_by_logical_replication_to_a_newer_server() {
-    let (old, new) = (Postgres::start(PgVersion::installed()).unwrap(), Postgres::start(PgVersion::V18).unwrap());
+    let old = Postgres::start(PgVersion::installed()).unwrap();
+    let new = Postgres::start(PgVersion::V18).unwrap();
     let (from, to) = (old.create_database(), new.create_database());
     let name = |url: &str| url.rsplit('/').next().unwrap().to_owned();
     let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &from);

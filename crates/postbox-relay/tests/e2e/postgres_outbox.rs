@@ -224,7 +224,9 @@ fn events_of_any_time_are_dead_alone_and_the_log_tells_of_each() {
     let relay = folder.leading_relay();
     for time in ["294276-12-31 23:59:59.999999+00", "4713-01-01 BC", "2026-01-01"] {
         let bad = format!(
-            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', '1', 'bad', '{time}') RETURNING event_id"
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
+             VALUES ('a', '1', 'bad', '{time}')
+             RETURNING event_id"
         );
         let bad = execute(&database, &bad)[0][0].clone().unwrap();
         let line = relay.stderr.wait_for(&bad);
@@ -348,8 +350,11 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 #[cfg(feature = "server-tests")]
 #[test]
 fn migrate_changes_the_server_that_psql_connects_to() {
-    let (decoy, server) = (Postgres::shared(PgVersion::installed()), Postgres::start(PgVersion::installed()).unwrap());
-    let (wrong, port, socket) = (decoy.port(), server.port(), server.folder().join("data").display().to_string());
+    let decoy = Postgres::shared(PgVersion::installed());
+    let server = Postgres::start(PgVersion::installed()).unwrap();
+    let wrong = decoy.port();
+    let port = server.port();
+    let socket = server.folder().join("data").display().to_string();
     let urls = [
         format!("postgres://postgres@127.0.0.1:{wrong}/postgres?host={socket}&port={port}"),
         format!("postgres://postgres@127.0.0.1:{wrong}/postgres?port={port}"),

@@ -128,7 +128,8 @@ fn an_inbox_on_postgres_or_mysql() {
     outbox.wait_for("pending", 0);
     relay.stop();
     let ((on_postgres, database), mysql) = (fresh(), MariaDb::shared());
-    let (schema, url) = (mysql.create_database(), Postgres::shared(PgVersion::installed()).url(&database));
+    let schema = mysql.create_database();
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
     on_postgres.ok(&["migrate", "inbox"]);
     execute(&database, &format!("SELECT postbox.accept('billing', '{}')", ids[0]));
     Folder::new()

@@ -109,7 +109,8 @@ impl Postgres {
     /// # Errors
     /// As [`Postgres::start`].
     pub fn standby(&self, port: Option<u16>) -> Result<Postgres> {
-        let (version, port) = (PgVersion::installed(), port.map_or_else(free_port, Ok)?);
+        let version = PgVersion::installed();
+        let port = port.map_or_else(free_port, Ok)?;
         let mut server = Postgres::prepare(version, port, &PgOptions::default())?;
         let mut words = as_ordinary_user().to_vec();
         let program = version.programs()?.join("pg_basebackup").display().to_string();

@@ -23,7 +23,8 @@ impl Postgres {
     /// # Errors
     /// Fails like [`Postgres::start`], or if this machine does not allow mounts in a user namespace.
     pub fn on_a_disk_of(megabytes: u32) -> Result<Postgres> {
-        let (version, port) = (PgVersion::installed(), free_port()?);
+        let version = PgVersion::installed();
+        let port = free_port()?;
         let (template, folder) = (version.template()?, cache::server_folder()?);
         let mut words: Vec<String> =
             ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", SCRIPT, "sh"].map(str::to_owned).into();

@@ -14,7 +14,8 @@ impl Postgres {
     /// Returns the output of `pg_upgrade` if it fails.
     pub fn upgrade(&mut self) -> Result<()> {
         ensure!(self.server.end("INT")? == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
-        let (folder, version) = (self.folder().to_owned(), PgVersion::installed());
+        let folder = self.folder().to_owned();
+        let version = PgVersion::installed();
         let bin = version.programs()?;
         let path = |name: &str| folder.join(name);
         if path("upgrade").exists() {

@@ -64,7 +64,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     ensure!(events > 0 && rounds > 0 && scale.rate > 0, "--events, --rounds and --rate must be at least 1");
     let is_whole = !scale.small && scale.part.is_none() && scale.peer.is_none();
     ensure!(is_whole || !scale.publish, "--publish needs a whole run; hint: omit --small, --part and --peer");
-    let (relay, textbook) = (builds::full_relay(scale.small)?, Textbook::build(scale.small)?);
+    let relay = builds::full_relay(scale.small)?;
+    let textbook = Textbook::build(scale.small)?;
     let world = SourceWorld::start(&relay, Setup { bench: true, ..Setup::default() })?;
     let mut publishers = Publishers { world, textbook };
     // This also warms up the broker's JIT compiler.

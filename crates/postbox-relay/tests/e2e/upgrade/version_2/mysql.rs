@@ -13,7 +13,8 @@ fn run(database: &str, sql: &str) -> String {
 }
 
 fn restore(name: &str, database: &str) -> Folder {
-    let (server, dump) = (MariaDb::shared(), VERSION.unzip(&format!("{name}.sql.gz")));
+    let server = MariaDb::shared();
+    let dump = VERSION.unzip(&format!("{name}.sql.gz"));
     server.run("root", &format!("DROP DATABASE IF EXISTS {database};\n{dump}")).unwrap();
     run(database, &refresh_held_times(database));
     Folder::new().env("DATABASE_URL", &server.url(database)).env("POSTBOX__SOURCE__SCHEMA", database)
