@@ -15,9 +15,9 @@ use ::axum::response::{IntoResponse, Response};
 use ::sqlx::{PgPool, Postgres};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use sha2::{Digest, Sha256};
-use std::ops::{Deref, DerefMut};
+use std::ops::{ControlFlow, Deref, DerefMut};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The configuration of the [`once`] middleware for one route. Cheap to clone. Create the table with
 /// `postbox migrate requests`.
@@ -49,7 +49,7 @@ pub struct Receipts {
     pool: PgPool,
     operation: Arc<str>,
     tenant: Arc<dyn Fn(&Parts) -> String + Send + Sync>,
-    lock_timeout: Duration,
+    patience: Duration,
     schema: Option<Arc<str>>,
 }
 
@@ -59,6 +59,9 @@ const KEY_BYTES_MAX: usize = 1_000;
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// How often to retry after a serialization conflict with a concurrent request for the same key.
 const CONFLICT_RETRIES_MAX: u32 = 10;
+/// A retry looks for the original request's response after a wait that doubles between these.
+const WAIT_MIN: Duration = Duration::from_millis(20);
+const WAIT_MAX: Duration = Duration::from_millis(250);
 /// The largest response body that is stored.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 
@@ -66,7 +69,7 @@ impl Receipts {
     /// Creates the configuration for one operation. Idempotency keys are scoped to `operation`.
     pub fn new(pool: PgPool, operation: &str) -> Receipts {
         let tenant = Arc::new(|_: &Parts| String::new());
-        Receipts { pool, operation: operation.into(), tenant, lock_timeout: Duration::from_secs(5), schema: None }
+        Receipts { pool, operation: operation.into(), tenant, patience: Duration::from_secs(5), schema: None }
     }
 
     /// Scopes keys to a tenant, so that no client gets another client's response. The closure typically reads an
@@ -83,9 +86,9 @@ impl Receipts {
     }
 
     /// Sets how long a retry waits for the original request before it gets a 409. The default is 5 seconds. A waiting
-    /// request occupies a pool connection.
+    /// request occupies no connection.
     pub fn patience(mut self, patience: Duration) -> Receipts {
-        self.lock_timeout = patience;
+        self.patience = patience;
         self
     }
 }
@@ -104,7 +107,7 @@ impl Receipts {
 /// | 409 | The original request is still in progress |
 /// | 413 | The request body exceeds 2 MiB |
 /// | 422 | The key was used with a different method, path, query or body |
-/// | 500 | The response body exceeds 2 MiB, or the handler did not drop its [`Tx`] |
+/// | 500 | The response body exceeds 2 MiB, or the handler ended, aborted or kept its [`Tx`] |
 /// | 503 | The database failed or the outcome of the commit is unknown; retry with the same key |
 pub async fn once(State(receipts): State<Receipts>, request: Request, next: Next) -> Response {
     receipts.handle(request, next).await.unwrap_or_else(|problem| problem.into_response())
@@ -127,22 +130,14 @@ impl Receipts {
         hash.update(format!("{} {}\n", parts.method, uri.path_and_query().map_or("", |path| path.as_str())));
         hash.update(&body);
         let receipt = Receipt::new(&*self.operation, key, BASE64_STANDARD.encode(hash.finalize()));
-        let mut receipt = receipt.tenant((self.tenant)(&parts)).patience(self.lock_timeout);
+        let mut receipt = receipt.tenant((self.tenant)(&parts)).patience(Duration::from_millis(1));
         if let Some(schema) = &self.schema {
             receipt = receipt.schema(schema);
         }
 
-        let mut tries = 0;
-        let tx = loop {
-            let begun = crate::sqlx::begin_transaction(&self.pool, "BEGIN".into()).await;
-            let mut tx = begun.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-            match receipt.begin(&mut tx).await {
-                Ok(None) => break tx,
-                Ok(Some(answer)) => return StoredResponse::replay(&answer),
-                // Concurrent requests with one key conflict under SERIALIZABLE. The retry sees the stored response.
-                Err(ReceiptError::Database(error)) if error.is_conflict() && tries < CONFLICT_RETRIES_MAX => tries += 1,
-                Err(error) => return Err(error.into()),
-            }
+        let tx = match self.begin(&receipt).await? {
+            ControlFlow::Continue(tx) => tx,
+            ControlFlow::Break(answer) => return StoredResponse::replay(&answer),
         };
         let slot = TransactionSlot::default();
         *slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(tx);
@@ -159,6 +154,32 @@ impl Receipts {
         receipt.finish(&mut tx, &StoredResponse::encode(&head, &body)).await?;
         tx.commit().await.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         Ok(Response::from_parts(head, Body::from(body)))
+    }
+
+    /// Returns the transaction that owns the key, or the stored response.
+    async fn begin(&self, receipt: &Receipt) -> Result<ControlFlow<String, PgTransaction>, Problem> {
+        let started = Instant::now();
+        let mut wait = WAIT_MIN;
+        let mut conflicts = 0;
+
+        loop {
+            let begun = crate::sqlx::begin_transaction(&self.pool, "BEGIN".into()).await;
+            let mut tx = begun.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+            match receipt.begin(&mut tx).await {
+                Ok(None) => return Ok(ControlFlow::Continue(tx)),
+                Ok(Some(answer)) => return Ok(ControlFlow::Break(answer)),
+                // Concurrent requests with one key conflict under SERIALIZABLE. The retry sees the stored response.
+                Err(ReceiptError::Database(error)) if error.is_conflict() && conflicts < CONFLICT_RETRIES_MAX => {
+                    conflicts += 1;
+                }
+                Err(ReceiptError::Running) if started.elapsed() < self.patience => {
+                    drop(tx);
+                    tokio::time::sleep(wait.min(self.patience.saturating_sub(started.elapsed()))).await;
+                    wait = (wait * 2).min(WAIT_MAX);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 }
 
@@ -209,6 +230,10 @@ impl From<ReceiptError> for Problem {
         let status = match &error {
             ReceiptError::Running => StatusCode::CONFLICT,
             ReceiptError::Reused => StatusCode::UNPROCESSABLE_ENTITY,
+            // The handler has ended or aborted the transaction. A retry could repeat what it wrote afterwards.
+            ReceiptError::Database(error) if matches!(error.sqlstate(), Some("PB007" | "25P02")) => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
             ReceiptError::Database(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Problem(status, error.to_string())

@@ -1,5 +1,6 @@
 //! This crate's driver for the conformance suite. `clients/conformance/README.md` describes the protocol.
 
+mod script;
 mod server;
 mod steps;
 mod worker;
@@ -16,12 +17,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
-use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::layer::{Layer, SubscriberExt};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
 #[derive(Clone)]
 struct Database {
+    url: String,
     pool: PgPool,
     schema: String,
     is_pooled: bool,
@@ -37,12 +40,14 @@ impl Database {
 async fn main() -> Result<(), Failure> {
     let tracer = opentelemetry_sdk::trace::SdkTracerProvider::builder().build().tracer("driver");
     let layer = tracing_opentelemetry::layer().with_tracer(tracer);
-    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer))?;
-    let options: PgConnectOptions = std::env::args().nth(2).ok_or("usage: conformance_driver ADAPTER URL")?.parse()?;
+    let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(LevelFilter::WARN);
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer).with(log))?;
+    let url = std::env::args().nth(2).ok_or("usage: conformance_driver ADAPTER URL")?;
+    let options: PgConnectOptions = url.parse()?;
     let is_pooled = std::env::var("POOLER").is_ok_and(|value| value == "1");
     let options = if is_pooled { options.statement_cache_capacity(0) } else { options };
     let schema = std::env::var("SCHEMA").unwrap_or("postbox".into());
-    let database = Database { pool: PgPoolOptions::new().connect_lazy_with(options), schema, is_pooled };
+    let database = Database { url, pool: PgPoolOptions::new().connect_lazy_with(options), schema, is_pooled };
 
     let (sender, mut lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
@@ -53,7 +58,11 @@ async fn main() -> Result<(), Failure> {
             "transaction" => transaction(&database, &request).instrument(span(&request)).await,
             "serve" => server::start(database.clone(), &request).await,
             "work" => {
-                tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
+                let ends = request["until_empty"] == true;
+                let worker = tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
+                if ends {
+                    worker.await?;
+                }
                 Ok(Value::Null)
             }
             other => Err(format!("unknown request {other}").into()),

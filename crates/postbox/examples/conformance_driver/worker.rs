@@ -1,32 +1,101 @@
-//! The worker and its two handlers.
+//! The worker and its handlers.
 
 use crate::steps::{OrderPlaced, execute, insert_effect};
-use crate::{Database, text};
+use crate::{Database, script, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postbox::worker::{HandlerError, QueuedEvent, Worker};
-use postbox::{Event, Outbox};
+use postbox::worker::{HandlerError, Middleware, QueueDatabase, QueuedEvent, Telemetry, Worker};
+use postbox::{DatabaseError, Event, Outbox};
 use serde_json::{Value, json};
-use sqlx::PgTransaction;
+use sqlx::{MySqlPool, MySqlTransaction, PgTransaction, Pool, Transaction};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Holds `stop` until the running handlers have finished.
-pub(crate) async fn run(database: Database, request: Value, mut stop: watch::Receiver<()>) {
-    let (outbox, number) = (database.outbox(), |name: &str| request[name].as_u64().unwrap_or(1) as usize);
-    let worker = Worker::new(database.pool, text(&request["consumer"])).schema(&database.schema);
-    let worker = worker.concurrency(number("concurrency")).batch(number("batch")).listen(!database.is_pooled);
-    let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&outbox, tx, event).await;
-    if let Err(error) = worker.run(async { _ = stop.changed().await }, handler).await {
+/// Logs around each handler, if it has a name.
+struct Logging(Option<&'static str>);
+
+impl Middleware for Logging {
+    async fn around(
+        &self,
+        _: &str,
+        _: &QueuedEvent,
+        next: impl Future<Output = Result<(), HandlerError>>,
+    ) -> Result<(), HandlerError> {
+        self.0.inspect(|name| eprintln!("before {name}"));
+        let result = next.await;
+        self.0.inspect(|name| eprintln!("after {name}"));
+        result
+    }
+}
+
+/// Holds `stop` until the running handlers have finished. On MySQL, the driver runs only scripts.
+pub(crate) async fn run(database: Database, request: Value, stop: watch::Receiver<()>) {
+    let ends = request["until_empty"] == true;
+    let result = if database.url.starts_with("mysql:") {
+        let pool = MySqlPool::connect_lazy(&database.url).expect("the URL is valid");
+        work(configure(pool, &database, &request), ends, stop, handle_on_mysql).await
+    } else {
+        let outbox = database.outbox();
+        let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&outbox, tx, event).await;
+        work(configure(database.pool.clone(), &database, &request), ends, stop, handler).await
+    };
+
+    if let Err(error) = result {
         eprintln!("{error}");
         std::process::exit(1);
     }
 }
 
+async fn work<DB: QueueDatabase>(
+    worker: Worker<DB, impl Middleware>,
+    ends: bool,
+    mut stop: watch::Receiver<()>,
+    handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
+) -> Result<(), DatabaseError> {
+    if ends {
+        return worker.run_until_empty(handler).await;
+    }
+    worker.run(async { _ = stop.changed().await }, handler).await
+}
+
+fn configure<DB: QueueDatabase>(
+    pool: Pool<DB>,
+    database: &Database,
+    request: &Value,
+) -> Worker<DB, ((Telemetry, Logging), Logging)> {
+    let number = |name: &str| request[name].as_u64().unwrap_or(1) as usize;
+    let mut worker = Worker::new(pool, text(&request["consumer"]))
+        .schema(&database.schema)
+        .concurrency(number("concurrency"))
+        .batch(number("batch"))
+        .listen(!database.is_pooled);
+    for (name, value) in request.as_object().into_iter().flatten() {
+        worker = match (&**name, value.as_f64().map(Duration::from_secs_f64)) {
+            ("timeout_s", Some(limit)) => worker.timeout(limit),
+            ("statement_timeout_s", Some(limit)) => worker.statement_timeout(limit),
+            ("warn_after_s", Some(limit)) => worker.warn_after(limit),
+            ("shutdown_timeout_s", Some(limit)) => worker.shutdown_timeout(limit),
+            _ => worker,
+        };
+    }
+
+    let logging = |name| Logging((request["middleware"] == true).then_some(name));
+    worker.middleware(logging("outer")).middleware(logging("inner"))
+}
+
+async fn handle_on_mysql(tx: &mut MySqlTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
+    if event.event_type != "script" {
+        return Err(HandlerError::unhandled(event));
+    }
+    script::run(tx, event).await
+}
+
 async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
     if let Some(OrderPlaced { total, note, .. }) = event.typed()? {
         return Ok(insert_effect(tx, event.event_id, &format!("{total}|{note}")).await?);
+    } else if event.event_type == "script" {
+        return script::run(tx, event).await;
     } else if (&*event.event_type, event.schema_version) != ("raw", 1) {
-        return Err(format!("no handler for {}", event.event_type).into());
+        return Err(HandlerError::unhandled(event));
     }
     let detail = json!({
         "event_id": event.event_id,

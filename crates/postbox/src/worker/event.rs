@@ -1,5 +1,6 @@
 //! What a handler gets, and what it returns if it cannot apply the event.
 
+use super::protocol::Outcome;
 use crate::{EventId, TypedEvent};
 use serde::de::DeserializeOwned;
 use std::any::Any;
@@ -75,19 +76,39 @@ impl QueuedEvent {
 #[derive(Debug)]
 pub struct HandlerError {
     cause: Box<dyn Error + Send + Sync>,
-    delay: Option<Duration>,
+    outcome: Outcome,
 }
 
 impl HandlerError {
     /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
     /// that the handler calls. In a batch, it delays all of the batch's events.
     pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), delay: Some(delay.min(DELAY_MAX)) }
+        HandlerError { cause: reason.into(), outcome: Outcome::Deferred(delay.min(DELAY_MAX)) }
+    }
+
+    /// Makes the event dead at once. Return it if no retry can succeed, for example because the payload is invalid.
+    pub fn permanent(reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
+        HandlerError { cause: reason.into(), outcome: Outcome::Dead }
+    }
+
+    /// Says that this worker does not know the event's type or version. If the consumer lists the type in `event_types`, the
+    /// event waits for a newer worker, and uses no attempt. Without that key, it is an ordinary failure.
+    pub fn unhandled(event: &QueuedEvent) -> HandlerError {
+        let reason = format!("no handler for event type {:?}, version {}", event.event_type, event.schema_version);
+        HandlerError { cause: reason.into(), outcome: Outcome::Unhandled }
     }
 
     /// The delay that [`HandlerError::later`] set.
     pub fn delay(&self) -> Option<Duration> {
-        self.delay
+        if let Outcome::Deferred(delay) = self.outcome { Some(delay) } else { None }
+    }
+
+    pub(super) fn outcome(&self) -> Outcome {
+        self.outcome
+    }
+
+    pub(super) fn with(self, outcome: Outcome) -> HandlerError {
+        HandlerError { outcome, ..self }
     }
 
     pub(super) fn of_panic(panic: &(dyn Any + Send)) -> HandlerError {
@@ -95,17 +116,16 @@ impl HandlerError {
         format!("the handler panicked: {}", text.unwrap_or("no message")).into()
     }
 
-    /// Whether the database ended the transaction for a serialization failure or a deadlock.
-    pub(super) fn is_conflict(&self) -> bool {
+    /// Whether the chain of causes has such an error of sqlx.
+    pub(super) fn has_cause(&self, matches: impl Fn(&::sqlx::Error) -> bool) -> bool {
         let causes = std::iter::successors(Some(&*self.cause as &(dyn Error + 'static)), |error| (*error).source());
-        let mut states = causes.filter_map(|error| error.downcast_ref::<::sqlx::Error>()?.as_database_error()?.code());
-        states.any(|state| state == "40001" || state == "40P01")
+        causes.filter_map(|error| error.downcast_ref()).any(matches)
     }
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> HandlerError {
-        HandlerError { cause: error.into(), delay: None }
+        HandlerError { cause: error.into(), outcome: Outcome::Failed }
     }
 }
 

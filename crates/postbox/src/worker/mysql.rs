@@ -1,45 +1,63 @@
 //! The queue's protocol on MySQL and MariaDB, which have no notifications.
 
 use super::protocol::sealed::Protocol;
-use super::protocol::{Lease, Outcome, QueueDatabase, lease_of};
-use ::sqlx::{AssertSqlSafe, Error, MySql, MySqlPool, Row, Transaction};
+use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_event, undecodable};
+use ::sqlx::mysql::MySqlDatabaseError;
+use ::sqlx::{AssertSqlSafe, Error, MySql, MySqlConnection, MySqlPool, Row, raw_sql};
 use tokio::sync::Notify;
 
-/// A literal that means the same in every `sql_mode`. With it, `AssertSqlSafe` holds.
-fn literal(text: &str) -> String {
-    format!("_utf8mb4 X'{}'", String::from_iter(text.bytes().map(|byte| format!("{byte:02x}"))))
-}
+const RECORD_HAS_CHANGED: u16 = 1020;
+const DEADLOCK: u16 = 1213;
+const DOES_NOT_EXIST: u16 = 1305;
 
 impl QueueDatabase for MySql {}
 
 impl Protocol for MySql {
+    const CALL: &str = "CALL";
+    const OWN_TRANSACTION: &str = "";
+
     fn quote(name: &str) -> String {
         format!("`{}`", name.replace('`', "``"))
     }
 
-    async fn take(pool: &MySqlPool, schema: &str, consumer: &str, max: i32) -> Result<Option<Lease>, Error> {
-        let sql = format!("CALL {schema}.take({}, {max})", literal(consumer));
-        lease_of!(::sqlx::raw_sql(AssertSqlSafe(sql)).fetch_all(pool).await?)
+    fn literal(text: &str) -> String {
+        format!("_utf8mb4 X'{}'", hex::encode(text))
     }
 
-    async fn complete(pool: &MySqlPool, schema: &str, lease: &str) -> Result<Transaction<'static, MySql>, Error> {
-        let mut tx = pool.begin().await?;
-        ::sqlx::raw_sql(AssertSqlSafe(format!("SELECT {schema}.complete({})", literal(lease))))
-            .execute(&mut *tx)
-            .await?;
-        Ok(tx)
+    fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
+        match version {
+            Version::First => format!("BEGIN; SELECT {schema}.complete({lease})"),
+            Version::Guarded => format!("BEGIN; CALL {schema}.begin_lease({lease})"),
+        }
     }
 
-    async fn end(pool: &MySqlPool, schema: &str, lease: &str, outcome: Outcome, error: &str) -> Result<(), Error> {
-        let (lease, error) = (literal(lease), literal(error));
-        let call = match outcome {
-            Outcome::Fail => format!("fail({lease}, {error})"),
-            Outcome::Defer(delay) => format!("defer({lease}, {}, {error})", delay.as_secs_f64()),
-        };
-        ::sqlx::raw_sql(AssertSqlSafe(format!("SELECT {schema}.{call}"))).execute(pool).await.map(drop)
+    fn finish_sql(schema: &str, lease: &str) -> String {
+        format!("CALL {schema}.finish_lease({lease})")
+    }
+
+    fn is_missing(error: &Error) -> bool {
+        number(error) == Some(DOES_NOT_EXIST)
+    }
+
+    fn rolls_back(error: &Error) -> bool {
+        matches!(number(error), Some(DEADLOCK | RECORD_HAS_CHANGED))
+    }
+
+    async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
+        let rows = raw_sql(AssertSqlSafe(sql)).fetch_all(connection).await?;
+        rows.last().map_or(Ok(false), |row| row.try_get(0))
+    }
+
+    async fn lease(connection: &mut MySqlConnection, call: String, _: Version) -> Result<Vec<LeasedEvent>, Error> {
+        let rows = raw_sql(AssertSqlSafe(format!("CALL {call}"))).fetch_all(connection).await?;
+        rows.iter().map(|row| leased_event!(row)).collect()
     }
 
     async fn listen(_: &MySqlPool, _: &str, _: &Notify) {
         std::future::pending().await
     }
+}
+
+fn number(error: &Error) -> Option<u16> {
+    error.as_database_error()?.try_downcast_ref().map(MySqlDatabaseError::number)
 }

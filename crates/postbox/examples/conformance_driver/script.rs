@@ -1,0 +1,56 @@
+//! The handler of `script`, which misuses its transaction on command.
+
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
+use postbox::worker::{HandlerError, QueuedEvent};
+use sqlx::{Acquire, AssertSqlSafe, Database, Executor, Transaction};
+
+/// Reports that the handler's future was dropped, which is how Rust cancels it.
+struct Cancelled;
+
+impl Drop for Cancelled {
+    fn drop(&mut self) {
+        eprintln!("handler cancelled");
+    }
+}
+
+pub(crate) async fn run<DB: Database>(tx: &mut Transaction<'_, DB>, event: &QueuedEvent) -> Result<(), HandlerError>
+where
+    for<'c> &'c mut DB::Connection: Executor<'c>,
+{
+    for line in event.json::<Vec<String>>()? {
+        let (command, sql) = line.split_once(' ').unwrap_or((&line, ""));
+        match command {
+            "sql" => execute(tx, sql).await?,
+            "swallow" => drop(execute(tx, sql).await),
+            "commit" | "rollback" => execute(tx, command).await?, // the methods need to own the transaction
+            "nest" | "undo" => {
+                let mut nested = tx.begin().await?;
+                execute(&mut nested, sql).await?;
+                if command == "nest" {
+                    nested.commit().await?;
+                }
+            }
+            "serializable" => execute(tx, &format!("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; {sql}")).await?,
+            "late" => eprintln!("late work ended"), // a task that outlives the borrowed transaction does not compile
+            "hang" => std::future::pending().await,
+            "wait" => {
+                let _report = Cancelled;
+                std::future::pending::<()>().await;
+            }
+            "first" if event.attempts > 0 => break,
+            "first" => {}
+            "fail" => return Err("it failed".into()),
+            "permanent" => return Err(HandlerError::permanent("it failed")),
+            _ => panic!("unknown command {command}"),
+        }
+    }
+    Ok(())
+}
+
+/// Boxed, because the compiler cannot otherwise prove that the generic future is `Send`.
+fn execute<'a, DB: Database>(tx: &'a mut Transaction<'_, DB>, sql: &str) -> BoxFuture<'a, sqlx::Result<()>>
+where
+    for<'c> &'c mut DB::Connection: Executor<'c>,
+{
+    (&mut **tx).execute(AssertSqlSafe(sql.to_owned())).map_ok(drop).boxed()
+}

@@ -1,0 +1,100 @@
+//! The leases that a worker holds, and how many more it wants. This module has no clock and no I/O.
+
+use super::protocol::{Lease, Version};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+/// A worker takes as many leases ahead as it has finished in this time, so slow handlers get none.
+const AHEAD_WINDOW: Duration = Duration::from_millis(100);
+const AHEAD_MAX: usize = 64;
+/// A lease that has waited this long for a slot goes back to the queue, where other workers can take it.
+pub(super) const WAIT_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Held {
+    waiting: VecDeque<(Lease, Instant)>,
+    running: BTreeMap<String, Instant>,
+    finished: VecDeque<Instant>,
+}
+
+impl Held {
+    pub(super) fn add(&mut self, leases: Vec<Lease>, now: Instant) {
+        self.waiting.extend(leases.into_iter().map(|lease| (lease, now)));
+    }
+
+    pub(super) fn start(&mut self, now: Instant) -> Option<Lease> {
+        let (lease, _) = self.waiting.pop_front()?;
+        self.running.insert(lease.id.clone(), now);
+        Some(lease)
+    }
+
+    pub(super) fn finish(&mut self, lease: &Lease, now: Instant) {
+        self.running.remove(&lease.id);
+        self.finished.push_front(now);
+        self.finished.truncate(AHEAD_MAX);
+    }
+
+    /// Drops the leases that have waited for `limit`, and returns whether there were any. Those from `take` cannot be
+    /// returned in this way, and always have a free slot.
+    pub(super) fn drop_waiting(&mut self, limit: Duration, now: Instant) -> bool {
+        let before = self.waiting.len();
+        self.waiting.retain(|(lease, since)| lease.version == Version::First || now - *since < limit);
+        self.waiting.len() < before
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.running.len()
+    }
+
+    pub(super) fn wanted(&self, concurrency: usize, now: Instant) -> usize {
+        let allowance = self.finished.iter().take_while(|at| now - **at < AHEAD_WINDOW).count();
+        if self.waiting.len() > allowance / 2 {
+            return 0;
+        }
+        (concurrency + allowance).saturating_sub(self.len())
+    }
+
+    /// The argument `held` of `dispatch`.
+    pub(super) fn to_json(&self, now: Instant) -> String {
+        let waiting = self.waiting.iter().map(|(lease, _)| (&lease.id, None));
+        let running = self.running.iter().map(|(id, since)| (id, Some((now - *since).as_millis())));
+        serde_json::to_string(&BTreeMap::from_iter(waiting.chain(running))).expect("strings and numbers are JSON")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holding(count: usize, now: Instant) -> Held {
+        let lease = |id: usize| Lease { id: id.to_string(), version: Version::Guarded, events: Vec::new() };
+        let mut held = Held::default();
+        held.add((0..count).map(lease).collect(), now);
+        held
+    }
+
+    #[test]
+    fn only_quick_handlers_take_ahead() {
+        let now = Instant::now();
+        let mut held = holding(100, now);
+        assert_eq!(held.wanted(4, now), 0);
+
+        while let Some(lease) = held.start(now) {
+            held.finish(&lease, now);
+        }
+        assert_eq!(held.wanted(4, now), 4 + AHEAD_MAX);
+        assert_eq!(held.wanted(4, now + AHEAD_WINDOW), 4);
+    }
+
+    #[test]
+    fn a_lease_behind_a_slow_handler_is_dropped() {
+        let now = Instant::now();
+        let mut held = holding(2, now);
+        held.start(now);
+        assert!(!held.drop_waiting(WAIT_MAX, now));
+        assert_eq!(held.to_json(now), r#"{"0":0,"1":null}"#);
+
+        assert!(held.drop_waiting(WAIT_MAX, now + WAIT_MAX));
+        assert_eq!(held.to_json(now + WAIT_MAX), r#"{"0":500}"#);
+    }
+}

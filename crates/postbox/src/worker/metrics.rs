@@ -1,0 +1,51 @@
+//! The handlers' durations, as OpenTelemetry's conventions for messaging define them.
+
+use super::HandlerError;
+use opentelemetry::KeyValue;
+use opentelemetry::metrics::Histogram;
+use std::sync::OnceLock;
+use std::time::Instant;
+
+/// In seconds. The default boundaries suit milliseconds.
+const BOUNDARIES: [f64; 14] = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
+
+#[derive(Debug, Default)]
+pub(super) struct Durations(OnceLock<Histogram<f64>>);
+
+impl Durations {
+    pub(super) async fn measure(
+        &self,
+        consumer: &str,
+        handler: impl Future<Output = Result<(), HandlerError>>,
+    ) -> Result<(), HandlerError> {
+        let histogram = self.0.get_or_init(|| {
+            let meter = opentelemetry::global::meter("postbox");
+            meter.f64_histogram("messaging.process.duration").with_unit("s").with_boundaries(BOUNDARIES.into()).build()
+        });
+
+        let mut timer = Timer { histogram, consumer, started: Instant::now(), error: Some("interrupted") };
+        let result = handler.await;
+        timer.error = result.as_ref().err().map(|error| error.outcome().name());
+        result
+    }
+}
+
+/// Records when it is dropped, so that a cancelled or panicking handler counts too.
+struct Timer<'a> {
+    histogram: &'a Histogram<f64>,
+    consumer: &'a str,
+    started: Instant,
+    error: Option<&'static str>,
+}
+
+impl Drop for Timer<'_> {
+    fn drop(&mut self) {
+        let mut attributes = vec![
+            KeyValue::new("messaging.system", "postbox"),
+            KeyValue::new("messaging.operation.name", "process"),
+            KeyValue::new("messaging.consumer.group.name", self.consumer.to_owned()),
+        ];
+        attributes.extend(self.error.map(|kind| KeyValue::new("error.type", kind)));
+        self.histogram.record(self.started.elapsed().as_secs_f64(), &attributes);
+    }
+}

@@ -1,0 +1,106 @@
+//! What the dispatcher and the slots of a running worker share.
+
+use super::held::Held;
+use super::protocol::{Lease, QueueDatabase};
+use super::queue::Queue;
+use crate::DatabaseError;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+
+/// The time to record the cancelled handlers' outcomes and to leave the queue.
+const CLEANUP_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    #[default]
+    Working,
+    /// Running handlers may finish.
+    Stopping,
+    Cancelling,
+}
+
+pub(super) struct Run<DB: QueueDatabase> {
+    pub(super) queue: Queue<DB>,
+    /// Wakes the dispatcher.
+    pub(super) wake: Notify,
+    /// The error with which the worker ends.
+    pub(super) failure: OnceLock<DatabaseError>,
+    held: Mutex<Held>,
+    added: Notify,
+    phase: watch::Sender<Phase>,
+}
+
+impl<DB: QueueDatabase> Run<DB> {
+    pub(super) fn new(queue: Queue<DB>) -> Run<DB> {
+        Run {
+            queue,
+            wake: Notify::new(),
+            failure: OnceLock::new(),
+            held: Mutex::default(),
+            added: Notify::new(),
+            phase: watch::Sender::default(),
+        }
+    }
+
+    pub(super) fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self, leases: Vec<Lease>) {
+        self.held().add(leases, Instant::now());
+        self.added.notify_waiters();
+    }
+
+    pub(super) async fn next_lease(&self) -> Lease {
+        loop {
+            let added = self.added.notified();
+            if self.is_stopping() {
+                self.held().drop_waiting(Duration::ZERO, Instant::now());
+            }
+            if let Some(lease) = self.held().start(Instant::now()) {
+                return lease;
+            }
+            added.await;
+        }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.phase.borrow() >= Phase::Stopping
+    }
+
+    pub(super) fn enter(&self, next: Phase) {
+        self.phase.send_modify(|phase| *phase = next.max(*phase));
+        self.wake.notify_one();
+    }
+
+    pub(super) async fn reaches(&self, wanted: Phase) {
+        drop(self.phase.subscribe().wait_for(|phase| *phase >= wanted).await);
+    }
+
+    /// Stops the worker. The error is logged too, because nobody may be waiting for a background task's result.
+    pub(super) fn fail(&self, error: ::sqlx::Error) {
+        self.failure.get_or_init(|| {
+            let action = format!("cannot take events of consumer {}", self.queue.settings.consumer);
+            let error = crate::sqlx::error_of(error).context(action, "queue");
+            tracing::error!(%error, "the worker stops");
+            error
+        });
+        self.enter(Phase::Stopping);
+    }
+
+    /// Runs the shutdown's timers, and returns when the worker must not wait any longer.
+    pub(super) async fn shut_down_after(&self, stop: impl Future<Output = ()>) {
+        tokio::select! {
+            biased; // both begin the shutdown
+            () = stop => self.enter(Phase::Stopping),
+            () = self.reaches(Phase::Stopping) => {}
+        }
+
+        tokio::time::sleep(self.queue.settings.shutdown_timeout).await;
+        self.enter(Phase::Cancelling);
+
+        tokio::time::sleep(CLEANUP_MAX).await;
+        tracing::warn!("the database did not answer during the shutdown; the worker's leases will expire");
+    }
+}

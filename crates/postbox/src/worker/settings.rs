@@ -1,0 +1,38 @@
+//! A worker's settings and their defaults. The methods of [`Worker`](super::Worker) explain them.
+
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub(super) struct Settings {
+    pub(super) consumer: String,
+    /// Quoted.
+    pub(super) schema: String,
+    pub(super) name: String,
+    pub(super) concurrency: usize,
+    pub(super) batch: usize,
+    pub(super) poll_interval: Duration,
+    pub(super) listens: bool,
+    pub(super) timeout: Duration,
+    pub(super) warn_after: Duration,
+    pub(super) statement_timeout: Duration,
+    pub(super) shutdown_timeout: Duration,
+}
+
+impl Settings {
+    pub(super) fn new(consumer: String, schema: String) -> Settings {
+        let host = gethostname::gethostname();
+        Settings {
+            consumer,
+            schema,
+            name: format!("{}:{}", host.to_string_lossy(), std::process::id()),
+            concurrency: 1,
+            batch: 1,
+            poll_interval: Duration::from_millis(500),
+            listens: true,
+            timeout: Duration::MAX,
+            warn_after: Duration::from_secs(60),
+            statement_timeout: Duration::from_secs(30),
+            shutdown_timeout: Duration::from_secs(20), // Kubernetes kills a container after 30
+        }
+    }
+}
