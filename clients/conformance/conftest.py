@@ -4,11 +4,12 @@ import json
 
 import pytest
 from harness import CLIENTS, Database, Driver
+from queues import Queue
 
 
 def pytest_addoption(parser):
     parser.addoption("--library", required=True)
-    parser.addoption("--first", action="store_true", help="only the first adapter and the first framework")
+    parser.addoption("--first", action="store_true", help="only the first adapter and framework, and no slow test")
 
 
 def pytest_generate_tests(metafunc):
@@ -16,7 +17,7 @@ def pytest_generate_tests(metafunc):
     listed = json.loads((CLIENTS / option("library") / "conformance.json").read_text())
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     limit = 1 if option("first") or "messages" in marks else None
-    if marks & set(listed.get("lacks", [])):
+    if marks & set(listed.get("lacks", [])) or (option("first") and "slow" in marks):
         limit = 0
     if "framework" in metafunc.fixturenames:
         adapters = {adapter["name"]: adapter for adapter in listed["adapters"]}
@@ -28,6 +29,9 @@ def pytest_generate_tests(metafunc):
 
 
 def applies(adapter, marks):
+    if "only" in adapter and adapter["only"] not in marks:
+        return False
+
     has_worker = adapter.get("worker", adapter["database"] != "sqlite")
     return ("postgres" not in marks or adapter["database"] == "postgres") and ("worker" not in marks or has_worker)
 
@@ -78,3 +82,13 @@ def start(request, adapter, db):
     yield start
     for driver in started:
         driver.kill()
+
+
+@pytest.fixture
+def queue(adapter, tmp_path, start):
+    queue = Queue(adapter["database"], tmp_path, start)
+    yield queue
+    if queue.relay:
+        queue.relay.kill()
+        queue.relay.wait()
+    queue.db.connection.close()

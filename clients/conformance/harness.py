@@ -16,7 +16,7 @@ import psycopg
 import pymysql
 
 CLIENTS = Path(__file__).resolve().parent.parent
-DEADLINE_S = 120
+DEADLINE_S = int(os.environ.get("DEADLINE_S", "120"))
 TEXT = "Zoë 日本語 🎉 ' \" \\ $1 ? %s :name"  # with the placeholders of all drivers
 LARGE = 2**63 - 1
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -66,14 +66,28 @@ def postbox(folder, *arguments):
 class Database:
     """A new database with the table `effect`, and postbox's parts under a name that needs quoting."""
 
-    def __init__(self, kind, folder, schema=None):
+    def __init__(self, kind, folder, schema=None, *, has_old_queue=False):
         self.kind, self.folder, self.name = kind, folder, unique()
         self.schema = schema or {"postgres": 'Post"box 1', "mysql": f"{self.name}-Box", "sqlite": "shop"}[kind]
         key = self.connect()
         self.sql(f"CREATE TABLE effect (id {key}, event_id text, detail text)")
         self.configure("")
         parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[kind]
-        postbox(folder, "migrate", "outbox", "inbox", *parts)
+        postbox(folder, "migrate", "outbox", "inbox", *([] if has_old_queue else parts))
+        if has_old_queue:
+            self.install("0001_queue.sql")
+
+    def install(self, migration):
+        """Runs one of the crate's migrations, without recording it."""
+        text = (CLIENTS.parent / "crates/postbox/schema" / self.kind / migration).read_text()
+        text = text.replace("{schema}", self.prefix().removesuffix("."))
+        if self.kind == "postgres":
+            self.connection.execute(text)
+            return
+
+        server = urlparse(self.url)
+        client = ["mariadb", "--no-defaults", f"-h{server.hostname}", f"-P{server.port}", f"-u{server.username}"]
+        subprocess.run(client, input=text, text=True, check=True)
 
     def connect(self):
         """Creates the database, and returns its type for an automatic key."""
@@ -100,17 +114,22 @@ class Database:
         source = f"[source]\nurl = '{self.url}'\nschema = '{self.schema}'\n"
         (self.folder / "postbox.toml").write_text(source + rest)
 
+    def prefix(self):
+        quoted = self.schema.replace('"', '""')
+        return {"postgres": f'"{quoted}".', "mysql": f"`{self.schema}`.", "sqlite": f"{self.schema}_"}[self.kind]
+
     def sql(self, statement, *values):
         """`postbox.` stands for the schema, and `%s` for a value."""
-        quoted = self.schema.replace('"', '""')
-        prefix = {"postgres": f'"{quoted}".', "mysql": f"`{self.schema}`.", "sqlite": f"{self.schema}_"}[self.kind]
-        statement = statement.replace("postbox.", prefix)
+        statement = statement.replace("postbox.", self.prefix())
         cursor = self.connection.cursor()
         if values:
             cursor.execute(statement.replace("%s", "?") if self.kind == "sqlite" else statement, values)
         else:
             cursor.execute(statement)
         return [tuple(row) for row in cursor.fetchall()] if cursor.description else []
+
+    def insert(self, table, **row):
+        self.sql(f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(['%s'] * len(row))})", *row.values())
 
     def column(self, statement, *values):
         return [row[0] for row in self.sql(statement, *values)]
@@ -137,13 +156,24 @@ class Database:
 class Driver:
     """A running conformance driver."""
 
-    def __init__(self, library, adapter, database, *, pooler=False, schema=None):
-        url = f"{os.environ['POOLER_URL']}/{database.name}" if pooler else database.url
+    def __init__(self, library, adapter, database, *, pooler=False, schema=None, url=None):
+        url = f"{os.environ['POOLER_URL']}/{database.name}" if pooler else url or database.url
         env = {**os.environ, "SCHEMA": schema or database.schema, "POOLER": "1" if pooler else ""}
         command = [CLIENTS / library / "tasks", "driver", adapter, url]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env)
+        pipe = subprocess.PIPE
+        self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env)
+        self.log = ""
         self.lines = queue.Queue()
         threading.Thread(target=self.read, daemon=True).start()
+        threading.Thread(target=self.read_log, daemon=True).start()
+
+    def read_log(self):
+        for line in self.process.stderr:
+            self.log += line.decode(errors="replace")
+            os.write(2, line)  # pytest shows it after a failure
+
+    def logs(self, text):
+        until(f"the log has {text}", lambda: text in self.log)
 
     def read(self):
         for line in self.process.stdout:

@@ -37,7 +37,7 @@ def port(driver, framework):
 
 
 def waiting(db):
-    return len(db.sql("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"))
+    return len(db.sql("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"))
 
 
 def test_a_retry_gets_the_stored_response(db, port):
@@ -86,7 +86,7 @@ def five_at_once(db, port):
         with psycopg.connect(db.url) as gate:
             gate.execute("SELECT pg_advisory_xact_lock(1)")
             responses = pool.map(lambda _: post(port, key, sql=GATE), range(5))
-            until("all five wait", lambda: waiting(db) == 5)
+            until("one request is in its handler", lambda: waiting(db) == 1)
         responses = list(responses)
     assert {(response.status, response.body) for response in responses} == {(201, responses[0].body)}
     assert sum(response.headers["Idempotency-Replayed"] == "true" for response in responses) == 4
@@ -112,3 +112,23 @@ def test_a_retry_waits_only_so_long(db, driver, framework):
             until("the first request waits", lambda: waiting(db) == 1)
             assert post(port, key, sql=GATE).status == 409
         assert first.result().status == 201
+
+
+def test_waiting_retries_leave_the_pool_to_other_requests(db, port):
+    key = unique()
+    with ThreadPoolExecutor(20) as pool:
+        with psycopg.connect(db.url) as gate:
+            gate.execute("SELECT pg_advisory_xact_lock(1)")
+            retries = pool.map(lambda _: post(port, key, sql=GATE), range(20))
+            until("one request is in its handler", lambda: waiting(db) == 1)
+            assert [post(port, unique(), note="other").status for _ in range(10)] == [201] * 10
+        assert [response.status for response in retries] == [201] * 20
+    assert db.effects().count(TEXT) == 1
+
+
+@pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK"])
+def test_a_handler_that_ends_the_transaction_gets_no_success(db, port, statement):
+    key = unique()
+    assert post(port, key, sql=statement).status == 500
+    assert (db.effects(), db.outbox()) == ([], [])
+    assert post(port, key).status == 201

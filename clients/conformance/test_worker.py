@@ -3,84 +3,11 @@
 import json
 import signal
 import subprocess
-import uuid
 
 import pytest
-from harness import ALL_BYTES, LARGE, TEXT, TRACE_ID, TRACEPARENT, Database, b64, postbox, postbox_command, until
+from harness import ALL_BYTES, LARGE, TEXT, TRACE_ID, TRACEPARENT, b64, postbox, until
 
 pytestmark = pytest.mark.worker
-
-
-class Queue:
-    """The consumer `billing` in a new database. Events reach it from that database's outbox."""
-
-    def __init__(self, kind, folder, start):
-        self.db, self.start, self.relay, self.sent = Database(kind, folder), start, None, 0
-
-    def open(self, attempts_max=2, lease="1h"):
-        retry = f"{{ base = '1ms', pause_max = '10ms', attempts_max = {attempts_max} }}"
-        consumer = f"from = 'queue'\nlease = '{lease}'\nretry = {retry}"
-        self.db.configure(f"[stream.main]\nsink = 'queue'\n[receive.billing]\n{consumer}\n")
-        postbox(self.db.folder, "migrate")
-        self.relay = subprocess.Popen(**postbox_command(self.db.folder, "relay"))
-
-    def send(self, aggregate_id, payload="0", *, headers=None, **columns):
-        row = {"event_id": str(uuid.uuid4()), "aggregate_type": "order", "event_type": "raw", **columns}
-        row |= {"aggregate_id": aggregate_id, "payload": payload, "headers": json.dumps(headers or {})}
-        self.db.sql(
-            f"INSERT INTO postbox.outbox ({', '.join(row)}) VALUES ({', '.join(['%s'] * len(row))})", *row.values()
-        )
-        self.sent += 1
-        return row["event_id"]
-
-    def worker(self, concurrency=1, batch=1, **options):
-        """Starts once the queue holds everything sent so far."""
-        driver = self.start(self.db, **options)
-        received = "SELECT received FROM postbox.queue_receiver"
-        until("the events are received", lambda: self.db.column(received) >= [self.sent])
-        driver.ok("work", consumer="billing", concurrency=concurrency, batch=batch)
-        return driver
-
-    def applied(self, count):
-        """Waits for this many effects of the handler of `raw`."""
-        until(f"{count} events are applied", lambda: len(self.db.effects()) >= count)
-        return [json.loads(detail) for detail in self.db.effects()]
-
-    def left(self):
-        """The events that are not applied, as (aggregate id, state, attempts)."""
-        columns = "aggregate_id, state, attempts"
-        return sorted(self.db.sql(f"SELECT {columns} FROM postbox.queue_event WHERE state <> 'applied'"))
-
-    def gate(self):
-        """Returns a statement that waits until `release` is called."""
-        if self.db.kind == "postgres":
-            self.db.sql("SELECT pg_advisory_lock(1)")
-            return "DO 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); END'"
-        self.db.sql(f"DO get_lock('{self.db.name}', 0)")
-        return f"DO get_lock('{self.db.name}', 600), release_lock('{self.db.name}')"
-
-    def held(self):
-        """Waits until a handler is at the gate, and returns its session."""
-        sessions = {
-            "postgres": "SELECT pid FROM pg_stat_activity WHERE datname = %s AND wait_event = 'advisory'",
-            "mysql": "SELECT id FROM information_schema.processlist WHERE db = %s AND state = 'User lock'",
-        }[self.db.kind]
-        return until("a handler waits", lambda: self.db.column(sessions, self.db.name))[0]
-
-    def release(self):
-        self.db.sql(
-            "SELECT pg_advisory_unlock(1)" if self.db.kind == "postgres" else f"DO release_lock('{self.db.name}')"
-        )
-
-
-@pytest.fixture
-def queue(adapter, tmp_path, start):
-    queue = Queue(adapter["database"], tmp_path, start)
-    yield queue
-    if queue.relay:
-        queue.relay.kill()
-        queue.relay.wait()
-    queue.db.connection.close()
 
 
 def test_handlers_get_every_field_and_continue_the_trace(queue):
@@ -182,14 +109,19 @@ def test_a_killed_worker_leaves_no_effect(queue):
     assert [one["binary"] for one in queue.applied(2)] == [b64(b"1"), b64(b"2")]
 
 
-def test_an_event_that_kills_its_worker_becomes_dead(queue):
-    queue.open(attempts_max=1, lease="3s")
+def test_an_event_that_kills_its_worker_becomes_dead_and_its_neighbour_does_not(queue):
+    queue.open(attempts_max=1, lease="1s")
+    queue.send("neighbour", headers={"sql": queue.gate()})
+    worker = queue.worker(concurrency=2)
+    queue.held()
     queue.send("poison", headers={"act": "crash"})
-    worker = queue.worker()
-    until("the worker has crashed", lambda: worker.process.poll() is not None)
-    queue.worker()
-    until("the event is dead", lambda: queue.left() == [("poison", "dead", 1)])
-    assert queue.db.effects() == []
+    worker.wait()
+    queue.release()
+
+    queue.worker(concurrency=2).wait()  # the second crash shows which event is the cause
+    queue.worker(concurrency=2)
+    assert queue.settled() == {"poison": 1}
+    assert [(one["aggregate_id"], one["attempts"]) for one in queue.applied(1)] == [("neighbour", 0)]
 
 
 def test_a_slow_handler_delays_no_other_and_finishes_before_the_worker_stops(queue):

@@ -42,6 +42,11 @@ libraries!(typescript => python, python => go, go => java, java => typescript);
 
 #[test]
 fn the_rust_crate_conforms() {
+    conforms("rust", "--first");
+}
+
+#[test]
+fn full_tier_the_rust_crate_conforms_on_every_database() {
     conforms("rust", "");
 }
 
@@ -84,7 +89,7 @@ fn conforms(library: &str, arguments: &str) {
     suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
     suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
     suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
-    if arguments != "--first" && library != "rust" {
+    if arguments != "--first" {
         suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
     }
     toolchains::run(&mut suite); // pytest also fails if it finds no test

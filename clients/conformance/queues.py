@@ -1,0 +1,108 @@
+"""A consumer's queue, its events and its workers."""
+
+import json
+import subprocess
+import uuid
+
+from harness import Database, postbox, postbox_command, until
+
+
+def write(name, detail):
+    """A statement with an effect that `Queue.written` finds."""
+    return f"INSERT INTO effect (event_id, detail) VALUES ('{name}', '{detail}')"
+
+
+class Queue:
+    """The consumer `billing` in a new database. Events reach it from that database's outbox."""
+
+    def __init__(self, kind, folder, start, **options):
+        self.db = Database(kind, folder, **options)
+        self.start = start
+        self.relay = None
+        self.sent = 0
+        self.added = 0
+
+    def register(self, attempts_max=3, lease_ms=3_600_000, **policy):
+        """Creates the consumer without a relay, for `add`."""
+        policy |= {"attempts_max": attempts_max, "lease_ms": lease_ms, "backoff_ms": 1, "backoff_max_ms": 10}
+        self.db.insert("postbox.queue_receiver", consumer="billing")
+        self.db.insert("postbox.queue_consumer", consumer="billing", dead_blocks=True, **policy)
+
+    def add(self, name, *script, event_type="script"):
+        """Puts the only event of the aggregate `name` straight into the queue, and returns its id."""
+        self.added += 1
+        event_id = uuid.uuid4()
+        stored_id = event_id if self.db.kind == "postgres" else event_id.bytes
+        [now] = self.db.column("SELECT now()" if self.db.kind == "postgres" else "SELECT utc_timestamp(6)")
+
+        lane = {"consumer": "billing", "lane": stored_id}
+        row = {"id": self.added, "event_id": stored_id, "state": "new", "is_raw": False, "received_at": now}
+        row |= {"topic": "order", "aggregate_type": "order", "aggregate_id": name, "event_type": event_type}
+        row |= {"schema_version": 1, "content_type": "application/json", "headers": "{}"}
+        self.db.insert("postbox.queue", **lane, **row, payload=json.dumps(script).encode())
+        self.db.insert("postbox.queue_lane", **lane, head=self.added, due_at=now)
+        return str(event_id)
+
+    def written(self, name):
+        return "".join(self.db.column("SELECT detail FROM effect WHERE event_id = %s ORDER BY detail", name))
+
+    def errors(self):
+        return dict(self.db.sql("SELECT aggregate_id, error FROM postbox.queue_event WHERE state <> 'applied'"))
+
+    def settled(self):
+        """Waits until each event is applied or dead, and returns the attempts of the dead ones."""
+        until("each event is applied or dead", lambda: all(state == "dead" for _, state, _ in self.left()))
+        return {name: attempts for name, _, attempts in self.left()}
+
+    def open(self, attempts_max=2, lease="1h"):
+        retry = f"{{ base = '1ms', pause_max = '10ms', attempts_max = {attempts_max} }}"
+        consumer = f"from = 'queue'\nlease = '{lease}'\nretry = {retry}"
+        self.db.configure(f"[stream.main]\nsink = 'queue'\n[receive.billing]\n{consumer}\n")
+        postbox(self.db.folder, "migrate")
+        self.relay = subprocess.Popen(**postbox_command(self.db.folder, "relay"))
+
+    def send(self, aggregate_id, payload="0", *, headers=None, **columns):
+        row = {"event_id": str(uuid.uuid4()), "aggregate_type": "order", "event_type": "raw", **columns}
+        row |= {"aggregate_id": aggregate_id, "payload": payload, "headers": json.dumps(headers or {})}
+        self.db.insert("postbox.outbox", **row)
+        self.sent += 1
+        return row["event_id"]
+
+    def worker(self, concurrency=1, batch=1, *, pooler=False, url=None, **settings):
+        """Starts once the queue holds everything sent so far."""
+        driver = self.start(self.db, pooler=pooler, url=url)
+        received = "SELECT received FROM postbox.queue_receiver"
+        until("the events are received", lambda: self.db.column(received) >= [self.sent])
+        driver.ok("work", consumer="billing", concurrency=concurrency, batch=batch, **settings)
+        return driver
+
+    def applied(self, count):
+        """Waits for this many effects of the handler of `raw`."""
+        until(f"{count} events are applied", lambda: len(self.db.effects()) >= count)
+        return [json.loads(detail) for detail in self.db.effects()]
+
+    def left(self):
+        """The events that are not applied, as (aggregate id, state, attempts)."""
+        columns = "aggregate_id, state, attempts"
+        return sorted(self.db.sql(f"SELECT {columns} FROM postbox.queue_event WHERE state <> 'applied'"))
+
+    def gate(self):
+        """Returns a statement that waits until `release` is called."""
+        if self.db.kind == "postgres":
+            self.db.sql("SELECT pg_advisory_lock(1)")
+            return "DO 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); END'"
+        self.db.sql(f"DO get_lock('{self.db.name}', 0)")
+        return f"DO get_lock('{self.db.name}', 600), release_lock('{self.db.name}')"
+
+    def held(self):
+        """Waits until a handler is at the gate, and returns its session."""
+        sessions = {
+            "postgres": "SELECT pid FROM pg_stat_activity WHERE datname = %s AND wait_event = 'advisory'",
+            "mysql": "SELECT id FROM information_schema.processlist WHERE db = %s AND state = 'User lock'",
+        }[self.db.kind]
+        return until("a handler waits", lambda: self.db.column(sessions, self.db.name))[0]
+
+    def release(self):
+        self.db.sql(
+            "SELECT pg_advisory_unlock(1)" if self.db.kind == "postgres" else f"DO release_lock('{self.db.name}')"
+        )

@@ -1,0 +1,123 @@
+"""Handlers that misuse their transaction. Each event has exactly one effect, or is visibly dead."""
+
+import pytest
+from harness import unique, until
+from queues import write
+
+pytestmark = [pytest.mark.worker, pytest.mark.scripts]
+
+ERROR = "INSERT INTO absent VALUES (1)"
+
+# Each handler writes `a`, runs these commands, and writes `z`. An applied event also has the effect `m` where {kept} is used.
+MISUSES = {
+    "nothing": [],
+    "commit": ["commit"],
+    "rollback": ["rollback"],
+    "sql commit": ["sql COMMIT"],
+    "sql rollback": ["sql ROLLBACK"],
+    "swallowed commit": ["swallow COMMIT"],
+    "chained commit": ["sql COMMIT AND CHAIN"],
+    "helper": ["sql BEGIN", "sql {kept}", "sql COMMIT"],
+    "new transaction": ["sql ROLLBACK", "sql BEGIN", "sql {kept}", "sql COMMIT", "sql BEGIN"],
+    "new transaction aborted": ["sql ROLLBACK", "sql {kept}", "sql COMMIT", "sql BEGIN", f"swallow {ERROR}"],
+    "truncate": ["sql TRUNCATE scratch"],
+    "nest": ["nest {kept}"],
+    "undo": ["undo {undone}"],
+    "swallowed error": [f"swallow {ERROR}"],
+}
+ENDINGS = {
+    "succeeds": [],
+    "fails once": ["first", "fail"],
+    "fails": ["fail"],
+    "swallows": [f"swallow {ERROR}"],
+}
+
+
+def add_cell(queue, misuse, ending):
+    name = f"{misuse}/{ending}"
+    commands = [command.format(kept=write(name, "m"), undone=write(name, "x")) for command in MISUSES[misuse]]
+    return queue.add(name, f"sql {write(name, 'a')}", *commands, f"sql {write(name, 'z')}", *ENDINGS[ending])
+
+
+def check_cell(queue, misuse, ending):
+    name = f"{misuse}/{ending}"
+    written = queue.written(name)
+    error = queue.errors().get(name)
+
+    if error is None:
+        assert ending != "fails", name
+        assert written == ("amz" if "{kept}" in "".join(MISUSES[misuse]) else "az"), name
+    else:
+        assert len(set(written)) == len(written), f"{name} repeated a write: {written}"
+        assert not written or "may have stayed" in error, f"{name} left {written}, but says: {error}"
+
+
+@pytest.mark.parametrize("refuses_commit", [True, False], ids=["refusing", "allowing"])
+def test_no_misuse_loses_or_repeats_an_effect(queue, refuses_commit):
+    queue.register(refuses_commit=refuses_commit)
+    queue.db.sql("CREATE TABLE scratch (n int)")
+    ids = {(misuse, ending): add_cell(queue, misuse, ending) for misuse in MISUSES for ending in ENDINGS}
+
+    worker = queue.worker(concurrency=3)
+    dead = queue.settled()
+    for misuse, ending in ids:
+        check_cell(queue, misuse, ending)
+
+    for harmless in ["nothing", "nest", "undo"]:
+        assert [dead.get(f"{harmless}/{ending}") for ending in ["succeeds", "fails once", "fails"]] == [None, None, 3]
+    if not refuses_commit:
+        assert ("helper/succeeds" in dead, dead["helper/fails once"]) == (False, 1)
+        worker.logs(ids["helper", "succeeds"])
+    elif queue.db.kind == "postgres":
+        assert ("helper/succeeds" in dead, queue.written("helper/succeeds")) == (True, "")
+
+
+def test_work_that_is_left_running_reaches_no_transaction(queue):
+    queue.register()
+    queue.add("failing", f"sql {write('failing', 'a')}", "first", f"late {write('failing', 'a')}", "fail")
+    worker = queue.worker()
+
+    worker.logs("late work ended")
+    queue.add("next", f"sql {write('next', 'a')}")
+    assert queue.settled() == {}
+    assert (queue.written("failing"), queue.written("next")) == ("a", "a")
+
+
+@pytest.mark.postgres
+def test_another_isolation_level_is_honoured_or_refused(queue):
+    queue.register()
+    queue.add("a", "serializable INSERT INTO effect (detail) VALUES (current_setting('transaction_isolation'))")
+    queue.worker()
+    assert (list(queue.settled()), queue.db.effects()) in [(["a"], []), ([], ["serializable"])]
+
+
+@pytest.mark.postgres
+def test_a_handler_may_change_its_role_and_check_its_constraints(queue):
+    role = unique()
+    queue.register()
+    queue.db.sql(f"CREATE ROLE {role}")
+    queue.add("a", f"sql {write('a', 'a')}", "sql SET CONSTRAINTS ALL IMMEDIATE", f"sql SET LOCAL ROLE {role}")
+    queue.worker()
+    assert (queue.settled(), queue.written("a")) == ({}, "a")
+
+
+@pytest.mark.postgres
+def test_a_commit_is_refused_through_a_pooler(queue):
+    queue.register()
+    for misuse in ["helper", "nothing"]:
+        add_cell(queue, misuse, "succeeds")
+    queue.worker(pooler=True)
+    assert (list(queue.settled()), queue.db.effects()) == (["helper/succeeds"], ["a", "z"])
+
+
+@pytest.mark.slow
+def test_a_crash_after_a_handlers_commit_repeats_nothing(queue):
+    queue.register(lease_ms=100, refuses_commit=False)
+    queue.add("a", f"sql {write('a', 'a')}", "sql COMMIT", "hang")
+    worker = queue.worker()
+    until("the handler has committed", lambda: queue.written("a"))
+    worker.kill()
+
+    queue.worker()
+    assert (queue.settled(), queue.written("a")) == ({"a": 1}, "a")
+    assert "may have stayed" in queue.errors()["a"]

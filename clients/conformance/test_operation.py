@@ -1,0 +1,53 @@
+"""What a worker needs in production: permanent errors, middleware, rolling deploys and upgrades."""
+
+import json
+import re
+
+import pytest
+from harness import until
+from queues import Queue, write
+
+pytestmark = [pytest.mark.worker, pytest.mark.scripts]
+
+
+def test_a_permanent_error_kills_only_its_event_and_the_worker_ends_when_nothing_is_due(queue):
+    queue.register(attempts_max=10)
+    queue.add("before", f"sql {write('before', 'a')}")
+    queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
+    queue.add("after", f"sql {write('after', 'b')}", "first", "fail")
+
+    queue.worker(batch=3, until_empty=True)
+    assert (queue.left(), sorted(queue.db.effects())) == ([("hopeless", "dead", 1)], ["a", "b"])
+    assert "it failed" in queue.errors()["hopeless"]
+    assert queue.db.column("SELECT failures FROM postbox.queue_counter") == [2]
+
+
+def test_a_listed_type_waits_for_its_handler_and_middleware_wraps_the_others(queue):
+    queue.register(attempts_max=1, event_types=json.dumps(["script", "order.refunded"]))
+    queue.add("handled")
+    worker = queue.worker(middleware=True)
+    worker.logs("after outer")
+    calls = re.findall(r"(?:before|after) (?:outer|inner)", worker.log)
+    assert calls == ["before outer", "before inner", "after inner", "after outer"]
+
+    queue.add("listed", event_type="order.refunded")
+    queue.add("unlisted", event_type="Order.Refunded")
+    until("only the listed event waits", lambda: queue.left() == [("listed", "retry", 0)])
+    assert "order.refunded" in queue.errors()["listed"]
+    assert queue.db.sql("SELECT failures, ignored FROM postbox.queue_counter") == [(0, 1)]
+
+
+def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(adapter, tmp_path, start):
+    queue = Queue(adapter["database"], tmp_path, start, has_old_queue=True)
+    queue.register(attempts_max=2)
+    queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
+    queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
+
+    worker = queue.worker(concurrency=2)
+    worker.logs("postbox migrate")
+    assert queue.settled() == {"hopeless": 2}
+
+    queue.db.install("0002_queue_workers.sql")
+    queue.add("later", f"sql {write('later', 'b')}")
+    assert (queue.settled(), queue.db.effects()) == ({"hopeless": 2}, ["a", "b"])
+    assert queue.db.column("SELECT refuses_commit FROM postbox.queue_consumer") == [False]
