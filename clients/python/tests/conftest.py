@@ -6,12 +6,33 @@ import uuid
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
+import django
 import psycopg
 import pytest
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections
+from django.test import override_settings
 
 import postbox
 
 DEADLINE_S = 60
+
+settings.configure(
+    ALLOWED_HOSTS=["*"],
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.postgresql", "ATOMIC_REQUESTS": True},
+        "replica": {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": None},
+    },
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework.authtoken"],
+    REST_FRAMEWORK={
+        "DEFAULT_AUTHENTICATION_CLASSES": ["rest_framework.authentication.TokenAuthentication"],
+        "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
+    },
+    SECRET_KEY="test",
+    SESSION_ENGINE="django.contrib.sessions.backends.signed_cookies",
+)
+django.setup()
 
 
 def until(condition):
@@ -65,3 +86,17 @@ def db(url):
 def counts(db):
     """The numbers of effects and of events."""
     return db.execute("SELECT (SELECT count(*) FROM effect), (SELECT count(*) FROM postbox.outbox)").fetchone()
+
+
+@pytest.fixture(scope="module")
+def django_site(request, url):
+    """Points Django at the database, and at the test module's `urlpatterns`."""
+    parts = urlsplit(url)
+    server = {"USER": parts.username, "PASSWORD": parts.password, "HOST": parts.hostname, "PORT": parts.port}
+    for alias in connections:
+        connections.settings[alias].update(NAME=parts.path[1:], **server)
+    call_command("migrate", verbosity=0)
+
+    with override_settings(ROOT_URLCONF=request.module.__name__):
+        yield
+    connections.close_all()

@@ -1,10 +1,7 @@
 """The decorator with Django's kinds of responses and transactions."""
 
-from urllib.parse import urlsplit
-
 import django
 import pytest
-from django.conf import settings
 from django.db import connection, transaction
 from django.http import HttpResponse, StreamingHttpResponse
 from django.template import Engine
@@ -35,15 +32,7 @@ def pay(request, how):
 urlpatterns = [path("pay/<how>", pay)]
 
 
-@pytest.fixture(scope="module", autouse=True)
-def configured(url):
-    parts = urlsplit(url)
-    server = {"USER": parts.username, "PASSWORD": parts.password, "HOST": parts.hostname, "PORT": parts.port}
-    default = {"ENGINE": "django.db.backends.postgresql", "NAME": parts.path[1:], "ATOMIC_REQUESTS": True, **server}
-    settings.configure(DATABASES={"default": default}, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test")
-    django.setup()
-    yield
-    connection.close()
+pytestmark = pytest.mark.usefixtures("django_site")
 
 
 def post(how, body=b""):

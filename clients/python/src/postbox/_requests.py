@@ -125,7 +125,7 @@ class Receipt:
     async def commit(self, response: Response) -> Response | None:
         """Stores the response and commits. If that fails, returns the response to send instead."""
         if len(response.body) > BODY_BYTES_MAX:
-            return self._internal("the response body exceeds 2 MiB")
+            return self.refuse("the response body exceeds 2 MiB")
         # A session cookie must not be replayed to whoever sends the retry.
         headers = [(name.lower(), value) for name, value in response.headers if name.lower() != "set-cookie"]
         stored = json.dumps({"status": response.status, "headers": headers, "body": b64encode(response.body).decode()})
@@ -158,12 +158,12 @@ class Receipt:
             body = b64decode(stored["body"], validate=True)
             return Response(int(stored["status"]), [*headers, ("idempotency-replayed", "true")], body)
         except (KeyError, TypeError, ValueError):
-            return self._internal("cannot decode the stored response")
+            return self.refuse("cannot decode the stored response")
 
     def _unavailable(self) -> Response:
         _log.exception("the idempotent request %s failed", self._operation)
         return problem(503, "Try again with the same Idempotency-Key.")
 
-    def _internal(self, reason: str) -> Response:
+    def refuse(self, reason: str) -> Response:
         _log.error("the idempotent request %s failed: %s", self._operation, reason)
         return problem(500, "Internal error. See the service log for details.")

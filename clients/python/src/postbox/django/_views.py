@@ -1,0 +1,140 @@
+"""The decorator for idempotent views."""
+
+import inspect
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
+
+from postbox import _requests
+from postbox._database import Database
+from postbox._executor import run_blocking
+from postbox._requests import BODY_BYTES_MAX, Receipt, Response
+from postbox.django import _rest_framework
+from postbox.django._body import body_of
+from postbox.django._link import DjangoLink
+
+_P = ParamSpec("_P")
+_Request = TypeVar("_Request", bound=HttpRequest)
+
+_LATE_AUTHENTICATION = (
+    "the client was authenticated inside the view, so other clients could get its response; hint: put @idempotent "
+    "below the decorators that authenticate, and give a view that logs in or out a tenant that does not change"
+)
+
+
+def idempotent(
+    operation: str,
+    *,
+    tenant: Callable[[HttpRequest], str] = lambda request: "",
+    patience: timedelta = _requests.PATIENCE,
+    using: str = DEFAULT_DB_ALIAS,
+    schema: str = "postbox",
+) -> Callable[
+    [Callable[Concatenate[_Request, _P], HttpResponseBase]], Callable[Concatenate[_Request, _P], HttpResponseBase]
+]:
+    """Middleware for one view, which then runs once per `Idempotency-Key`. Retries get the stored response.
+
+        @idempotent("order.place", tenant=lambda request: str(request.user.pk))
+        def place(request: HttpRequest) -> HttpResponse: ...
+
+    The view runs in `transaction.atomic(using)`. A 2xx or 3xx response is stored and committed. Any other response or
+    an exception rolls back, which frees the key. Keys are scoped to `operation` and `tenant`, so that no client gets
+    another's response. A retry waits for the original request for `patience`, and then gets a 409. It needs PostgreSQL
+    and `postbox migrate requests`.
+
+    With Django REST framework, it runs after authentication, permissions and throttles, above or below `@api_view`.
+    """
+
+    @asynccontextmanager
+    async def link() -> AsyncIterator[DjangoLink]:
+        yield DjangoLink(connections[using])
+
+    def once(view: Callable[..., HttpResponseBase], request: Any, /, *args: Any, **kwargs: Any) -> HttpResponseBase:
+        key = request.headers.get("Idempotency-Key", "")
+        if refusal := _requests.check_key(key):
+            return _http_response(refusal)
+
+        body = body_of(request)
+        if body is None:
+            return _http_response(_requests.too_large())
+
+        client = tenant(request)
+        receipt = Receipt(Database(link), schema, operation, client, key)
+        try:
+            if answer := run_blocking(receipt.begin(_request_hash(request, body), patience)):
+                return _http_response(answer)
+
+            response = view(request, *args, **kwargs)
+            if not _requests.is_stored(response.status_code):
+                return response
+            if tenant(request) != client or _rest_framework.ran_inside(request, response):
+                return _http_response(receipt.refuse(_LATE_AUTHENTICATION))
+
+            response = _rest_framework.finalized(request, response)
+            failure = run_blocking(receipt.commit(_buffered(response)))
+            return _http_response(failure) if failure else response
+        finally:
+            run_blocking(receipt.close())
+
+    def decorate(
+        view: Callable[Concatenate[_Request, _P], HttpResponseBase],
+    ) -> Callable[Concatenate[_Request, _P], HttpResponseBase]:
+        if inspect.iscoroutinefunction(view):
+            raise TypeError("Django has no transactions in async views; hint: define the view with `def`")
+
+        api_view = _rest_framework.class_of(view)
+
+        @wraps(view)
+        def decorated(request: _Request, /, *args: _P.args, **kwargs: _P.kwargs) -> HttpResponseBase:
+            if not hasattr(request, "META"):
+                raise TypeError("the view's first argument is not a request; hint: use method_decorator on a method")
+            if api_view is None or _rest_framework.has_authenticated(request):
+                return once(view, request, *args, **kwargs)
+
+            _rest_framework.wrap_handler(api_view, request, once)
+            return view(request, *args, **kwargs)
+
+        # Inside the transaction of ATOMIC_REQUESTS, a failed commit could not be answered with a 503.
+        return transaction.non_atomic_requests(using)(decorated)
+
+    return decorate
+
+
+def _request_hash(request: HttpRequest, body: bytes) -> str:
+    scope = getattr(request, "scope", None)
+    if scope is not None:
+        raw_path = scope.get("raw_path")
+        query = scope.get("query_string", b"")
+    else:  # Gunicorn and uWSGI keep the encoded path
+        raw_path = request.META.get("RAW_URI", request.META.get("REQUEST_URI", "")).encode("latin-1")
+        query = request.META.get("QUERY_STRING", "").encode("latin-1")
+    return _requests.request_hash(request.method or "", _requests.target_of(raw_path, request.path, query), body)
+
+
+def _buffered(response: Any) -> Response:
+    """Renders a template, or reads a stream, while the transaction is open."""
+    if callable(getattr(response, "render", None)):
+        response.render()
+    body = bytearray()
+    for chunk in response:
+        body += chunk
+        if len(body) > BODY_BYTES_MAX:
+            break
+    if response.streaming:
+        response.streaming_content = [bytes(body)]
+    return Response(response.status_code, list(response.items()), bytes(body))
+
+
+def _http_response(response: Response) -> HttpResponse:
+    headers: dict[str, str] = {}
+    for name, value in response.headers:  # Django keeps one value for each name
+        headers[name] = f"{headers[name]}, {value}" if name in headers else value
+    result = HttpResponse(response.body, status=response.status, headers=headers)
+    if "content-type" not in headers:
+        del result["content-type"]
+    return result

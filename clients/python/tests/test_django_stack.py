@@ -1,0 +1,145 @@
+"""The decorator above and below authentication, CSRF checks, parsers and compression."""
+
+import gzip
+import uuid
+from io import BytesIO
+
+import pytest
+from django.contrib.auth.models import User
+from django.db import connection
+from django.http import JsonResponse
+from django.test import Client, override_settings
+from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views.decorators.cache import never_cache
+from django.views.decorators.csrf import csrf_protect
+from django.views.decorators.gzip import gzip_page
+from rest_framework.authtoken.models import Token
+from rest_framework.decorators import api_view
+from rest_framework.response import Response
+from rest_framework.views import APIView
+from rest_framework.viewsets import ViewSet
+
+from conftest import counts
+from postbox import Event, Outbox, PostboxError
+from postbox.django import idempotent
+
+once = idempotent("order.pay", tenant=lambda request: str(request.user.pk))
+api = api_view(["POST"])
+
+
+def pay(request):
+    Outbox().publish(connection, Event("order", 1, "order.paid"))
+    return Response({"user": request.user.username, "amount": request.data["amount"]}, 201)
+
+
+def upload(request):
+    Outbox().publish(connection, Event("order", 1, "order.scanned"))
+    return JsonResponse({"scans": [scan.read().decode() for scan in request.FILES.values()], "padding": "x" * 1_000})
+
+
+class OnHandler(APIView):
+    @method_decorator(once)
+    def post(self, request):
+        return pay(request)
+
+
+@method_decorator(once, name="dispatch")
+class OnDispatch(APIView):
+    def post(self, request):
+        return pay(request)
+
+
+class Payments(ViewSet):
+    def create(self, request):
+        return pay(request)
+
+
+def authenticates(request):
+    request.user = Token.objects.get(key=request.headers["Authorization"].split()[1]).user
+    return upload(request)
+
+
+def consumes(request):
+    request.read()
+    return once(upload)(request)
+
+
+API_VIEWS = {
+    "above": once(api(pay)),
+    "above-another": once(never_cache(api(pay))),
+    "below": api(once(pay)),
+    "handler": OnHandler.as_view(),
+    "dispatch": OnDispatch.as_view(),
+    "viewset": once(Payments.as_view({"post": "create"})),
+}
+LATE_VIEWS = {
+    "hidden": once(lambda request: api(pay)(request)),
+    "hidden-without-tenant": idempotent("order.pay")(lambda request: api(pay)(request)),
+    "own-tokens": once(authenticates),
+}
+FORM_VIEWS = {
+    "form-above": once(gzip_page(csrf_protect(upload))),
+    "form-below": gzip_page(csrf_protect(once(upload))),
+}
+VIEWS = API_VIEWS | LATE_VIEWS | FORM_VIEWS | {"consumes": consumes}
+urlpatterns = [path(name, view) for name, view in VIEWS.items()]
+
+
+@pytest.fixture(autouse=True, params=[True, False], ids=["atomic-requests", "autocommit"])
+def stack(request, django_site, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", request.param)
+    sessions = "django.contrib.sessions.middleware.SessionMiddleware"
+    with override_settings(MIDDLEWARE=[sessions, "django.contrib.auth.middleware.AuthenticationMiddleware"]):
+        yield
+
+
+def new_token():
+    return Token.objects.create(user=User.objects.create(username=uuid.uuid4().hex))
+
+
+def post(view, token, amount=10):
+    headers = {"Idempotency-Key": "1"} | ({"Authorization": f"Token {token.key}"} if token else {})
+    return Client().post(f"/{view}", {"amount": amount}, "application/json", headers=headers)
+
+
+@pytest.mark.parametrize("view", API_VIEWS)
+def test_only_its_own_user_gets_a_stored_response(view, db):
+    ann = new_token()
+    bob = new_token()
+    first = post(view, ann)
+    assert (first.status_code, first.json()) == (201, {"user": ann.user.username, "amount": 10})
+
+    assert post(view, bob).json()["user"] == bob.user.username
+    assert post(view, None).status_code == 401
+    assert post(view, ann, amount=999).status_code == 422
+
+    retry = post(view, ann)
+    assert (retry.json(), retry["Idempotency-Replayed"], counts(db)) == (first.json(), "true", (0, 2))
+
+    Token.objects.filter(key=ann.key).delete()
+    assert post(view, ann).status_code == 401
+
+
+@pytest.mark.parametrize("view", LATE_VIEWS)
+def test_authentication_that_a_replay_would_skip_is_refused(view, db, caplog):
+    assert (post(view, new_token()).status_code, counts(db)) == (500, (0, 0))
+    assert "below the decorators that authenticate" in caplog.text
+
+
+@pytest.mark.parametrize("view", FORM_VIEWS)
+def test_a_form_is_hashed_even_if_the_csrf_check_has_read_it(view, db):
+    client = Client(enforce_csrf_checks=True, headers={"Idempotency-Key": "1", "Accept-Encoding": "gzip"})
+    client.cookies["csrftoken"] = "a" * 32
+
+    def submit(amount=10, scan=b"first", token="a" * 32):
+        return client.post(f"/{view}", {"amount": amount, "scan": BytesIO(scan), "csrfmiddlewaretoken": token})
+
+    assert submit(token="b" * 32).status_code == 403
+    assert [b'["first"]' in gzip.decompress(submit().content) for _ in range(2)] == [True, True]
+    assert (submit(amount=999).status_code, submit(scan=b"other").status_code, counts(db)) == (422, 422, (0, 1))
+
+
+def test_a_body_that_is_gone_is_refused(db):
+    with pytest.raises(PostboxError, match="consumed"):
+        post("consumes", None)
