@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 )
 
@@ -120,8 +121,26 @@ func serverCode(err error) (state string, number uint64) {
 	return "", 0
 }
 
-// isConflict reports whether the database ended the transaction for a serialization failure or a deadlock.
-func isConflict(err error) bool {
+func hasState(err error, states ...string) bool {
 	state, _ := serverCode(err)
-	return state == "40001" || state == "40P01"
+	return slices.Contains(states, state)
 }
+
+func hasMySQLNumber(err error, numbers ...uint64) bool {
+	_, number := serverCode(err)
+	return slices.Contains(numbers, number)
+}
+
+// isConflict reports whether the database ended the transaction for a serialization failure or a deadlock.
+func isConflict(err error) bool { return hasState(err, "40001", "40P01") || rollsBack(err) }
+
+// rollsBack reports whether MySQL has rolled the whole transaction back with this error.
+func rollsBack(err error) bool { return hasMySQLNumber(err, 1213, 1020) }
+
+// isReadOnly reports whether the server takes no writes, as after a switchover.
+func isReadOnly(err error) bool {
+	return hasState(err, "25006") || hasMySQLNumber(err, 1290, 1792, 1836)
+}
+
+// isFromServer reports whether err is the database's own reply.
+func isFromServer(err error) bool { return !hasState(err, "") }

@@ -3,16 +3,27 @@ package postbox
 import (
 	"context"
 	"fmt"
-	"runtime/debug"
+	"slices"
 	"time"
+
+	"postbox/internal/adapter"
 )
 
 // Handler applies an event in tx, which the worker commits if the handler returns nil. An error or a panic rolls tx
 // back, and uses one of the event's attempts, unless the error is [Later], a serialization failure or a deadlock.
 //
-// The handler must not commit or roll back tx. It must return the errors of its statements, wrapped with %w if at all.
-// ctx has the event's trace and correlation id, and does not end when the worker stops.
+// The worker notices a handler that ends tx, and tx stops working when the handler has ended. Wrap errors with %w, so
+// that the worker recognises them. ctx has the event's trace and correlation id. It ends after the worker's timeout,
+// after its shutdown timeout, or when tx is lost. [context.Cause] says which.
 type Handler[Tx any] func(ctx context.Context, tx Tx, message *Message) error
+
+// Middleware wraps each call of a handler, inside its transaction.
+type Middleware[Tx any] func(next Handler[Tx]) Handler[Tx]
+
+// Use adds middleware around all handlers. The first one added is the outermost.
+func (w *Worker[Tx]) Use(middleware ...Middleware[Tx]) {
+	w.middleware = append(w.middleware, middleware...)
+}
 
 // Handle registers the [Handler] for the event type and schema version of E. A payload that [PayloadOf] refuses fails
 // without reaching the handler. Handle panics as [Worker.HandleType] does.
@@ -37,8 +48,9 @@ func (w *Worker[Tx]) HandleType(eventType string, schemaVersion int32, handler H
 	w.handlers[at] = handler
 }
 
-// HandleOther registers the handler for all other event types. Without it, such an event fails and becomes dead. An
-// unknown version of a type that has a handler always fails. HandleOther panics if it is called twice.
+// HandleOther registers the handler for all other event types, but not for an unknown version of a type that has a
+// handler. An event without a handler fails, unless the consumer lists its event types. HandleOther panics if it is
+// called twice.
 func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 	if w.fallback != nil {
 		panic("postbox: the worker already has a handler for other events")
@@ -46,16 +58,42 @@ func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 	w.fallback = handler
 }
 
-func (w *Worker[Tx]) dispatch(ctx context.Context, tx Tx, message *Message) error {
-	handler := w.handlers[route{message.Type, message.SchemaVersion}]
-	if handler == nil && !w.handlesType(message.Type) {
-		handler = w.fallback
+// chain returns the function that takes an event through the middleware to its handler.
+func (w *Worker[Tx]) chain() Handler[Tx] {
+	next := Handler[Tx](w.callHandler)
+	for _, middleware := range slices.Backward(w.middleware) {
+		next = middleware(next)
 	}
-	if handler == nil {
-		const problem = "postbox: no handler for %q version %d; hint: register one, and retry the event"
-		return fmt.Errorf(problem, message.Type, message.SchemaVersion)
+
+	return func(ctx context.Context, tx Tx, message *Message) error {
+		if _, err := w.handlerOf(message); err != nil {
+			return err
+		}
+		return next(handlerContext(ctx, w.client.config.Propagator, message.Headers), tx, message)
 	}
-	return handler(handlerContext(ctx, w.client.config.Propagator, message.Headers), tx, message)
+}
+
+func (w *Worker[Tx]) callHandler(ctx context.Context, tx Tx, message *Message) error {
+	handler, err := w.handlerOf(message)
+	if err != nil {
+		return err
+	}
+
+	if binder, ok := w.client.driver.(adapter.Binder[Tx]); ok {
+		tx = binder.Bind(ctx, tx)
+	}
+	return handler(ctx, tx, message)
+}
+
+func (w *Worker[Tx]) handlerOf(message *Message) (Handler[Tx], error) {
+	at := route{message.Type, message.SchemaVersion}
+	if handler := w.handlers[at]; handler != nil {
+		return handler, nil
+	}
+	if w.fallback == nil || w.handlesType(message.Type) {
+		return nil, unhandledError(at)
+	}
+	return w.fallback, nil
 }
 
 func (w *Worker[Tx]) handlesType(eventType string) bool {
@@ -67,15 +105,23 @@ func (w *Worker[Tx]) handlesType(eventType string) bool {
 	return false
 }
 
-// dispatchSafely turns a panic into an error.
-func (w *Worker[Tx]) dispatchSafely(ctx context.Context, tx Tx, message *Message) (err error) {
-	defer func() {
-		if value := recover(); value != nil {
-			err = fmt.Errorf("the handler panicked: %v\n%s", value, debug.Stack())
-		}
-	}()
-	return w.dispatch(ctx, tx, message)
+// Permanent returns the error with which a handler makes its event dead at once, because no retry can succeed. reason
+// may be nil.
+func Permanent(reason error) error { return &PermanentError{reason: reason} }
+
+// PermanentError is the result of [Permanent].
+type PermanentError struct{ reason error }
+
+// Error returns the reason's text.
+func (e *PermanentError) Error() string {
+	if e.reason == nil {
+		return "the event can never be applied"
+	}
+	return e.reason.Error()
 }
+
+// Unwrap returns the reason.
+func (e *PermanentError) Unwrap() error { return e.reason }
 
 // Later returns the error with which a handler asks to get its event again after delay, at most 30 days. That uses no
 // attempt. Return it for an outage of something that the handler calls. It delays all events of a batch. reason may be

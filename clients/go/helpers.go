@@ -3,9 +3,11 @@ package postbox
 // This file holds the helpers for an application's tests. They need no relay, broker or queue.
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"encoding/json"
+	"fmt"
 
 	"postbox/internal/adapter"
 )
@@ -48,12 +50,15 @@ func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
 	return messages, nil
 }
 
-// Deliver runs the worker's handler on the event in tx, and returns the handler's error. It is meant for tests: it uses
-// no queue, and does not deduplicate. The event is checked, encoded and decoded as if it had been published.
+// Deliver runs the worker's middleware and handler on the event in tx, and returns their error. It is meant for tests:
+// it uses no queue, and does not deduplicate. The event is checked, encoded and decoded as if it had been published.
+// As in production, it fails if the handler ends tx, or ignores an error that aborts it.
 func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
-	if _, err := w.client.use(tx); err != nil {
+	q, err := w.client.use(tx)
+	if err != nil {
 		return err
 	}
+
 	event.Headers = mergeHeaders(contextHeaders(ctx, w.client.config.Propagator), event.Headers)
 	row, err := newRow(event, w.client.config.PayloadBytesMax)
 	if err != nil {
@@ -75,5 +80,32 @@ func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 	if err := json.Unmarshal([]byte(row.headersJSON), &message.Headers); err != nil {
 		return err
 	}
-	return w.dispatch(ctx, tx, message)
+
+	if _, err := q.Exec(ctx, statement("SAVEPOINT postbox_deliver")); err != nil {
+		return err
+	}
+	if err := w.deliverOnHandle(ctx, tx, message); err != nil {
+		return err
+	}
+	if _, err := q.Exec(context.WithoutCancel(ctx), statement("RELEASE SAVEPOINT postbox_deliver")); err != nil {
+		return fmt.Errorf("postbox: the handler ended its transaction, or left it unusable: %w", err)
+	}
+	return nil
+}
+
+// deliverOnHandle calls the handler on the test's goroutine, where t.Fatal works.
+func (w *Worker[Tx]) deliverOnHandle(ctx context.Context, tx Tx, message *Message) error {
+	if w.timeout > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeoutCause(ctx, w.timeout, timeoutError(w.timeout))
+		defer cancel()
+	}
+
+	handle := adapter.Unwrapped(tx)
+	if lender, ok := w.client.driver.(adapter.Lender[Tx]); ok {
+		handle = lender.Lend(ctx, tx)
+	}
+
+	err := w.chain()(ctx, handle.Tx, message)
+	return cmp.Or(err, handle.Revoke(false), context.Cause(ctx))
 }

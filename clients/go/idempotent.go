@@ -1,17 +1,10 @@
 package postbox
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"crypto/sha256"
-	"encoding/base64"
-	"errors"
 	"fmt"
-	"io"
-	"math"
 	"net/http"
-	"net/url"
 	"strings"
 	"time"
 
@@ -26,14 +19,20 @@ const (
 	// conflictRetriesMax bounds the retries after conflicts with concurrent requests for the same key.
 	conflictRetriesMax = 10
 	patienceDefault    = 5 * time.Second
+	// A retry looks for the original request's response after a wait that doubles between these.
+	retryWaitMin = 20 * time.Millisecond
+	retryWaitMax = 250 * time.Millisecond
 )
 
 // IdempotentConfig holds the settings of [Client.Idempotent]. The zero value of each field selects its default.
 type IdempotentConfig struct {
 	// Tenant returns the scope of a request's key, such as the authenticated user, so that no client gets another
 	// client's response. By default, all clients share one scope.
+	//
+	// Authenticate before the middleware runs. To notice the opposite order, the middleware may call Tenant again while
+	// the handler runs, and refuses the request if the result has changed.
 	Tenant func(*http.Request) string
-	// Patience is how long a retry waits for the original request before it gets a 409. A waiting request occupies a
+	// Patience is how long a retry waits for the original request before it gets a 409. A waiting request occupies no
 	// connection. The default is 5 seconds.
 	Patience time.Duration
 }
@@ -48,9 +47,11 @@ type IdempotentConfig struct {
 //
 //   - 400: the key is missing, not ASCII, or longer than 1,000 bytes.
 //   - 409: the original request is still running.
+//   - 411: the body is empty and has no declared length, so earlier middleware may have read it.
 //   - 413: the request body exceeds 2 MiB.
 //   - 422: the key was used with another method, path, query or body.
-//   - 500: the response body exceeds 2 MiB.
+//   - 500: the response is incomplete or exceeds 2 MiB, the handler ended or aborted the transaction, earlier
+//     middleware consumed the body, or later middleware set the tenant.
 //   - 503: the database failed, or the outcome of the commit is unknown. The client should retry with the same key.
 //
 // It needs `postbox migrate requests`. It panics unless the client's driver has a PostgreSQL pool.
@@ -66,19 +67,6 @@ func (c *Client[Tx]) Idempotent(operation string, config *IdempotentConfig) func
 	return func(next http.Handler) http.Handler {
 		return &idempotent[Tx]{client: c, pg: pg, operation: operation, config: settings, next: next}
 	}
-}
-
-// requestTxKey keeps the transactions of different clients apart.
-type requestTxKey[Tx any] struct{ client *Client[Tx] }
-
-// RequestTx returns the transaction that this client's [Client.Idempotent] has begun for a request. Do not commit it,
-// roll it back, or use it after the handler has returned. Outside the middleware, the error is [ErrNotInTransaction].
-func (c *Client[Tx]) RequestTx(ctx context.Context) (Tx, error) {
-	tx, ok := ctx.Value(requestTxKey[Tx]{c}).(Tx)
-	if !ok {
-		return tx, &Error{Kind: ErrNotInTransaction, Hint: "wrap the handler in this client's Idempotent"}
-	}
-	return tx, nil
 }
 
 type idempotent[Tx any] struct {
@@ -103,111 +91,180 @@ func (m *idempotent[Tx]) respond(r *http.Request) *response {
 		return problem(http.StatusBadRequest, "This request needs an Idempotency-Key header of 1 to 1,000 bytes. "+
 			"Use a new key for each request and the same key for its retries.")
 	}
-	body, err := io.ReadAll(io.LimitReader(cmp.Or(r.Body, io.ReadCloser(http.NoBody)), bodyBytesMax+1))
-	if len(body) > bodyBytesMax || errors.As(err, new(*http.MaxBytesError)) {
+
+	body, hash, err := readRequest(r)
+	if err != nil {
+		return m.refuseBody(r, err)
+	}
+
+	scope := &requestScope[Tx]{request: r, body: body, tenantOf: m.config.Tenant}
+	scope.receipt = receipt{key: key, hash: hash, tenant: scope.tenantIn(r.Context())}
+	return m.claim(scope)
+}
+
+func (m *idempotent[Tx]) refuseBody(r *http.Request, err error) *response {
+	switch err {
+	case errBodyTooLarge:
 		return problem(http.StatusRequestEntityTooLarge, "The request body is too large.")
-	} else if err != nil {
+	case errBodyUnknown:
+		m.log(r, http.StatusLengthRequired, err)
+		return problem(http.StatusLengthRequired, "This request needs a Content-Length header.")
+	case errBodyConsumed:
+		return m.failure(r, http.StatusInternalServerError, err)
+	default:
 		return problem(http.StatusBadRequest, "The request body could not be read.")
 	}
-	r = r.WithContext(r.Context()) // a copy, because a handler must not change its caller's request
-	r.Body = io.NopCloser(bytes.NewReader(body))
-	claim := receipt{key: key, hash: requestHash(r, body)}
-	if m.config.Tenant != nil {
-		claim.tenant = m.config.Tenant(r)
-	}
-	for retries := 0; ; retries++ {
-		answer, err := m.attempt(r, claim)
-		switch state, _ := serverCode(err); {
+}
+
+// claim waits for a running request with the same key, and holds no connection meanwhile.
+func (m *idempotent[Tx]) claim(scope *requestScope[Tx]) *response {
+	deadline := time.Now().Add(cmp.Or(m.config.Patience, patienceDefault))
+	wait := retryWaitMin
+	conflicts := 0
+
+	for {
+		switch answer, err := m.attempt(scope); {
 		case err == nil:
 			return answer
-		case isConflict(err) && retries < conflictRetriesMax:
+		case isConflict(err) && conflicts < conflictRetriesMax:
 			// Requests with one key conflict above READ COMMITTED. The next attempt sees the stored response.
-		case state == "55P03":
+			conflicts++
+		case hasState(err, "55P03") && time.Now().Before(deadline):
+			pause(scope.request.Context(), min(wait, time.Until(deadline)), nil)
+			wait = min(2*wait, retryWaitMax)
+		case hasState(err, "55P03"):
 			return problem(http.StatusConflict, "A request with this Idempotency-Key is in progress. Retry later.")
-		case state == "PB006":
+		case hasState(err, "PB006"):
 			return problem(http.StatusUnprocessableEntity, "This Idempotency-Key was used for another request.")
 		default:
-			return m.failure(r, http.StatusServiceUnavailable, err)
+			return m.failure(scope.request, http.StatusServiceUnavailable, err)
 		}
 	}
 }
 
 // attempt returns an error only if the handler has not run.
-func (m *idempotent[Tx]) attempt(r *http.Request, claim receipt) (*response, error) {
-	ctx := r.Context()
+func (m *idempotent[Tx]) attempt(scope *requestScope[Tx]) (*response, error) {
+	ctx, cancel := context.WithTimeout(scope.request.Context(), statementTimeoutDefault)
+	defer cancel()
+
 	conn, err := m.client.driver.Pool().Acquire(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Release()
-	tx, err := conn.Begin(ctx)
+
+	stored, err := m.begin(ctx, conn, scope.receipt)
+	if err == nil && stored == nil {
+		return m.run(scope, conn), nil
+	}
+
+	abandonRequest(ctx, conn, err)
 	if err != nil {
 		return nil, err
 	}
-	defer tx.Rollback()
-	// A lock_timeout of zero would wait for ever.
-	patience := min(max(cmp.Or(m.config.Patience, patienceDefault).Milliseconds(), 1), math.MaxInt32)
-	stored, err := queryValue[*string](ctx, tx, statement(`
-		SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END
-		FROM `+m.pg.schema+`.begin_request($1::text, $2::text, $3::text, $4::text, $5::bigint * interval '1 ms')`,
-		m.operation, claim.key, claim.hash, claim.tenant, patience))
-	if err != nil {
-		return nil, err
-	}
-	if stored == nil {
-		return m.run(r, tx, claim), nil
-	}
+
 	answer, err := decodeResponse(*stored)
 	if err != nil {
 		err = fmt.Errorf("cannot decode the stored response: %w", err)
-		return m.failure(r, http.StatusInternalServerError, err), nil
+		return m.failure(scope.request, http.StatusInternalServerError, err), nil
 	}
 	return answer, nil
 }
 
-// run calls the handler, and commits if it has succeeded.
-func (m *idempotent[Tx]) run(r *http.Request, tx adapter.Transaction[Tx], claim receipt) *response {
-	ctx := r.Context()
-	answer := capture(m.next, r.WithContext(context.WithValue(ctx, requestTxKey[Tx]{m.client}, tx.Tx)))
-	switch {
-	case !answer.isSuccess():
-		return answer
-	case ctx.Err() != nil: // a handler that gives up often writes nothing, which looks like a 200
-		return m.failure(r, http.StatusServiceUnavailable, ctx.Err())
-	case len(answer.body) > bodyBytesMax:
-		return m.failure(r, http.StatusInternalServerError, errResponseTooLarge)
+// begin returns the stored response, or nil if the transaction now owns the key.
+func (m *idempotent[Tx]) begin(ctx context.Context, conn adapter.Session, claim receipt) (*string, error) {
+	if err := conn.Begin(ctx); err != nil {
+		return nil, err
 	}
+
+	return queryValue[*string](ctx, conn, statement(`
+		SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END
+		FROM `+m.pg.schema+`.begin_request($1::text, $2::text, $3::text, $4::text, interval '1 ms')`,
+		m.operation, claim.key, claim.hash, claim.tenant))
+}
+
+// run calls the handler, commits if it has succeeded, and releases conn.
+func (m *idempotent[Tx]) run(scope *requestScope[Tx], conn adapter.Conn[Tx]) *response {
+	r := scope.request
+	ctx := r.Context()
+	handle := conn.Lend(ctx)
+
+	// The transaction ends with the request, even if the handler goes on. Whoever calls keep first owns conn.
+	keep := context.AfterFunc(ctx, func() { abandonRequest(ctx, conn, handle.Revoke(true)) })
+	defer func() {
+		if keep() {
+			abandonRequest(ctx, conn, handle.Revoke(true)) // a timeout middleware may have left the handler running
+		}
+	}()
+
+	answer, flaw := capture(m.next, scope.open(m.client, handle.Tx))
+	if !answer.isSuccess() {
+		return answer
+	}
+
+	// A handler that gives up often writes nothing, which looks like a 200.
+	if ctx.Err() != nil || answer.isImplicit && scope.hasTimedOut() {
+		return m.failure(r, http.StatusServiceUnavailable, cmp.Or(ctx.Err(), context.DeadlineExceeded))
+	}
+	if err := cmp.Or(flaw, handle.Revoke(false), scope.checkTenant()); err != nil {
+		return m.failure(r, http.StatusInternalServerError, err)
+	}
+	if !keep() {
+		return m.failure(r, http.StatusServiceUnavailable, ctx.Err())
+	}
+
+	switch err := m.finish(ctx, conn, scope.receipt, answer); {
+	case hasState(err, "PB007", "25P02"): // a retry could repeat what the handler wrote after its transaction
+		err = fmt.Errorf("the handler ended or aborted its transaction: %w", err)
+		return m.failure(r, http.StatusInternalServerError, err)
+	case err != nil:
+		return m.failure(r, http.StatusServiceUnavailable, err)
+	default:
+		return answer
+	}
+}
+
+// finish stores the response, commits, and releases conn.
+func (m *idempotent[Tx]) finish(ctx context.Context, conn adapter.Session, claim receipt, answer *response) error {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeoutDefault)
+	defer cancel()
+
 	const function = "finish_request($1::text, $2::text, $3::text::json, $4::text)"
-	_, err := tx.Exec(ctx, m.pg.call(function, m.operation, claim.key, answer.encode(), claim.tenant))
+	_, err := conn.Exec(ctx, m.pg.call(function, m.operation, claim.key, answer.encode(), claim.tenant))
 	if err == nil {
-		err = tx.Commit()
+		_, err = conn.Commit(ctx)
 	}
 	if err != nil {
-		return m.failure(r, http.StatusServiceUnavailable, err)
+		abandonRequest(ctx, conn, err)
+		return err
 	}
-	return answer
+
+	conn.Release()
+	return nil
+}
+
+// abandonRequest rolls back. It keeps the connection only if cause is nil or an ordinary error of the server.
+func abandonRequest(ctx context.Context, conn adapter.Session, cause error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupMax)
+	defer cancel()
+
+	isHealthy := cause == nil || isFromServer(cause) && !isReadOnly(cause)
+	if isHealthy && conn.Rollback(ctx) == nil {
+		conn.Release()
+	} else {
+		conn.Discard()
+	}
+}
+
+func (m *idempotent[Tx]) log(r *http.Request, status int, cause error) {
+	m.client.logger().ErrorContext(r.Context(), "postbox: an idempotent request failed",
+		"operation", m.operation, "status", status, "error", m.client.explain(cause, "requests"))
 }
 
 // failure logs the cause, and keeps it from the client.
 func (m *idempotent[Tx]) failure(r *http.Request, status int, cause error) *response {
-	m.client.logger().ErrorContext(r.Context(), "postbox: an idempotent request failed",
-		"operation", m.operation, "status", status, "error", m.client.explain(cause, "requests"))
+	m.log(r, status, cause)
 	if status == http.StatusServiceUnavailable {
 		return problem(status, "Try again with the same Idempotency-Key.")
 	}
 	return problem(status, "Internal error. See the service log for details.")
-}
-
-// requestHash is the same in all of postbox's libraries. It reads the target as the client sent it, because
-// http.StripPrefix removes what may be the only difference between two requests.
-func requestHash(r *http.Request, body []byte) string {
-	target := r.RequestURI
-	if !strings.HasPrefix(target, "/") {
-		whole, _ := url.ParseRequestURI(target) // nil for a request that no server has read
-		target = cmp.Or(whole, r.URL).RequestURI()
-	}
-	hash := sha256.New()
-	hash.Write([]byte(r.Method + " " + target + "\n"))
-	hash.Write(body)
-	return base64.StdEncoding.EncodeToString(hash.Sum(nil))
 }

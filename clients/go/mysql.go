@@ -6,7 +6,6 @@ package postbox
 import (
 	"context"
 	"strings"
-	"time"
 	"unicode/utf8"
 
 	"postbox/internal/adapter"
@@ -123,21 +122,6 @@ func (m mysql) acceptInOrder(ctx context.Context, q adapter.Querier, at position
 
 func (m mysql) acceptNewer(ctx context.Context, q adapter.Querier, at position) (bool, error) {
 	return queryValue[bool](ctx, q, m.call("accept_newer($text, $text, $text, ?)", at.consumer, at.typ, at.id, at.seq))
-}
-
-// take calls a procedure that runs its own transaction.
-func (m mysql) take(ctx context.Context, conn idleConn, consumer string, batch int, each rowFunc) error {
-	return conn.Query(ctx, statement("CALL "+m.database+withText(".take($text, ?)"), consumer, int64(batch)), each)
-}
-
-func (m mysql) complete(lease string) adapter.Statement { return m.call("complete(?)", lease) }
-
-func (m mysql) fail(lease, reason string) adapter.Statement {
-	return m.call("fail(?, $text)", lease, reason)
-}
-
-func (m mysql) postpone(lease string, delay time.Duration, reason string) adapter.Statement {
-	return m.call("defer(?, ? / 1e6, $text)", lease, delay.Microseconds(), reason)
 }
 
 func (mysql) explain(err error, part string) error {

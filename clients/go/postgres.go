@@ -6,7 +6,6 @@ package postbox
 import (
 	"context"
 	"encoding/json"
-	"time"
 
 	"postbox/internal/adapter"
 )
@@ -101,26 +100,6 @@ func (p *postgres) acceptInOrder(ctx context.Context, q adapter.Querier, at posi
 func (p *postgres) acceptNewer(ctx context.Context, q adapter.Querier, at position) (bool, error) {
 	const function = "accept_newer($1::text, $2::text, $3::text, $4::bigint)"
 	return queryValue[bool](ctx, q, p.call(function, at.consumer, at.typ, at.id, at.seq))
-}
-
-func (p *postgres) take(ctx context.Context, conn idleConn, consumer string, batch int, each rowFunc) error {
-	return conn.QueryAlone(ctx, statement(`
-		SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-			content_type, headers::text, payload, topic, attempts, NULL AS received_at
-		FROM `+p.schema+`.take($1::text, $2::integer)`, consumer, int64(batch)), each)
-}
-
-func (p *postgres) complete(lease string) adapter.Statement {
-	return p.call("complete($1::text::uuid)", lease)
-}
-
-func (p *postgres) fail(lease, reason string) adapter.Statement {
-	return p.call("fail($1::text::uuid, $2::text)", lease, reason)
-}
-
-func (p *postgres) postpone(lease string, delay time.Duration, reason string) adapter.Statement {
-	const function = "defer($1::text::uuid, $2::bigint / 1e6::double precision, $3::text)"
-	return p.call(function, lease, delay.Microseconds(), reason)
 }
 
 func (p *postgres) explain(err error, part string) error {

@@ -1,23 +1,22 @@
 package postbox
 
-// This file buffers, stores and replays the responses of idempotent requests.
+// This file stores and replays the responses of idempotent requests.
 
 import (
 	"encoding/json"
 	"errors"
-	"fmt"
 	"maps"
 	"net/http"
 	"slices"
 	"strings"
 )
 
-var errResponseTooLarge = errors.New("the response body exceeds 2 MiB; hint: respond with a reference to the content")
-
 type response struct {
 	status int
 	header http.Header
 	body   []byte
+	// isImplicit means that the handler wrote nothing.
+	isImplicit bool
 }
 
 func (r *response) isSuccess() bool { return r.status >= 200 && r.status < 400 }
@@ -36,47 +35,7 @@ func (r *response) send(w http.ResponseWriter) {
 // problem is a response of the middleware itself, as problem details (RFC 9457).
 func problem(status int, detail string) *response {
 	body, _ := json.Marshal(map[string]any{"status": status, "title": http.StatusText(status), "detail": detail})
-	return &response{status, http.Header{"Content-Type": {"application/problem+json"}}, body}
-}
-
-// recorder has no Flush, Hijack or Unwrap, so that nothing reaches the client before the commit.
-type recorder struct {
-	response
-	// pending is the map that the handler changes. As in net/http, changes after WriteHeader have no effect.
-	pending http.Header
-}
-
-func capture(handler http.Handler, r *http.Request) *response {
-	w := &recorder{pending: http.Header{}}
-	handler.ServeHTTP(w, r)
-	w.WriteHeader(http.StatusOK)
-	// net/http would add this on its own, but a replay by a service in another language would not.
-	if _, hasType := w.header["Content-Type"]; !hasType && len(w.body) > 0 && w.header.Get("Content-Encoding") == "" {
-		w.header.Set("Content-Type", http.DetectContentType(w.body))
-	}
-	return &w.response
-}
-
-func (w *recorder) Header() http.Header { return w.pending }
-
-func (w *recorder) WriteHeader(status int) {
-	if !isStatus(status) { // net/http would panic only after the commit
-		panic(fmt.Sprintf("invalid WriteHeader code %d", status))
-	}
-	if w.status == 0 && status >= 200 {
-		w.status, w.header = status, w.pending.Clone()
-	}
-}
-
-func (w *recorder) Write(data []byte) (int, error) {
-	w.WriteHeader(http.StatusOK)
-	if w.isSuccess() && len(w.body)+len(data) > bodyBytesMax {
-		// One byte over the limit marks the response as too large.
-		w.body = append(w.body, data[:min(len(data), bodyBytesMax+1-len(w.body))]...)
-		return 0, errResponseTooLarge
-	}
-	w.body = append(w.body, data...)
-	return len(data), nil
+	return &response{status: status, header: http.Header{"Content-Type": {"application/problem+json"}}, body: body}
 }
 
 func isStatus(status int) bool { return status >= 100 && status <= 999 }
@@ -124,5 +83,5 @@ func decodeResponse(text string) (*response, error) {
 		header.Add(pair[0], string(value))
 	}
 	header.Set("Idempotency-Replayed", "true")
-	return &response{stored.Status, header, stored.Body}, nil
+	return &response{status: stored.Status, header: header, body: stored.Body}, nil
 }

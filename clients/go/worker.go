@@ -1,32 +1,29 @@
 package postbox
 
-// This file runs a worker's loops: when to take, when to wait and when to stop. lease.go does the work of one turn.
+// This file holds a worker's settings and entry points. run.go describes what happens while it runs.
 
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
-	"strings"
-	"sync"
+	"os"
 	"time"
-
-	"postbox/internal/adapter"
 )
 
 const (
-	// An idle worker asks again after a time that doubles from idleMin up to its poll interval.
-	idleMin             = 10 * time.Millisecond
-	pollIntervalDefault = 500 * time.Millisecond
-	// reconnectDelay is the wait after the database has failed.
-	reconnectDelay = time.Second
-	// batchMax is the limit of the SQL function take.
+	pollIntervalDefault     = 500 * time.Millisecond
+	statementTimeoutDefault = 30 * time.Second
+	warnAfterDefault        = time.Minute
+	// shutdownTimeoutDefault and cleanupMax together fit into Kubernetes' grace period of 30 seconds.
+	shutdownTimeoutDefault = 20 * time.Second
+	// batchMax is the limit of the SQL procedure dispatch.
 	batchMax = 10_000
 )
 
 // WorkerConfig holds a worker's settings. The zero value of each field selects its default.
 type WorkerConfig struct {
 	// Concurrency is the number of transactions that run at once, each on a connection of the pool. The default is 1.
+	// Give the pool one more connection, for the worker's heartbeats.
 	Concurrency int
 	// Batch is the number of events that share a transaction, up to 10,000. The default is 1. A batch is much faster,
 	// but its slowest event delays the others. If it fails, its events run alone, and none has used an attempt.
@@ -39,13 +36,20 @@ type WorkerConfig struct {
 }
 
 // Worker applies the events in one consumer's receive queue: each once, and in order per aggregate. Run any number of
-// workers, in any number of processes. Register all handlers before calling [Worker.Run].
+// workers, in any number of processes. Add all handlers, middleware and settings before calling [Worker.Run].
 type Worker[Tx any] struct {
-	client   *Client[Tx]
-	consumer string
-	config   WorkerConfig
-	handlers map[route]Handler[Tx]
-	fallback Handler[Tx]
+	client     *Client[Tx]
+	consumer   string
+	config     WorkerConfig
+	handlers   map[route]Handler[Tx]
+	fallback   Handler[Tx]
+	middleware []Middleware[Tx]
+
+	name             string
+	timeout          time.Duration
+	statementTimeout time.Duration
+	warnAfter        time.Duration
+	shutdownTimeout  time.Duration
 }
 
 // NewWorker returns a worker for the consumer that the table [receive.NAME] of postbox's configuration describes. It
@@ -55,100 +59,54 @@ func (c *Client[Tx]) NewWorker(consumer string, config *WorkerConfig) *Worker[Tx
 	settings.Concurrency = max(settings.Concurrency, 1)
 	settings.Batch = min(max(settings.Batch, 1), batchMax)
 	settings.PollInterval = max(cmp.Or(settings.PollInterval, pollIntervalDefault), idleMin)
-	return &Worker[Tx]{client: c, consumer: consumer, config: settings, handlers: map[route]Handler[Tx]{}}
+
+	host, _ := os.Hostname() // the name is only a label
+	return &Worker[Tx]{
+		client:           c,
+		consumer:         consumer,
+		config:           settings,
+		handlers:         map[route]Handler[Tx]{},
+		name:             fmt.Sprintf("%s:%d", host, os.Getpid()),
+		statementTimeout: statementTimeoutDefault,
+		warnAfter:        warnAfterDefault,
+		shutdownTimeout:  shutdownTimeoutDefault,
+	}
 }
 
-// Run applies events until ctx ends. It then lets the running handlers finish, and returns nil.
+// Consumer returns the name of the worker's consumer.
+func (w *Worker[Tx]) Consumer() string { return w.consumer }
+
+// SetName sets the name under which operators see the worker. The default is HOST:PID.
+func (w *Worker[Tx]) SetName(name string) { w.name = storable(name) }
+
+// SetTimeout limits the time that the handlers of one transaction may take. Their context then ends, their transaction
+// is rolled back, and the event uses an attempt. Zero or less selects the default, which is no limit.
+func (w *Worker[Tx]) SetTimeout(timeout time.Duration) { w.timeout = max(timeout, 0) }
+
+// SetStatementTimeout limits each of the worker's own statements, and its wait for a connection. It does not limit a
+// handler's statements. Zero or less selects the default of 30 seconds.
+func (w *Worker[Tx]) SetStatementTimeout(timeout time.Duration) {
+	w.statementTimeout = cmp.Or(max(timeout, 0), statementTimeoutDefault)
+}
+
+// SetWarnAfter sets the time after which a running handler is logged. Zero or less selects the default of 60 seconds.
+func (w *Worker[Tx]) SetWarnAfter(delay time.Duration) {
+	w.warnAfter = cmp.Or(max(delay, 0), warnAfterDefault)
+}
+
+// SetShutdownTimeout sets how long a stopping worker waits before it cancels its handlers, which uses no attempt. The
+// worker returns at most five seconds later. Zero or less selects the default of 20 seconds.
+func (w *Worker[Tx]) SetShutdownTimeout(timeout time.Duration) {
+	w.shutdownTimeout = cmp.Or(max(timeout, 0), shutdownTimeoutDefault)
+}
+
+// Run applies events until ctx ends. It then lets the running handlers finish within the shutdown timeout, and returns
+// nil.
 //
 // Run waits out a database outage. It returns an error if the queue ([ErrNotInstalled]), the consumer
 // ([ErrUnknownConsumer]) or a privilege is missing. It needs a handler, a pool, and PostgreSQL or MySQL.
-func (w *Worker[Tx]) Run(ctx context.Context) error {
-	queue, hasQueue := w.client.dialect.(queue)
-	pool := w.client.driver.Pool()
-	switch {
-	case !hasQueue:
-		return fmt.Errorf("postbox: a worker needs PostgreSQL or MySQL: %w", errors.ErrUnsupported)
-	case pool == nil:
-		return errors.New("postbox: a worker needs a pool; hint: pass one to the driver")
-	case len(w.handlers) == 0 && w.fallback == nil:
-		return errors.New("postbox: the worker has no handler, so every event would fail; hint: register one")
-	}
-	ctx, stop := context.WithCancel(ctx)
-	defer stop()
-	var running sync.WaitGroup
-	results := make([]error, w.config.Concurrency)
-	wakes := make([]chan struct{}, w.config.Concurrency)
-	for i := range wakes {
-		wakes[i] = make(chan struct{}, 1)
-		running.Go(func() {
-			defer stop() // one loop's error stops the others
-			results[i] = errors.New("postbox: a handler called runtime.Goexit")
-			results[i] = w.loop(ctx, taker[Tx]{w, queue, pool}, wakes[i])
-		})
-	}
-	if listener, ok := pool.(adapter.Listener); ok && !w.config.DisableListen {
-		running.Go(func() { w.listen(ctx, listener, wakes) })
-	}
-	running.Wait()
-	return w.client.explain(cmp.Or(results...), "queue")
-}
+func (w *Worker[Tx]) Run(ctx context.Context) error { return w.runUntil(ctx, untilStopped) }
 
-func (w *Worker[Tx]) loop(ctx context.Context, t taker[Tx], wake <-chan struct{}) error {
-	idle := idleMin
-	for ctx.Err() == nil {
-		switch found, err := t.turn(ctx); {
-		case isPermanent(err):
-			return err
-		case err != nil && ctx.Err() == nil:
-			w.warn(ctx, "the database is unavailable; the worker keeps trying", "error", err)
-			pause(ctx, reconnectDelay, nil)
-		case found:
-			idle = idleMin
-		default:
-			pause(ctx, idle, wake)
-			idle = min(2*idle, w.config.PollInterval)
-		}
-	}
-	return nil
-}
-
-// isPermanent reports whether an error of the queue's own statements needs an operator.
-func isPermanent(err error) bool {
-	state, number := serverCode(err)
-	// MySQL reports its limits on connections and statements in class 42.
-	if number == 1203 || number == 1226 || number == 1461 {
-		return false
-	}
-	// Class 42 is a missing object or privilege, 3F a missing schema, and PB postbox's own.
-	return strings.HasPrefix(state, "42") || strings.HasPrefix(state, "3F") || strings.HasPrefix(state, "PB")
-}
-
-func (w *Worker[Tx]) listen(ctx context.Context, listener adapter.Listener, wakes []chan struct{}) {
-	for ctx.Err() == nil {
-		// The error needs no report: the loops poll meanwhile, and log a database that is unavailable.
-		_ = listener.Listen(ctx, "postbox_queue", func(consumer string) {
-			if consumer != w.consumer {
-				return
-			}
-			for _, wake := range wakes {
-				select {
-				case wake <- struct{}{}:
-				default: // already woken
-				}
-			}
-		})
-		pause(ctx, reconnectDelay, nil)
-	}
-}
-
-func pause(ctx context.Context, duration time.Duration, wake <-chan struct{}) {
-	select {
-	case <-ctx.Done():
-	case <-wake:
-	case <-time.After(duration):
-	}
-}
-
-func (w *Worker[Tx]) warn(ctx context.Context, message string, args ...any) {
-	w.client.logger().With("consumer", w.consumer).WarnContext(ctx, "postbox: "+message, args...)
-}
+// RunUntilEmpty is [Worker.Run] for tests and cron jobs. It also returns once no event is due, so dead events and those
+// that wait for a retry stay in the queue. It returns an error after an outage as long as the statement timeout.
+func (w *Worker[Tx]) RunUntilEmpty(ctx context.Context) error { return w.runUntil(ctx, untilEmpty) }

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"regexp"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -73,6 +74,7 @@ func main() {
 	pb := postbox.New(postboxpgx.Driver(pool), nil)
 
 	worker := pb.NewWorker("billing", nil)
+	worker.SetTimeout(60 * time.Second)
 	postbox.Handle(worker, add)
 	worker.HandleOther(ignoreOtherTypes)
 	go func() { log.Fatal(worker.Run(ctx)) }()

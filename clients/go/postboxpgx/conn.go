@@ -52,34 +52,113 @@ func markClosed(err error) error {
 
 type conn struct {
 	querier
-	pooled *pgxpool.Conn
+	pooled       *pgxpool.Conn
+	tx           pgx.Tx
+	gate         gate
+	hasCommitted bool
 }
 
-func (c conn) QueryAlone(ctx context.Context, statement adapter.Statement, each func(adapter.Row) error) error {
+func (c *conn) QueryAlone(ctx context.Context, statement adapter.Statement, each func(adapter.Row) error) error {
 	var batch pgx.Batch // one round trip
 	batch.Queue("BEGIN ISOLATION LEVEL READ COMMITTED")
 	batch.Queue(statement.SQL, statement.Args...).Query(func(rows pgx.Rows) error { return read(rows, each) })
 	batch.Queue("COMMIT")
-	// An error can leave the transaction open. The pool then closes the connection at its release.
 	return c.pooled.SendBatch(ctx, &batch).Close()
 }
 
-func (c conn) Begin(ctx context.Context) (adapter.Transaction[pgx.Tx], error) {
-	tx, err := c.pooled.Begin(ctx)
-	return adapter.Transaction[pgx.Tx]{
-		Querier:  querier{tx},
-		Tx:       lentTx{tx},
-		Commit:   func() error { return tx.Commit(ctx) },
-		Rollback: func() { cleanUp(ctx, tx.Rollback) },
-	}, err
+// Begin takes one round trip.
+func (c *conn) Begin(ctx context.Context, opening ...adapter.Statement) error {
+	var batch pgx.Batch
+	batch.BeginTx(pgx.TxOptions{})
+	for _, statement := range opening {
+		batch.Queue(statement.SQL, statement.Args...)
+	}
+
+	results := c.pooled.SendBatch(ctx, &batch)
+	err := results.Close()
+	c.tx = results.Tx()
+	return err
 }
 
-func (c conn) Release() { c.pooled.Release() }
+func (c *conn) Lend(context.Context) adapter.Handle[pgx.Tx] { return lend(c.tx, &c.gate) }
 
-// lentTx is the transaction that a handler gets. Its commit would mark a whole batch as applied, including the events
-// that no handler has seen yet.
-type lentTx struct{ pgx.Tx }
+// Commit takes one round trip, except on a new connection or after the handler has reached past its handle.
+func (c *conn) Commit(ctx context.Context, closing ...adapter.Statement) (isIntact bool, err error) {
+	defer func() { c.hasCommitted = err == nil }()
+	if len(closing) == 0 {
+		return true, c.tx.Commit(ctx)
+	}
 
-func (lentTx) Commit(context.Context) error {
-	return errors.New("postbox: a handler must not commit its transaction; hint: return, and postbox commits it")
+	if closing, err = c.makeBatchable(ctx, closing); err != nil {
+		return false, err
+	}
+
+	var batch pgx.Batch
+	var last *pgx.QueuedQuery
+	for _, statement := range closing {
+		last = batch.Queue(statement.SQL, statement.Args...)
+	}
+	last.QueryRow(func(row pgx.Row) error { return row.Scan(&isIntact) })
+
+	// Large objects refer to pgx's own transaction, which only its own Commit closes.
+	isBypassed := c.gate.wasBypassed()
+	if !isBypassed {
+		batch.Queue("COMMIT")
+	}
+
+	err = c.pooled.SendBatch(ctx, &batch).Close()
+	if err == nil && isBypassed {
+		err = c.tx.Commit(ctx)
+	}
+	return isIntact, err
 }
+
+// makeBatchable returns the statements that are left to send. pgx prepares a whole batch before it runs any of it, but
+// preparing the last statement can need the role that the others restore. The first time, they therefore run ahead.
+func (c *conn) makeBatchable(ctx context.Context, statements []adapter.Statement) ([]adapter.Statement, error) {
+	raw := c.pooled.Conn()
+	last := len(statements) - 1
+	text := statements[last].SQL
+	batchable := raw.PgConn().CustomData()
+	if batchable[text] != nil {
+		return statements, nil
+	}
+
+	for _, statement := range statements[:last] {
+		if _, err := c.Exec(ctx, statement); err != nil {
+			return nil, err
+		}
+	}
+
+	switch raw.Config().DefaultQueryExecMode {
+	case pgx.QueryExecModeCacheStatement: // the cache itself could evict the statement
+		if _, err := raw.Prepare(ctx, text, text); err != nil {
+			return nil, err
+		}
+		batchable[text] = true
+	case pgx.QueryExecModeExec, pgx.QueryExecModeSimpleProtocol: // these prepare nothing
+		batchable[text] = true
+	}
+	return statements[last:], nil
+}
+
+func (c *conn) Rollback(ctx context.Context) error {
+	if c.pooled.Conn().PgConn().TxStatus() == 'I' {
+		return nil
+	}
+
+	_, err := c.pooled.Exec(ctx, "ROLLBACK")
+	return err
+}
+
+func (c *conn) Release() {
+	if c.gate.detach(c.hasCommitted) {
+		c.pooled.Release()
+	} else {
+		c.Discard()
+	}
+}
+
+// Discard closes the socket, which is the only part of a connection that is safe for concurrent use. The pool's own
+// cleanup would keep a silent connection's place for 15 seconds.
+func (c *conn) Discard() { _ = c.pooled.Hijack().PgConn().Conn().Close() }

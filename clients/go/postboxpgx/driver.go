@@ -18,7 +18,7 @@ func Driver(pool *pgxpool.Pool) postbox.Driver[pgx.Tx] {
 	return driver{pool}
 }
 
-// cleanupTimeout keeps a dead connection from blocking a rollback or a close.
+// cleanupTimeout keeps a dead connection from blocking a close.
 const cleanupTimeout = 10 * time.Second
 
 type driver struct{ pool *pgxpool.Pool }
@@ -29,12 +29,22 @@ func (driver) Use(tx pgx.Tx) (adapter.Querier, bool) {
 	if tx == nil {
 		return nil, false
 	}
-	// The server reports its status with every reply, so this also catches a COMMIT that was sent as a statement.
-	if conn := tx.Conn(); conn != nil && conn.PgConn() != nil && conn.PgConn().TxStatus() == 'I' {
-		return nil, false
-	}
-	return querier{tx}, true
+	return querier{tx}, isOpen(tx)
 }
+
+// isOpen also catches a COMMIT that was sent as a statement, because the server reports its status with every reply.
+func isOpen(tx pgx.Tx) bool {
+	if lent, ok := tx.(*lentTx); ok {
+		return lent.isOpen()
+	}
+
+	conn := tx.Conn()
+	return conn == nil || conn.PgConn() == nil || conn.PgConn().TxStatus() != 'I'
+}
+
+func (driver) Lend(_ context.Context, tx pgx.Tx) adapter.Handle[pgx.Tx] { return lend(tx, &gate{}) }
+
+func (d driver) Size() int { return int(d.pool.Stat().MaxConns()) }
 
 func (d driver) Pool() adapter.Pool[pgx.Tx] {
 	if d.pool == nil {
@@ -48,18 +58,21 @@ func (d driver) Acquire(ctx context.Context) (adapter.Conn[pgx.Tx], error) {
 	if err != nil {
 		return nil, err
 	}
-	return conn{querier{pooled}, pooled}, nil
+	return &conn{querier: querier{pooled}, pooled: pooled}, nil
 }
 
-func (d driver) Listen(ctx context.Context, channel string, notify func(string)) error {
-	pooled, err := d.pool.Acquire(ctx)
+func (d driver) Listen(ctx context.Context, channel string, timeout time.Duration, notify func(string)) error {
+	setup, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	pooled, err := d.pool.Acquire(setup)
 	if err != nil {
 		return err
 	}
 	// The connection has passed the pool's hooks, such as BeforeConnect, but no longer counts towards its size.
 	own := pooled.Hijack()
 	defer cleanUp(ctx, own.Close)
-	if _, err := own.Exec(ctx, "LISTEN "+pgx.Identifier{channel}.Sanitize()); err != nil {
+	if _, err := own.Exec(setup, "LISTEN "+pgx.Identifier{channel}.Sanitize()); err != nil {
 		return err
 	}
 	for {

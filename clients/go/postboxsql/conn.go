@@ -1,79 +1,116 @@
 package postboxsql
 
+// This file borrows a connection, and enforces deadlines on it. Contexts are not enough for that: Commit and Rollback
+// take none, and lib/pq only asks the server to cancel.
+
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
 
-	"postbox"
 	"postbox/internal/adapter"
 )
 
-// executor is a transaction or a connection.
-type executor interface {
-	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
-	QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error)
+// grace is the time in which a driver can give up by itself, before its connection is closed under it.
+const grace = time.Second
+
+type conn struct {
+	database adapter.Database
+	pooled   *sql.Conn
+	// raw is kept only to close it. database/sql would wait for the blocked call first.
+	raw      driver.Conn
+	tx       *sql.Tx
+	isBroken atomic.Bool
 }
 
-type querier struct{ db executor }
-
-func (q querier) Exec(ctx context.Context, statement adapter.Statement) (int64, error) {
-	result, err := q.db.ExecContext(ctx, statement.SQL, statement.Args...)
+func borrow(ctx context.Context, db *sql.DB, database adapter.Database) (*conn, error) {
+	pooled, err := db.Conn(ctx)
 	if err != nil {
-		return 0, markDone(err)
+		return nil, err
 	}
-	return result.RowsAffected()
+
+	c := &conn{database: database, pooled: pooled}
+	return c, pooled.Raw(func(raw any) error {
+		c.raw = raw.(driver.Conn)
+		return nil
+	})
 }
 
-func (q querier) Query(ctx context.Context, statement adapter.Statement, each func(adapter.Row) error) error {
-	rows, err := q.db.QueryContext(ctx, statement.SQL, statement.Args...)
-	if err != nil {
-		return markDone(err)
-	}
-	defer rows.Close()
-	for rows.Next() {
-		if err := each(rows); err != nil {
-			return err
-		}
-	}
-	if err := rows.Err(); err != nil {
+// within runs call, and closes the connection if call outlasts ctx.
+func (c *conn) within(ctx context.Context, call func() error) error {
+	returned := make(chan struct{})
+	defer close(returned)
+
+	stop := context.AfterFunc(ctx, func() { c.closeUnless(returned) })
+	err := call()
+	if stop() {
 		return err
 	}
-	return rows.Close() // reads the remaining results of a MySQL procedure, which may be an error
-}
 
-func markDone(err error) error {
-	if errors.Is(err, sql.ErrTxDone) {
-		return &postbox.Error{Kind: postbox.ErrNotInTransaction, Err: err}
+	c.isBroken.Store(true)
+	if err != nil && !errors.Is(err, ctx.Err()) {
+		return fmt.Errorf("%w: %w", ctx.Err(), err)
 	}
 	return err
 }
 
-type conn struct {
-	querier
-	pooled *sql.Conn
-}
-
-func (c conn) QueryAlone(ctx context.Context, statement adapter.Statement, each func(adapter.Row) error) error {
-	tx, err := c.pooled.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
-	if err != nil {
-		return err
+func (c *conn) closeUnless(returned <-chan struct{}) {
+	select {
+	case <-returned:
+	case <-time.After(grace):
+		go c.raw.Close() // its farewell to the server can block too
 	}
-	defer tx.Rollback()
-	if err := (querier{tx}).Query(ctx, statement, each); err != nil {
+}
+
+// use runs call in the transaction, or on the connection if there is none any more.
+func (c *conn) use(ctx context.Context, call func(querier) error) error {
+	return c.within(ctx, func() error {
+		if c.tx != nil {
+			if err := call(querier{c.tx}); !errors.Is(err, sql.ErrTxDone) {
+				return err
+			}
+		}
+		return call(querier{c.pooled})
+	})
+}
+
+func (c *conn) Exec(ctx context.Context, statement adapter.Statement) (changed int64, err error) {
+	err = c.use(ctx, func(q querier) error {
+		changed, err = q.Exec(ctx, statement)
 		return err
+	})
+	return changed, err
+}
+
+func (c *conn) Query(ctx context.Context, statement adapter.Statement, each func(adapter.Row) error) error {
+	return c.use(ctx, func(q querier) error { return q.Query(ctx, statement, each) })
+}
+
+func (c *conn) Release() {
+	if c.isBroken.Load() {
+		c.Discard()
+		return
 	}
-	return tx.Commit()
+	_ = c.pooled.Close()
 }
 
-func (c conn) Begin(ctx context.Context) (adapter.Transaction[*sql.Tx], error) {
-	tx, err := c.pooled.BeginTx(ctx, nil)
-	return adapter.Transaction[*sql.Tx]{
-		Querier:  querier{tx},
-		Tx:       tx,
-		Commit:   tx.Commit,
-		Rollback: func() { _ = tx.Rollback() },
-	}, err
-}
+func (c *conn) Discard() {
+	closed := make(chan struct{})
+	go func() {
+		defer close(closed)
+		if c.tx != nil {
+			_ = c.tx.Rollback() // kills the handle at once, and then waits for its statements
+		}
 
-func (c conn) Release() { _ = c.pooled.Close() }
+		// With stdlib.OpenDBFromPool, closing returns the connection to pgx's pool, unless it is in a transaction.
+		if c.database == adapter.Postgres {
+			_, _ = c.pooled.ExecContext(context.Background(), "BEGIN")
+		}
+		_ = c.pooled.Raw(func(any) error { return driver.ErrBadConn })
+	}()
+	c.closeUnless(closed)
+}

@@ -1,4 +1,4 @@
-// Package postboxsql connects postbox to database/sql, and to ORMs that build on it, such as GORM.
+// Package postboxsql connects postbox to database/sql, and to ORMs that build on it.
 //
 // Each function returns a driver for [postbox.New]. Only workers and the request middleware use the [sql.DB], which may
 // otherwise be nil.
@@ -37,10 +37,32 @@ func (d sqlDriver) Pool() adapter.Pool[*sql.Tx] {
 	return d
 }
 
+func (d sqlDriver) Size() int { return d.db.Stats().MaxOpenConnections }
+
+// Acquire waits in a goroutine, because lib/pq ignores the context while it logs in.
 func (d sqlDriver) Acquire(ctx context.Context) (adapter.Conn[*sql.Tx], error) {
-	pooled, err := d.db.Conn(ctx)
-	if err != nil {
+	acquired := make(chan *conn)
+	failed := make(chan error, 1)
+	go func() {
+		c, err := borrow(ctx, d.db, d.database)
+		if err != nil {
+			failed <- err
+			return
+		}
+
+		select {
+		case acquired <- c:
+		case <-ctx.Done():
+			c.Release()
+		}
+	}()
+
+	select {
+	case c := <-acquired:
+		return c, nil
+	case err := <-failed:
 		return nil, err
+	case <-ctx.Done():
+		return nil, ctx.Err()
 	}
-	return conn{querier{pooled}, pooled}, nil
 }

@@ -13,7 +13,8 @@ import (
 //
 // unwrap returns what the ORM runs its statements on. Unless that has the methods ExecContext, QueryContext, Commit and
 // Rollback of [sql.Tx], the client refuses it with [postbox.ErrNotInTransaction]. wrap makes the ORM use a transaction
-// that a worker or the request middleware has begun. For GORM:
+// that a worker or the request middleware has begun. This works for GORM, although only the package postboxgorm lets
+// a handler call Begin:
 //
 //	postboxsql.ORM(postboxsql.Postgres(sqlDB),
 //		func(tx *gorm.DB) any { return tx.Statement.ConnPool },
@@ -57,6 +58,8 @@ func (o orm[Tx]) Pool() adapter.Pool[Tx] {
 	return o
 }
 
+func (o orm[Tx]) Size() int { return o.base.Pool().Size() }
+
 func (o orm[Tx]) Acquire(ctx context.Context) (adapter.Conn[Tx], error) {
 	pooled, err := o.base.Pool().Acquire(ctx)
 	if err != nil {
@@ -70,15 +73,6 @@ type ormConn[Tx any] struct {
 	wrap func(context.Context, *sql.Tx) Tx
 }
 
-func (c ormConn[Tx]) Begin(ctx context.Context) (adapter.Transaction[Tx], error) {
-	begun, err := c.Conn.Begin(ctx)
-	if err != nil {
-		return adapter.Transaction[Tx]{}, err
-	}
-	return adapter.Transaction[Tx]{
-		Querier:  begun.Querier,
-		Tx:       c.wrap(ctx, begun.Tx),
-		Commit:   begun.Commit,
-		Rollback: begun.Rollback,
-	}, nil
+func (c ormConn[Tx]) Lend(ctx context.Context) adapter.Handle[Tx] {
+	return adapter.Unwrapped(c.wrap(ctx, c.Conn.Lend(ctx).Tx))
 }

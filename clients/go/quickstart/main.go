@@ -8,6 +8,7 @@ import (
 	"os/signal"
 	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -41,6 +42,7 @@ func main() {
 	}
 
 	worker := pb.NewWorker("billing", nil) // each event makes exactly one invoice
+	worker.SetTimeout(60 * time.Second)
 	postbox.Handle(worker, func(ctx context.Context, tx pgx.Tx, order OrderPlaced, _ *postbox.Message) error {
 		_, err := tx.Exec(ctx, "INSERT INTO invoices (order_id, total) VALUES ($1, $2)", order.ID, order.Total)
 		return err

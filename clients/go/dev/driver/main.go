@@ -80,13 +80,7 @@ func (s *session[Tx]) answer(ctx context.Context, r request) (any, error) {
 	case "schema":
 		return postbox.SchemaSQL(r.Database, r.Part)
 	case "work":
-		config := postbox.WorkerConfig{Concurrency: r.Concurrency, Batch: r.Batch, DisableListen: behindPooler}
-		s.workers.Go(func() {
-			if err := s.worker(r.Consumer, &config).Run(ctx); err != nil {
-				reply(nil, err)
-				os.Exit(1)
-			}
-		})
+		s.work(ctx, r)
 		return nil, nil
 	case "serve":
 		return s.serve(seconds(r.PatienceS))

@@ -5,11 +5,47 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log"
 	"os"
 	"time"
 
 	"postbox"
 )
+
+func (s *session[Tx]) work(ctx context.Context, r request) {
+	config := postbox.WorkerConfig{Concurrency: r.Concurrency, Batch: r.Batch, DisableListen: behindPooler}
+	worker := s.worker(r.Consumer, &config)
+	worker.SetTimeout(seconds(r.TimeoutS))
+	worker.SetStatementTimeout(seconds(r.StatementTimeoutS))
+	worker.SetWarnAfter(seconds(r.WarnAfterS))
+	worker.SetShutdownTimeout(seconds(r.ShutdownTimeoutS))
+	if r.Middleware {
+		worker.Use(logging[Tx]("outer"), logging[Tx]("inner"))
+	}
+
+	if r.UntilEmpty {
+		exitOn(worker.RunUntilEmpty(ctx))
+	} else {
+		s.workers.Go(func() { exitOn(worker.Run(ctx)) })
+	}
+}
+
+func exitOn(err error) {
+	if err != nil {
+		reply(nil, err)
+		os.Exit(1)
+	}
+}
+
+func logging[Tx any](name string) postbox.Middleware[Tx] {
+	return func(next postbox.Handler[Tx]) postbox.Handler[Tx] {
+		return func(ctx context.Context, tx Tx, m *postbox.Message) error {
+			log.Println("before", name)
+			defer log.Println("after", name)
+			return next(ctx, tx, m)
+		}
+	}
+}
 
 func (s *session[Tx]) worker(consumer string, config *postbox.WorkerConfig) *postbox.Worker[Tx] {
 	worker := s.pb.NewWorker(consumer, config)
@@ -17,6 +53,7 @@ func (s *session[Tx]) worker(consumer string, config *postbox.WorkerConfig) *pos
 		return s.exec(ctx, tx, s.insertEffect, m.ID, fmt.Sprintf("%d|%s", order.Total, order.Note))
 	})
 	worker.HandleType("raw", 1, s.handleRaw)
+	worker.HandleType("script", 1, s.handleScript)
 	return worker
 }
 

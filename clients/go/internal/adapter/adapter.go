@@ -2,7 +2,11 @@
 // in any release.
 package adapter
 
-import "context"
+import (
+	"context"
+	"errors"
+	"time"
+)
 
 // Database is a SQL dialect.
 type Database string
@@ -19,6 +23,8 @@ const (
 type Statement struct {
 	SQL  string
 	Args []any
+	// Inlined is SQL with literals in place of Args, for a driver that can only batch text. It may be empty.
+	Inlined string
 }
 
 // Row is one row of a result.
@@ -43,33 +49,72 @@ type Driver[Tx any] interface {
 	Pool() Pool[Tx]
 }
 
+// Lender is a Driver that wraps a transaction before a handler gets it.
+type Lender[Tx any] interface {
+	// Lend wraps a transaction that the application has begun, and that Use has accepted.
+	Lend(ctx context.Context, tx Tx) Handle[Tx]
+}
+
+// Binder is a Driver whose transactions carry a context.
+type Binder[Tx any] interface {
+	Bind(ctx context.Context, tx Tx) Tx
+}
+
 // Pool lends connections to workers and to the request middleware.
 type Pool[Tx any] interface {
 	Acquire(ctx context.Context) (Conn[Tx], error)
+	// Size is the largest number of connections, or 0 if there is no limit.
+	Size() int
 }
 
 // Listener is a Pool that can receive PostgreSQL's notifications.
 type Listener interface {
-	// Listen calls notify with each payload, until ctx ends or the connection fails.
-	Listen(ctx context.Context, channel string, notify func(payload string)) error
+	// Listen calls notify with each payload, until ctx ends or the connection fails. timeout limits the setup.
+	Listen(ctx context.Context, channel string, timeout time.Duration, notify func(payload string)) error
 }
 
-// Conn is a connection outside a transaction.
-type Conn[Tx any] interface {
+// Session is a borrowed connection. Every call returns soon after its context has ended, even if the server is silent.
+// The last call is Release or Discard.
+type Session interface {
+	// Querier works inside and outside a transaction, and after a handler has ended one.
 	Querier
 	// QueryAlone runs the statement in a READ COMMITTED transaction of its own.
 	QueryAlone(ctx context.Context, statement Statement, each func(Row) error) error
-	// Begin uses the connection's default isolation level. The transaction may end when ctx does.
-	Begin(ctx context.Context) (Transaction[Tx], error)
+	// Begin starts a transaction at the default isolation level, and runs the statements, which must have Inlined or
+	// no arguments. The transaction outlives ctx.
+	Begin(ctx context.Context, opening ...Statement) error
+	// Commit runs the statements, and commits. The last one selects whether the transaction is still that of Begin.
+	Commit(ctx context.Context, closing ...Statement) (isIntact bool, err error)
+	Rollback(ctx context.Context) error
+	// Release returns the connection to its pool. Its transaction must have ended.
 	Release()
+	// Discard closes the connection, even while a handler is using it.
+	Discard()
 }
 
-// Transaction is a transaction that the library has begun.
-type Transaction[Tx any] struct {
-	Querier
-	// Tx is what the application's handler gets.
-	Tx     Tx
-	Commit func() error
-	// Rollback does nothing after a commit. If it fails, the driver closes the connection, which also rolls back.
-	Rollback func()
+// Conn is a Session whose transaction a handler can use.
+type Conn[Tx any] interface {
+	Session
+	// Lend is called once, after Begin.
+	Lend(ctx context.Context) Handle[Tx]
 }
+
+// Handle is a handler's access to a transaction.
+type Handle[Tx any] struct {
+	Tx Tx
+	// Revoke makes further statements on Tx fail. isRunning says that the handler has not returned. After an error,
+	// the transaction must not commit. After ErrBusy, the connection can only be discarded.
+	Revoke func(isRunning bool) error
+}
+
+// Unwrapped returns the handle for a type that cannot be wrapped, and that dies when its transaction ends.
+func Unwrapped[Tx any](tx Tx) Handle[Tx] {
+	return Handle[Tx]{Tx: tx, Revoke: func(bool) error { return nil }}
+}
+
+// The ways in which a handler can misuse its handle.
+var (
+	ErrBusy     = errors.New("postbox: the handler left a statement running; hint: close rows, and wait for goroutines")
+	ErrCommit   = errors.New("postbox: a handler must not commit its transaction; hint: return, and postbox commits it")
+	ErrRollback = errors.New("postbox: the handler rolled back its transaction; hint: return an error instead")
+)

@@ -1,0 +1,100 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"log"
+	"strings"
+	"time"
+
+	"postbox"
+)
+
+const lateDelay = 300 * time.Millisecond
+
+func (s *session[Tx]) handleScript(ctx context.Context, tx Tx, m *postbox.Message) error {
+	var commands []string
+	if err := json.Unmarshal(m.Payload, &commands); err != nil {
+		return err
+	}
+
+	for _, command := range commands {
+		if command == "first" && m.Attempts > 0 {
+			return nil
+		}
+		if err := s.obey(ctx, tx, command); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *session[Tx]) obey(ctx context.Context, tx Tx, command string) error {
+	verb, text, _ := strings.Cut(command, " ")
+	exec := func(tx Tx) error { return s.exec(ctx, tx, text) }
+
+	switch verb {
+	case "first":
+	case "sql":
+		return exec(tx)
+	case "swallow":
+		_ = exec(tx)
+	case "commit":
+		return s.commit(ctx, tx)
+	case "rollback":
+		return s.rollback(ctx, tx)
+	case "nest":
+		return s.nested(ctx, tx, exec)
+	case "undo":
+		if err := s.nested(ctx, tx, func(tx Tx) error { return cmp.Or(exec(tx), errRollback) }); err != errRollback {
+			return err
+		}
+	case "serializable":
+		return s.serialized(ctx, tx, exec)
+	case "late":
+		time.AfterFunc(lateDelay, func() {
+			_ = s.exec(context.Background(), tx, text)
+			log.Println("late work ended")
+		})
+	case "hang":
+		select {}
+	case "wait":
+		<-ctx.Done()
+		log.Println("handler cancelled")
+		return ctx.Err()
+	case "fail":
+		return errors.New("it failed")
+	case "permanent":
+		return postbox.Permanent(errors.New("it failed"))
+	default:
+		return errors.New("unknown command " + verb)
+	}
+	return nil
+}
+
+func (s *session[Tx]) nested(ctx context.Context, tx Tx, body func(Tx) error) error {
+	if s.nest != nil {
+		return s.nest(ctx, tx, body)
+	}
+
+	if err := s.exec(ctx, tx, "SAVEPOINT nested"); err != nil {
+		return err
+	}
+	if err := body(tx); err != nil {
+		return cmp.Or(s.exec(ctx, tx, "ROLLBACK TO SAVEPOINT nested"), err)
+	}
+	return s.exec(ctx, tx, "RELEASE SAVEPOINT nested")
+}
+
+func (s *session[Tx]) serialized(ctx context.Context, tx Tx, body func(Tx) error) error {
+	if s.serializable != nil {
+		return s.serializable(tx, body)
+	}
+
+	if err := s.exec(ctx, tx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"); err != nil {
+		return err
+	}
+	return body(tx)
+}

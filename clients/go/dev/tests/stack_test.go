@@ -1,0 +1,262 @@
+package tests
+
+// These tests run the request middleware inside and outside other middleware.
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"mime/multipart"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"postbox"
+)
+
+type (
+	middleware = func(http.Handler) http.Handler
+	userKey    struct{}
+)
+
+// stack is a shop whose keys belong to the authenticated user, with one further middleware.
+type stack struct {
+	shop
+	isOutside bool
+	tx        pgx.Tx
+}
+
+func inBothOrders(t *testing.T, other middleware, test func(*testing.T, *stack)) {
+	for name, isOutside := range map[string]bool{"outside": true, "inside": false} {
+		t.Run(name, func(t *testing.T) { test(t, newStack(t, other, isOutside)) })
+	}
+}
+
+func newStack(t *testing.T, other middleware, isOutside bool) *stack {
+	pool, pb := connect(t, quiet)
+	event := marked()
+	s := &stack{isOutside: isOutside}
+	s.key = rand.Text()
+	s.events = func() int { return committed(pool, event) }
+	s.respond = func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, userOf(r)+r.FormValue("amount")) }
+
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if tx, err := pb.RequestTx(r.Context()); err == nil {
+			s.tx = tx
+			must(pb.Publish(r.Context(), tx, event))
+			s.respond(w, r)
+		}
+	})
+
+	once := pb.Idempotent("order.place", &postbox.IdempotentConfig{Tenant: userOf})
+	s.Handler = once(other(handler))
+	if isOutside {
+		s.Handler = other(once(handler))
+	}
+	return s
+}
+
+// send takes headers as "Name: value".
+func (s *stack) send(ctx context.Context, body string, headers ...string) *httptest.ResponseRecorder {
+	r := httptest.NewRequestWithContext(ctx, "POST", "/", strings.NewReader(body))
+	r.Header.Set("Idempotency-Key", s.key)
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	for _, header := range headers {
+		name, value, _ := strings.Cut(header, ": ")
+		r.Header.Set(name, value)
+	}
+	if r.Header.Get("Transfer-Encoding") == "chunked" {
+		r.ContentLength = -1
+	}
+
+	w := httptest.NewRecorder()
+	s.ServeHTTP(w, r)
+	return w
+}
+
+func around(serve func(http.ResponseWriter, *http.Request, http.Handler)) middleware {
+	return func(next http.Handler) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { serve(w, r, next) })
+	}
+}
+
+func userOf(r *http.Request) string {
+	user, _ := r.Context().Value(userKey{}).(string)
+	return user
+}
+
+var authenticate = around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	if user := r.Header.Get("Authorization"); user != "" {
+		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), userKey{}, user)))
+	} else {
+		w.WriteHeader(http.StatusUnauthorized)
+	}
+})
+
+var parseForm = around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	r.FormValue("csrf_token")
+	next.ServeHTTP(w, r)
+})
+
+func TestNoReplaySkipsAuthentication(t *testing.T) {
+	inBothOrders(t, authenticate, func(t *testing.T, s *stack) {
+		for _, user := range []string{"ann", "bob", "ann"} {
+			w := s.send(t.Context(), "", "Authorization: "+user)
+			equal(t, w.Body.String() == user, s.isOutside)
+			equal(t, w.Code == http.StatusInternalServerError, !s.isOutside)
+		}
+
+		equal(t, s.send(t.Context(), "").Code, http.StatusUnauthorized)
+		equal(t, s.events(), map[bool]int{true: 2, false: 0}[s.isOutside])
+	})
+}
+
+func TestLateAuthenticationIsRefusedWithoutRequestTx(t *testing.T) {
+	s := newStack(t, func(http.Handler) http.Handler {
+		return authenticate(http.RedirectHandler("/receipt", http.StatusSeeOther))
+	}, false)
+
+	equal(t, s.send(t.Context(), "", "Authorization: ann").Code, http.StatusInternalServerError)
+	equal(t, s.send(t.Context(), "").Code, http.StatusUnauthorized)
+}
+
+func TestACrossSiteRequestUsesNoKey(t *testing.T) {
+	inBothOrders(t, http.NewCrossOriginProtection().Handler, func(t *testing.T, s *stack) {
+		equal(t, s.send(t.Context(), "amount=999", "Sec-Fetch-Site: cross-site").Code, http.StatusForbidden)
+		equal(t, s.send(t.Context(), "amount=10").Body.String(), "10")
+		equal(t, s.events(), 1)
+	})
+}
+
+func TestTheHashCoversAParsedForm(t *testing.T) {
+	inBothOrders(t, parseForm, func(t *testing.T, s *stack) {
+		for _, framing := range []string{"Transfer-Encoding: identity", "Transfer-Encoding: chunked"} {
+			equal(t, s.send(t.Context(), "amount=10", framing).Body.String(), "10")
+			equal(t, s.send(t.Context(), "amount=999", framing).Code, http.StatusUnprocessableEntity)
+		}
+		equal(t, s.events(), 1)
+	})
+}
+
+func TestTheHashCoversParsedFiles(t *testing.T) {
+	inBothOrders(t, parseForm, func(t *testing.T, s *stack) {
+		upload := func(amount, content string) int {
+			var body bytes.Buffer
+			form := multipart.NewWriter(&body)
+			check(form.SetBoundary("boundary"))
+			check(form.WriteField("amount", amount))
+			must(io.WriteString(must(form.CreateFormFile("bill", "bill.txt")), content))
+			check(form.Close())
+			return s.send(t.Context(), body.String(), "Content-Type: "+form.FormDataContentType()).Code
+		}
+
+		equal(t, fmt.Sprint(upload("1", "a"), upload("1", "a"), upload("1", "b"), upload("2", "a")), "200 200 422 422")
+		equal(t, s.events(), 1)
+	})
+}
+
+func TestAConsumedBodyIsRefused(t *testing.T) {
+	consume := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		must(io.ReadAll(r.Body))
+		next.ServeHTTP(w, r)
+	})
+
+	inBothOrders(t, consume, func(t *testing.T, s *stack) {
+		sized := s.send(t.Context(), "1")
+		chunked := s.send(t.Context(), "2", "Transfer-Encoding: chunked")
+		equal(t, fmt.Sprint(sized.Code, chunked.Code), map[bool]string{true: "500 411", false: "200 422"}[s.isOutside])
+	})
+}
+
+type gzipWriter struct {
+	http.ResponseWriter
+	zipper *gzip.Writer
+}
+
+func (w gzipWriter) Write(data []byte) (int, error) { return w.zipper.Write(data) }
+
+func TestCompressedBodiesAreReplayed(t *testing.T) {
+	compress := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		r.Body = must(gzip.NewReader(r.Body))
+		w.Header().Set("Content-Encoding", "gzip")
+		zipper := gzip.NewWriter(w)
+		defer zipper.Close()
+		next.ServeHTTP(gzipWriter{w, zipper}, r)
+	})
+
+	var body bytes.Buffer
+	zipper := gzip.NewWriter(&body)
+	must(io.WriteString(zipper, "amount=10"))
+	check(zipper.Close())
+
+	inBothOrders(t, compress, func(t *testing.T, s *stack) {
+		for range 2 {
+			w := s.send(t.Context(), body.String(), "Content-Encoding: gzip")
+			equal(t, w.Header().Get("Content-Encoding"), "gzip")
+			equal(t, string(must(io.ReadAll(must(gzip.NewReader(w.Body))))), "10")
+		}
+		equal(t, s.events(), 1)
+	})
+}
+
+func TestAHandlerThatOutlivesItsTimeoutLosesItsKeyAndItsHandle(t *testing.T) {
+	var expire context.CancelFunc
+	timeout := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		ctx, cancel := context.WithCancel(r.Context())
+		defer cancel()
+		expire = cancel
+		http.TimeoutHandler(next, time.Hour, "").ServeHTTP(w, r.WithContext(ctx))
+	})
+
+	inBothOrders(t, timeout, func(t *testing.T, s *stack) {
+		quick := s.respond
+		s.respond = func(http.ResponseWriter, *http.Request) {
+			expire()
+			<-t.Context().Done()
+		}
+		equal(t, s.send(t.Context(), "amount=10").Code, http.StatusServiceUnavailable)
+		abandoned := s.tx
+
+		s.respond = quick
+		equal(t, s.send(t.Context(), "amount=10").Body.String(), "10")
+		is(t, errorOf(abandoned.Exec(t.Context(), "SELECT 1")), pgx.ErrTxClosed)
+		equal(t, s.events(), 1)
+	})
+}
+
+func TestTheFirstResponseWins(t *testing.T) {
+	s := newShop(t)
+	s.respond = func(w http.ResponseWriter, _ *http.Request) {
+		http.Error(w, "timed out", http.StatusServiceUnavailable)
+		w.WriteHeader(http.StatusCreated)
+		io.WriteString(w, "placed")
+	}
+
+	w := s.post(t.Context(), "/", "")
+	equal(t, fmt.Sprint(w.Code, " ", w.Body), "503 timed out\n")
+	equal(t, s.events(), 0)
+}
+
+func TestAnIncompleteRequestCommitsNothing(t *testing.T) {
+	s := newStack(t, parseForm, false)
+	for name, respond := range map[string]http.HandlerFunc{
+		"an error after the first bytes": func(w http.ResponseWriter, _ *http.Request) {
+			io.WriteString(w, "[1, ")
+			http.Error(w, "recovered", http.StatusInternalServerError)
+		},
+		"a short body":      func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Content-Length", "9") },
+		"a swallowed error": func(_ http.ResponseWriter, r *http.Request) { s.tx.Exec(r.Context(), "SELECT 1 / 0") },
+		"a rollback":        func(_ http.ResponseWriter, r *http.Request) { s.tx.Rollback(r.Context()) },
+	} {
+		s.respond = respond
+		equal(t, fmt.Sprint(name, s.send(t.Context(), "").Code), name+"500")
+	}
+	equal(t, s.events(), 0)
+}

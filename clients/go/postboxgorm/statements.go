@@ -1,0 +1,50 @@
+package postboxgorm
+
+// This file passes a level's statements to its transaction, for as long as the level is open.
+
+import (
+	"context"
+	"database/sql"
+)
+
+func (l *level) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	if !l.isOpen() {
+		return nil, sql.ErrTxDone
+	}
+	return l.tx.ExecContext(ctx, query, args...)
+}
+
+func (l *level) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+	if !l.isOpen() {
+		return nil, sql.ErrTxDone
+	}
+	return l.tx.QueryContext(ctx, query, args...)
+}
+
+func (l *level) PrepareContext(ctx context.Context, query string) (*sql.Stmt, error) {
+	if !l.isOpen() {
+		return nil, sql.ErrTxDone
+	}
+	return l.tx.PrepareContext(ctx, query)
+}
+
+func (l *level) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
+	return l.tx.QueryRowContext(l.guard(ctx), query, args...)
+}
+
+func (l *level) StmtContext(ctx context.Context, stmt *sql.Stmt) *sql.Stmt {
+	return l.tx.StmtContext(l.guard(ctx), stmt)
+}
+
+func (l *level) GetDBConn() (*sql.DB, error) { return l.pool, nil }
+
+// guard cancels the context of a closed level. Only database/sql can put an error into a Row or a Stmt.
+func (l *level) guard(ctx context.Context) context.Context {
+	if l.isOpen() {
+		return ctx
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	cancel()
+	return ctx
+}

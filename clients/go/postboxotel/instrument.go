@@ -1,0 +1,123 @@
+// Package postboxotel records OpenTelemetry spans and metrics for a worker's handlers.
+package postboxotel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
+	"go.opentelemetry.io/otel/metric"
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+
+	"postbox"
+)
+
+const scope = "postbox"
+
+// bucketsSeconds are the boundaries that the conventions for messaging advise.
+var bucketsSeconds = []float64{0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10}
+
+var errPanic = errors.New("the handler panicked")
+
+// Option is a setting of [Instrument].
+type Option func(*providers)
+
+type providers struct {
+	tracers trace.TracerProvider
+	meters  metric.MeterProvider
+}
+
+// WithTracerProvider replaces the global tracer provider.
+func WithTracerProvider(provider trace.TracerProvider) Option {
+	return func(p *providers) { p.tracers = provider }
+}
+
+// WithMeterProvider replaces the global meter provider.
+func WithMeterProvider(provider metric.MeterProvider) Option {
+	return func(p *providers) { p.meters = provider }
+}
+
+// Instrument adds middleware to the worker. Each handler call gets a consumer span in its event's trace, and a value
+// in the histogram messaging.process.duration, in seconds. It fails if the histogram cannot be created.
+func Instrument[Tx any](worker *postbox.Worker[Tx], options ...Option) error {
+	p := providers{tracers: otel.GetTracerProvider(), meters: otel.GetMeterProvider()}
+	for _, option := range options {
+		option(&p)
+	}
+
+	duration, err := p.meters.Meter(scope).Float64Histogram("messaging.process.duration",
+		metric.WithUnit("s"),
+		metric.WithDescription("Duration of processing operation."),
+		metric.WithExplicitBucketBoundaries(bucketsSeconds...))
+	if err != nil {
+		return err
+	}
+
+	i := instruments{
+		tracer:   p.tracers.Tracer(scope),
+		duration: duration,
+		spanName: "process " + worker.Consumer(),
+		attributes: []attribute.KeyValue{
+			attribute.String("messaging.system", "postbox"),
+			attribute.String("messaging.operation.name", "process"),
+			attribute.String("messaging.consumer.group.name", worker.Consumer()),
+		},
+	}
+
+	worker.Use(func(next postbox.Handler[Tx]) postbox.Handler[Tx] {
+		return func(ctx context.Context, tx Tx, message *postbox.Message) (err error) {
+			started := time.Now()
+			ctx = i.start(ctx, message)
+			defer func() { i.end(ctx, time.Since(started), err) }()
+
+			err = errPanic // stays if next does not return
+			return next(ctx, tx, message)
+		}
+	})
+	return nil
+}
+
+type instruments struct {
+	tracer     trace.Tracer
+	duration   metric.Float64Histogram
+	spanName   string
+	attributes []attribute.KeyValue
+}
+
+func (i instruments) start(ctx context.Context, message *postbox.Message) context.Context {
+	// The client may have no propagator. A span that earlier middleware has started in this trace stays the parent.
+	fromEvent := propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier(message.Headers))
+	if trace.SpanContextFromContext(fromEvent).TraceID() != trace.SpanContextFromContext(ctx).TraceID() {
+		ctx = fromEvent
+	}
+
+	ctx, _ = i.tracer.Start(ctx, i.spanName,
+		trace.WithSpanKind(trace.SpanKindConsumer),
+		trace.WithAttributes(i.attributes...),
+		trace.WithAttributes(attribute.String("messaging.message.id", message.ID)))
+	return ctx
+}
+
+func (i instruments) end(ctx context.Context, elapsed time.Duration, err error) {
+	span := trace.SpanFromContext(ctx)
+	defer span.End()
+
+	if err == nil {
+		err = context.Cause(ctx) // a cancelled handler has failed, whatever it returns
+	}
+
+	attributes := slices.Clone(i.attributes)
+	if err != nil {
+		errorType := attribute.String("error.type", fmt.Sprintf("%T", err))
+		attributes = append(attributes, errorType)
+		span.SetAttributes(errorType)
+		span.SetStatus(codes.Error, fmt.Sprint(err))
+	}
+	i.duration.Record(context.WithoutCancel(ctx), elapsed.Seconds(), metric.WithAttributes(attributes...))
+}

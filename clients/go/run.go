@@ -1,0 +1,180 @@
+package postbox
+
+// This file starts and stops one run of a worker. Its dispatcher (dispatcher.go) takes leases. Each lease gets a slot
+// with a transaction (slot.go), in which its handlers run under supervision (supervise.go).
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"postbox/internal/adapter"
+)
+
+const (
+	// idleMin is the first of a series of waits that double.
+	idleMin = 10 * time.Millisecond
+	// reconnectDelay is the longest wait after the database has failed.
+	reconnectDelay = time.Second
+	// cleanupMax is the time to record the cancelled handlers' outcomes and to leave the queue.
+	cleanupMax = 5 * time.Second
+)
+
+type runMode int
+
+const (
+	untilStopped runMode = iota
+	untilEmpty
+)
+
+// run is what the dispatcher and the slots share.
+type run[Tx any] struct {
+	*Worker[Tx]
+	id      string
+	queue   queueDialect
+	pool    adapter.Pool[Tx]
+	handler Handler[Tx]
+	held    held
+	wakes   chan struct{}
+	failure atomic.Pointer[error]
+	// borrowed counts the connections that the slots have.
+	borrowed atomic.Int64
+
+	// A shutdown has three phases. When stopping ends, no further lease starts. When cancelling is closed, the
+	// handlers are cancelled. When ctx ends, so do the worker's own statements.
+	stopping   context.Context
+	stop       context.CancelFunc
+	cancelling chan struct{}
+	ctx        context.Context
+}
+
+func (w *Worker[Tx]) runUntil(ctx context.Context, mode runMode) error {
+	r, err := w.newRun()
+	if err == nil {
+		err = r.work(ctx, mode)
+	}
+
+	if err != nil { // nobody may be reading a goroutine's result
+		w.logger().ErrorContext(ctx, "postbox: the worker has stopped", "error", err)
+	}
+	return err
+}
+
+func (w *Worker[Tx]) newRun() (*run[Tx], error) {
+	queue, hasQueue := w.client.dialect.(queueDialect)
+	pool := w.client.driver.Pool()
+	switch {
+	case !hasQueue:
+		return nil, fmt.Errorf("postbox: a worker needs PostgreSQL or MySQL: %w", errors.ErrUnsupported)
+	case pool == nil:
+		return nil, errors.New("postbox: a worker needs a pool; hint: pass one to the driver")
+	case len(w.handlers) == 0 && w.fallback == nil:
+		return nil, errors.New("postbox: the worker has no handler, so every event would fail; hint: register one")
+	}
+
+	return &run[Tx]{
+		Worker:     w,
+		id:         newUUID(),
+		queue:      queue,
+		pool:       pool,
+		handler:    w.chain(),
+		held:       held{slots: w.config.Concurrency, running: map[string]time.Time{}},
+		wakes:      make(chan struct{}, 1),
+		cancelling: make(chan struct{}),
+	}, nil
+}
+
+func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
+	var abandon context.CancelFunc
+	r.ctx, abandon = context.WithCancel(context.WithoutCancel(ctx))
+	defer abandon()
+	r.stopping, r.stop = context.WithCancel(ctx)
+
+	if size := r.pool.Size(); size > 0 && size <= r.config.Concurrency {
+		r.warn("the pool has no spare connection for heartbeats; hint: make it larger than the concurrency",
+			"connections", size, "concurrency", r.config.Concurrency)
+	}
+
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		var tasks sync.WaitGroup
+		tasks.Go(r.listen)
+		tasks.Go((&dispatcher[Tx]{run: r, mode: mode, answeredAt: time.Now()}).loop)
+		tasks.Wait()
+	}()
+
+	<-r.stopping.Done()
+	r.shutDown(done)
+
+	if failure := r.failure.Load(); failure != nil {
+		return r.client.explain(*failure, "queue")
+	}
+	return nil
+}
+
+func (r *run[Tx]) shutDown(done <-chan struct{}) {
+	r.wake()
+	if pause(r.ctx, r.shutdownTimeout, done) {
+		return
+	}
+
+	close(r.cancelling)
+	if !pause(r.ctx, cleanupMax, done) {
+		r.warn("the database did not answer during the shutdown; the worker's leases will expire")
+	}
+}
+
+func (r *run[Tx]) isStopping() bool { return r.stopping.Err() != nil }
+
+// fail stops the worker, which returns the first such error.
+func (r *run[Tx]) fail(err error) {
+	r.failure.CompareAndSwap(nil, &err)
+	r.stop()
+}
+
+// wake ends the dispatcher's wait.
+func (r *run[Tx]) wake() {
+	select {
+	case r.wakes <- struct{}{}:
+	default: // already woken
+	}
+}
+
+func (r *run[Tx]) listen() {
+	listener, ok := r.pool.(adapter.Listener)
+	if !ok || r.config.DisableListen {
+		return
+	}
+
+	for !r.isStopping() {
+		// The error needs no report: the dispatcher polls meanwhile, and logs a database that is unavailable.
+		_ = listener.Listen(r.stopping, "postbox_queue", r.statementTimeout, func(consumer string) {
+			if consumer == r.consumer {
+				r.wake()
+			}
+		})
+		pause(r.stopping, reconnectDelay, nil)
+	}
+}
+
+// pause reports whether wake has ended the wait.
+func pause(ctx context.Context, duration time.Duration, wake <-chan struct{}) bool {
+	select {
+	case <-wake:
+		return true
+	case <-ctx.Done():
+	case <-time.After(duration):
+	}
+	return false
+}
+
+func (w *Worker[Tx]) logger() *slog.Logger { return w.client.logger().With("consumer", w.consumer) }
+
+func (r *run[Tx]) warn(message string, args ...any) {
+	r.logger().WarnContext(r.ctx, "postbox: "+message, args...)
+}

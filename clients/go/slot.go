@@ -1,0 +1,191 @@
+package postbox
+
+// This file runs one lease after another: it begins the transaction, and commits it or records the failure.
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"postbox/internal/adapter"
+)
+
+// cancelledProbeMax is short, because the probe could wait behind a statement of the cancelled handler.
+const cancelledProbeMax = time.Second
+
+// fillSlots starts a goroutine for each waiting lease that has a free slot.
+func (r *run[Tx]) fillSlots() {
+	for l := r.nextLease(); l != nil; l = r.nextLease() {
+		go r.occupySlot(l)
+	}
+}
+
+func (r *run[Tx]) nextLease() *lease { return r.held.start(r.isStopping(), time.Now()) }
+
+func (r *run[Tx]) occupySlot(l *lease) {
+	for l != nil {
+		a := &attempt[Tx]{run: r, lease: l, firstID: l.messages[0].ID}
+		if ending := a.apply(); ending != nil {
+			a.record(ending)
+		}
+
+		r.held.finish(l, time.Now())
+		l = r.nextLease()
+		r.wake()
+	}
+}
+
+// attempt is the transaction of one lease. Its steps return nil after a success.
+type attempt[Tx any] struct {
+	*run[Tx]
+	lease   *lease
+	firstID string
+	// currentID is the event whose handler was called last.
+	currentID atomic.Value
+	conn      adapter.Conn[Tx]
+	// isReusable means that the server has confirmed the transaction's end, and that the connection is healthy.
+	isReusable bool
+}
+
+func (a *attempt[Tx]) apply() *ending {
+	conn, err := a.borrow(a.ctx)
+	if err != nil {
+		return a.notBegun(err)
+	}
+	a.conn = conn
+	a.borrowed.Add(1)
+	defer a.release()
+
+	if err := a.begin(); err != nil {
+		return a.notBegun(err)
+	}
+
+	result := a.supervise()
+	failure := cmp.Or(result.err, result.misuse)
+	switch {
+	case failure == nil:
+		return a.commit()
+	case result.misuse == adapter.ErrBusy:
+		return endingOf(failure)
+	case result.isCancelled:
+		ending, _ := a.probe(failure, cancelledProbeMax)
+		return ending
+	default:
+		return a.undo(failure)
+	}
+}
+
+func (a *attempt[Tx]) begin() error {
+	ctx, cancel := context.WithTimeout(a.ctx, a.statementTimeout)
+	defer cancel()
+
+	return a.conn.Begin(ctx, a.queue.beginLease(a.lease)...)
+}
+
+func (a *attempt[Tx]) notBegun(err error) *ending {
+	switch {
+	case isFatal(err):
+		a.fail(err)
+	case isConflict(err) && a.conn != nil:
+		a.rollBack()
+	default:
+		a.report("cannot begin the transaction", "error", err)
+	}
+
+	cause := fmt.Errorf("cannot begin the transaction: %w", err)
+	return &ending{outcome: outcomeDeferred, delay: conflictDelay, cause: cause}
+}
+
+func (a *attempt[Tx]) commit() *ending {
+	ctx, cancel := context.WithTimeout(a.ctx, a.statementTimeout)
+	defer cancel()
+
+	isIntact, err := a.conn.Commit(ctx, a.queue.finishLease(a.lease)...)
+	switch {
+	case hasState(err, "PB014"):
+		return &ending{outcome: outcomeEnded, cause: err}
+	case hasState(err, "25P02"):
+		return a.undo(errAborted)
+	case isConflict(err):
+		a.rollBack()
+		return endingOf(err)
+	case isFromServer(err):
+		return endingOf(err)
+	case err != nil:
+		return endingOf(fmt.Errorf("cannot commit: %w; hint: check the network, and that all rows are closed", err))
+	}
+
+	if !isIntact {
+		a.report("the handler committed by itself, so its writes were not atomic")
+	}
+	a.isReusable = true
+	return nil
+}
+
+func (a *attempt[Tx]) undo(failure error) *ending {
+	ending, isIntact := a.probe(failure, a.statementTimeout)
+	if isIntact && !isReadOnly(failure) {
+		a.rollBack()
+	}
+	return ending
+}
+
+// probe looks for the savepoint, which exists only in the worker's transaction, and works even if that is aborted.
+func (a *attempt[Tx]) probe(failure error, timeout time.Duration) (result *ending, isIntact bool) {
+	if !a.lease.isGuarded || rollsBack(failure) {
+		return endingOf(failure), true
+	}
+
+	ctx, cancel := context.WithTimeout(a.ctx, timeout)
+	defer cancel()
+
+	_, err := a.conn.Exec(ctx, statement("ROLLBACK TO SAVEPOINT postbox_handler"))
+	if hasState(err, "3B001", "25P01") || hasMySQLNumber(err, 1305) {
+		return &ending{outcome: outcomeEnded, cause: failure}, false
+	}
+	return endingOf(failure), err == nil
+}
+
+func (a *attempt[Tx]) rollBack() {
+	ctx, cancel := context.WithTimeout(a.ctx, a.statementTimeout)
+	defer cancel()
+
+	a.isReusable = a.conn.Rollback(ctx) == nil
+}
+
+func (a *attempt[Tx]) release() {
+	if a.isReusable {
+		a.conn.Release()
+	} else {
+		a.conn.Discard()
+	}
+	a.borrowed.Add(-1)
+}
+
+// record tries until the outcome is stored. Otherwise the event would run again, even if some writes have stayed.
+func (a *attempt[Tx]) record(e *ending) {
+	if e.outcome != outcomeDeferred {
+		// The plus sign makes an error that has a stack print it.
+		a.report("the handler failed", "outcome", e.outcome, "error", fmt.Sprintf("%+v", e.cause))
+	}
+
+	for wait := idleMin; a.ctx.Err() == nil; wait = min(2*wait, reconnectDelay) {
+		err := a.endLease(a.lease, e)
+		if err == nil {
+			return
+		}
+
+		a.report("could not record the failure yet", "error", err)
+		pause(a.ctx, wait, nil)
+	}
+}
+
+func (a *attempt[Tx]) report(message string, args ...any) {
+	fields := []any{"first", a.firstID, "events", len(a.lease.messages)}
+	if id := a.currentID.Load(); id != nil && id != a.firstID {
+		fields = append(fields, "current", id)
+	}
+	a.warn(message, append(fields, args...)...)
+}
