@@ -15,7 +15,17 @@
     <module>conformance</module>
   </modules>
 
+  <profiles>
+    <!-- Only `tasks test` downloads a second Spring. -->
+    <profile>
+      <id>boot4</id>
+      <modules><module>boot4</module></modules>
+    </profile>
+  </profiles>
+
   <properties>
+    <spring-boot.version>3.5.16</spring-boot.version>
+    <jackson3.version>3.1.8</jackson3.version>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <!-- A fixed time makes the jars reproducible. -->
@@ -27,7 +37,7 @@
       <dependency>
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-dependencies</artifactId>
-        <version>3.5.16</version>
+        <version>${spring-boot.version}</version>
         <type>pom</type>
         <scope>import</scope>
       </dependency>

@@ -11,7 +11,7 @@ interface Adapter {
     /** Publishes on a {@code pool} or a {@code connection}, outside a transaction. */
     void publishOutside(String with, Event event) throws SQLException;
 
-    void work(String consumer, int concurrency, int batch) throws SQLException;
+    void work(WorkRequest request) throws SQLException, InterruptedException;
 
     /** Returns the server's port. */
     int serve(Duration patience) throws Exception;

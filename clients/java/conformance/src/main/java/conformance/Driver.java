@@ -68,9 +68,16 @@ public final class Driver {
         Driver driver = new Driver(args[0], args[1]);
         BufferedReader requests = new BufferedReader(new InputStreamReader(System.in, UTF_8));
         for (String line = requests.readLine(); line != null; line = requests.readLine()) {
-            replies.println(driver.reply(Wire.JSON.readTree(line)));
+            synchronized (Driver.class) {
+                replies.println(driver.reply(Wire.JSON.readTree(line)));
+            }
         }
         System.exit(0); // the shutdown hooks stop the worker
+    }
+
+    /** Ends the process as SIGKILL does, but not before the suite has its reply to {@code work}. */
+    static synchronized void crash() {
+        Runtime.getRuntime().halt(137);
     }
 
     /** Ends the process after its worker has failed. */
@@ -111,8 +118,7 @@ public final class Driver {
             case "schema":
                 return Schema.sql(text(request, "database"), text(request, "part"));
             case "work":
-                adapter.work(
-                    text(request, "consumer"), request.get("concurrency").asInt(), request.get("batch").asInt());
+                adapter.work(new WorkRequest(request));
                 return null;
             case "serve":
                 return adapter.serve(Duration.ofMillis(Math.round(request.get("patience_s").asDouble() * 1000)));

@@ -20,6 +20,7 @@ import postbox.Handlers;
 import postbox.IdempotencyFilter;
 import postbox.InOrder;
 import postbox.Message;
+import postbox.Middleware;
 import postbox.Postbox;
 import postbox.PostboxTester;
 import postbox.Transactions;
@@ -40,9 +41,24 @@ record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implement
     }
 
     @Override
-    public void work(String consumer, int concurrency, int batch) throws SQLException {
-        Worker worker = postbox.worker(pool, consumer, handlers(postbox))
-            .concurrency(concurrency).batch(batch).listen(!isPooler).start();
+    public void work(WorkRequest request) throws SQLException, InterruptedException {
+        Handlers handlers = handlers(postbox);
+        for (Middleware middleware : request.middleware()) {
+            handlers = handlers.use(middleware);
+        }
+
+        Worker.Builder builder = postbox.worker(pool, request.consumer(), handlers)
+            .concurrency(request.concurrency()).batch(request.batch()).listen(!isPooler);
+        request.deadline("timeout").ifPresent(builder::timeout);
+        request.deadline("statement_timeout").ifPresent(builder::statementTimeout);
+        request.deadline("warn_after").ifPresent(builder::warnAfter);
+        request.deadline("shutdown_timeout").ifPresent(builder::shutdownTimeout);
+        if (request.endsWhenEmpty()) {
+            builder.runUntilEmpty();
+            return;
+        }
+
+        Worker worker = builder.start();
         Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
         worker.ended().exceptionally(Driver::die);
     }
@@ -63,6 +79,7 @@ record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implement
     private static Handlers handlers(Postbox postbox) {
         return Handlers.create()
             .on(OrderPlaced.class, (tx, order, meta) -> Shop.handleTyped(new JdbcSession(postbox, tx), order, meta))
+            .on("script", 1, (tx, message) -> new Script(new JdbcSession(postbox, tx)).handle(message))
             .on("raw", 1, (tx, message) -> Shop.handleRaw(new JdbcSession(postbox, tx), message));
     }
 
@@ -95,6 +112,17 @@ record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implement
             try (Statement statement = tx.createStatement()) {
                 statement.execute(sql);
             }
+        }
+
+        @Override
+        public Connection connection() {
+            return tx;
+        }
+
+        @Override
+        public void serializable(String sql) throws SQLException {
+            tx.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+            sql(sql);
         }
 
         @Override

@@ -1,6 +1,8 @@
 package conformance;
 
+import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.Savepoint;
 import java.util.List;
 import java.util.UUID;
 import postbox.InOrder;
@@ -9,6 +11,20 @@ import postbox.Message;
 /** The library's calls in one transaction, which JDBC passes as an argument and Spring binds to the thread. */
 interface Session {
     void sql(String sql) throws SQLException;
+
+    Connection connection();
+
+    void serializable(String sql) throws SQLException;
+
+    default void nest(String sql, boolean keeps) throws SQLException {
+        Savepoint savepoint = connection().setSavepoint();
+        sql(sql);
+        if (keeps) {
+            connection().releaseSavepoint(savepoint);
+        } else {
+            connection().rollback(savepoint);
+        }
+    }
 
     void insertEffect(String eventId, String detail) throws SQLException;
 

@@ -29,7 +29,7 @@ final class Shop {
             case "forward" -> session.publish(Event.of("raw", "forwarded", "forwarded"));
             case "fail" -> throw new IllegalStateException("it failed");
             case "later" -> throw new RetryLaterException(Duration.ofHours(1), "not now");
-            case "crash" -> Runtime.getRuntime().halt(137);
+            case "crash" -> Driver.crash();
             default -> { }
         }
     }

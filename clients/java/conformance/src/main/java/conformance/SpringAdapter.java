@@ -2,6 +2,7 @@ package conformance;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import jakarta.servlet.http.HttpServletResponse;
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.HashMap;
@@ -9,6 +10,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import javax.sql.DataSource;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
@@ -24,12 +26,20 @@ import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.LivenessState;
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.event.EventListener;
 import org.springframework.core.env.Environment;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
+import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.Isolation;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.DefaultTransactionDefinition;
+import org.springframework.transaction.support.TransactionTemplate;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
@@ -43,6 +53,7 @@ import postbox.spring.PostboxAutoConfiguration;
 import postbox.spring.PostboxHandler;
 import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxTestTemplate;
+import postbox.spring.PostboxWorkers;
 
 /**
  * The starter. Its settings are fixed when an application starts, so the worker and each server are applications of
@@ -76,11 +87,23 @@ final class SpringAdapter implements Adapter {
     }
 
     @Override
-    public void work(String consumer, int concurrency, int batch) {
-        // The suite's slow handler must outlast the default timeout.
-        Map<String, Object> own = Map.of("consumer", consumer, "postbox.worker.enabled", true,
-            "postbox.worker.concurrency", concurrency, "postbox.worker.batch", batch);
-        start(application().properties(own).properties("spring.transaction.default-timeout=5s"));
+    public void work(WorkRequest request) throws SQLException, InterruptedException {
+        SpringApplicationBuilder application = application().properties(
+            "consumer=" + request.consumer(),
+            "postbox.worker.enabled=" + !request.endsWhenEmpty(),
+            "postbox.worker.concurrency=" + request.concurrency(),
+            "postbox.worker.batch=" + request.batch(),
+            "spring.transaction.default-timeout=5s"); // the suite's slow handler must outlast it
+        for (String name : List.of("timeout", "statement_timeout", "warn_after", "shutdown_timeout")) {
+            request.deadline(name).ifPresent(time -> application.properties("postbox.worker." + name + "=" + time));
+        }
+        application.initializers(context -> request.middleware()
+            .forEach(middleware -> context.getBeanFactory().registerSingleton(middleware.toString(), middleware)));
+
+        ApplicationContext context = start(application);
+        if (request.endsWhenEmpty()) {
+            context.getBean(PostboxWorkers.class).runUntilEmpty(request.consumer());
+        }
     }
 
     @Override
@@ -98,8 +121,10 @@ final class SpringAdapter implements Adapter {
         return session;
     }
 
-    private void start(SpringApplicationBuilder application) {
-        session = application.run().getBean(SpringSession.class);
+    private ApplicationContext start(SpringApplicationBuilder application) {
+        ApplicationContext context = application.run();
+        session = context.getBean(SpringSession.class);
+        return context;
     }
 
     private SpringApplicationBuilder application() {
@@ -148,8 +173,10 @@ final class SpringAdapter implements Adapter {
         private final PostboxTemplate postbox;
         private final PostboxTestTemplate tester;
         private final JdbcTemplate jdbc;
+        private final BeanFactory beans;
 
-        SpringSession(PostboxTemplate postbox, PostboxTestTemplate tester, DataSource pool) {
+        SpringSession(PostboxTemplate postbox, PostboxTestTemplate tester, DataSource pool, BeanFactory beans) {
+            this.beans = beans;
             this.postbox = postbox;
             this.tester = tester;
             jdbc = new JdbcTemplate(pool);
@@ -177,6 +204,12 @@ final class SpringAdapter implements Adapter {
             Shop.handleRaw(this, message);
         }
 
+        /** Passes this bean's proxy, on which the annotations take effect. */
+        @PostboxHandler(consumer = "${consumer}", type = "script")
+        public void onScript(Message message) throws SQLException, InterruptedException {
+            new Script(beans.getBean(SpringSession.class)).handle(message);
+        }
+
         @EventListener
         public void onLiveness(AvailabilityChangeEvent<LivenessState> event) {
             if (event.getSource() instanceof Throwable error) {
@@ -187,6 +220,34 @@ final class SpringAdapter implements Adapter {
         @Override
         public void sql(String sql) {
             jdbc.execute(sql);
+        }
+
+        @Override
+        public Connection connection() {
+            return DataSourceUtils.getConnection(jdbc.getDataSource());
+        }
+
+        @Override
+        @Transactional(isolation = Isolation.SERIALIZABLE)
+        public void serializable(String sql) {
+            sql(sql);
+        }
+
+        @Override
+        public void nest(String sql, boolean keeps) throws SQLException {
+            PlatformTransactionManager manager = beans.getBean(PlatformTransactionManager.class);
+            if (!(manager instanceof DataSourceTransactionManager)) { // JPA's manager has no savepoints
+                Session.super.nest(sql, keeps);
+                return;
+            }
+
+            var nested = new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_NESTED);
+            new TransactionTemplate(manager, nested).executeWithoutResult(status -> {
+                sql(sql);
+                if (!keeps) {
+                    status.setRollbackOnly();
+                }
+            });
         }
 
         @Override

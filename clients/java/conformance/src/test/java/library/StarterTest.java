@@ -147,7 +147,7 @@ class StarterTest {
     /** The argument is either the transaction manager's auto-configuration or a bean with handlers. */
     private ApplicationContextRunner application(Class<?> extra) {
         boolean isHandler = extra.getEnclosingClass() == StarterTest.class;
-        List<Class<?>> beans = isHandler ? List.of(NoEntities.class, extra) : List.of(NoEntities.class);
+        List<Class<?>> beans = isHandler ? List.of(Entities.class, extra) : List.of(Entities.class);
         return new ApplicationContextRunner()
             .withInitializer(context -> context.getBeanFactory().registerSingleton("dataSource", POOL))
             .withPropertyValues("consumer=" + consumer)
@@ -159,7 +159,7 @@ class StarterTest {
     }
 
     @AutoConfigurationPackage
-    static class NoEntities {}
+    static class Entities {}
 
     static class Failing {
         @Transactional // by itself, this would commit after a checked exception

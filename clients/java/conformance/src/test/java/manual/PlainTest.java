@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThat;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
+import java.time.Duration;
 import javax.sql.DataSource;
 import library.TestDatabase;
 import org.junit.jupiter.api.Test;
@@ -32,7 +33,8 @@ class PlainTest {
 
         Handlers handlers = Handlers.create()
             .on(OrderPlaced.class, (tx, order, message) -> insert(tx, "invoices", order.id(), order.total()));
-        Worker worker = postbox.worker(dataSource, "ledger", handlers).concurrency(4).start();
+        Worker worker = postbox.worker(dataSource, "ledger", handlers)
+            .concurrency(4).timeout(Duration.ofSeconds(60)).start();
         Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
 
         try (worker) {

@@ -1,7 +1,5 @@
 package postbox;
 
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
-
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.ReadListener;
 import jakarta.servlet.ServletException;
@@ -21,7 +19,6 @@ import java.util.Collection;
 import java.util.Collections;
 import java.util.Enumeration;
 import java.util.LinkedHashMap;
-import java.util.Locale;
 import java.util.Map;
 import java.util.stream.Stream;
 
@@ -29,16 +26,30 @@ import java.util.stream.Stream;
 final class BufferedRequest extends HttpServletRequestWrapper {
     private final byte[] body;
     private final ByteArrayInputStream unread;
+    private final boolean isParsed;
+    private final TenantGuard tenantGuard;
     private BufferedReader reader;
 
-    BufferedRequest(HttpServletRequest request, byte[] body) {
+    BufferedRequest(HttpServletRequest request, ReceivedBody received, TenantGuard tenantGuard) {
         super(request);
-        this.body = body;
+        this.tenantGuard = tenantGuard;
+        body = received.bytes();
+        isParsed = received.isParsed();
         unread = new ByteArrayInputStream(body);
     }
 
     static IllegalStateException notAsynchronous() {
         return new IllegalStateException("an idempotent request cannot be asynchronous; hint: respond on its thread");
+    }
+
+    TenantGuard tenantGuard() {
+        return tenantGuard;
+    }
+
+    @Override
+    public void setAttribute(String name, Object value) {
+        tenantGuard.observeAttribute(this, name);
+        super.setAttribute(name, value);
     }
 
     @Override
@@ -82,8 +93,7 @@ final class BufferedRequest extends HttpServletRequestWrapper {
     /** The container cannot parse a form whose body the filter has read. */
     @Override
     public Map<String, String[]> getParameterMap() {
-        String type = String.valueOf(getContentType()).toLowerCase(Locale.ROOT);
-        if (!type.startsWith("application/x-www-form-urlencoded") || body.length == 0) {
+        if (isParsed || !ReceivedBody.isForm(this) || body.length == 0) {
             return super.getParameterMap();
         }
         Map<String, String[]> parameters = new LinkedHashMap<>(super.getParameterMap());
@@ -142,6 +152,6 @@ final class BufferedRequest extends HttpServletRequestWrapper {
     }
 
     private Charset charset() {
-        return getCharacterEncoding() == null ? ISO_8859_1 : Charset.forName(getCharacterEncoding());
+        return ReceivedBody.charset(this);
     }
 }

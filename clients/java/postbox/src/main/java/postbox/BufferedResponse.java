@@ -11,6 +11,7 @@ import java.io.PrintWriter;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.TreeMap;
 
 /** Holds back everything that would send a response, until {@link #send}. The container keeps the headers. */
@@ -23,6 +24,9 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     private boolean isFinished;
     private boolean isError;
     private String errorMessage;
+    private boolean isFlushed;
+    /** The body of an error response, once a second response has begun. */
+    private byte[] firstBody;
 
     BufferedResponse(HttpServletResponse response) {
         super(response);
@@ -41,10 +45,25 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         if (writer != null) {
             writer.flush();
         }
-        return isFinished ? new byte[0] : bytes.toByteArray();
+        return isFinished ? new byte[0] : Objects.requireNonNullElseGet(firstBody, bytes::toByteArray);
+    }
+
+    /** Whether an earlier filter has answered in the meantime, as one for timeouts does. */
+    boolean isPreempted() {
+        return super.isCommitted();
+    }
+
+    /** Whether the body is shorter than the servlet has announced. */
+    boolean isTruncated() {
+        String length = getHeader("Content-Length");
+        return length != null && !isFinished && getStatus() != SC_NO_CONTENT && getStatus() != SC_NOT_MODIFIED
+            && body().length < Long.parseLong(length);
     }
 
     void send() throws IOException {
+        if (isPreempted()) {
+            return;
+        }
         if (isError) {
             super.sendError(getStatus(), errorMessage);
             return;
@@ -99,7 +118,9 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     }
 
     @Override
-    public void flushBuffer() {}
+    public void flushBuffer() {
+        isFlushed = true;
+    }
 
     @Override
     public boolean isCommitted() {
@@ -125,11 +146,16 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         writer = null;
         isFinished = false;
         isError = false;
+        isFlushed = false;
+        firstBody = null;
     }
 
+    /** A success cannot replace an error that has been written. An error can replace a success, and rolls it back. */
     @Override
     public void setStatus(int status) {
-        if (!isFinished) {
+        if (status < SC_BAD_REQUEST && getStatus() >= SC_BAD_REQUEST && (isFlushed || body().length > 0)) {
+            firstBody = body();
+        } else if (!isFinished) {
             super.setStatus(status);
         }
     }
@@ -141,6 +167,10 @@ final class BufferedResponse extends HttpServletResponseWrapper {
 
     @Override
     public void sendError(int status, String message) {
+        if (isError) {
+            return;
+        }
+
         super.setStatus(status);
         isFinished = true;
         isError = status >= SC_BAD_REQUEST;

@@ -1,11 +1,14 @@
 package postbox;
 
+import java.io.IOException;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletionException;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
@@ -15,18 +18,65 @@ final class Failures {
     private static final int CAUSES_MAX = 20;
     /** A missing object or privilege, a missing schema, and postbox's own errors. */
     private static final List<String> CLASSES_PERMANENT = List.of("42", "3F", "PB");
+    /** By name, because the ORMs are optional. */
+    private static final Set<String> OPTIMISTIC_LOCKS = Set.of(
+        "jakarta.persistence.OptimisticLockException",
+        "org.hibernate.StaleStateException",
+        "org.springframework.dao.OptimisticLockingFailureException");
+    /** MySQL's deadlock, and MariaDB's conflict under snapshot isolation. */
+    private static final Set<Integer> CODES_ROLLED_BACK = Set.of(1213, 1020);
+    private static final Set<Integer> CODES_READ_ONLY = Set.of(1290, 1792, 1836);
+    /** MySQL has one code for a missing routine and a missing savepoint. */
+    private static final int CODE_MISSING = 1305;
 
     private Failures() {}
 
-    /** Whether the error is a serialization failure or a deadlock. */
+    /** Whether the error is a serialization failure, a deadlock or a failed optimistic lock. */
     static boolean isConflict(Throwable error) {
-        return states(error).anyMatch(state -> state.equals("40001") || state.equals("40P01"));
+        return hasState(error, "40001", "40P01") || rollsBack(error) || causes(error, Throwable.class)
+            .flatMap(cause -> Stream.<Class<?>>iterate(cause.getClass(), Objects::nonNull, Class::getSuperclass))
+            .anyMatch(type -> OPTIMISTIC_LOCKS.contains(type.getName()));
     }
 
-    /** Whether an error of the queue's own functions needs an operator. PB009 only means that a lease has expired. */
-    static boolean isPermanent(Throwable error) {
-        return error instanceof SQLFeatureNotSupportedException || states(error)
+    /** Whether the server has rolled the whole transaction back by itself. */
+    static boolean rollsBack(Throwable error) {
+        return hasCode(error, CODES_ROLLED_BACK);
+    }
+
+    /** Whether the connection is broken, or leads to a server that has become read-only. */
+    static boolean spoilsConnection(Throwable error) {
+        return hasState(error, "08", "25006") || hasCode(error, CODES_READ_ONLY);
+    }
+
+    static boolean isMissingRoutine(SQLException error) {
+        return hasState(error, "42883") || error.getErrorCode() == CODE_MISSING;
+    }
+
+    static boolean isMissingSavepoint(SQLException error) {
+        return hasState(error, "3B001", "25P01") || error.getErrorCode() == CODE_MISSING;
+    }
+
+    /** Whether an error of the worker's own calls needs an operator. PB009 only means that a lease has expired. */
+    static boolean isFatal(Throwable error) {
+        boolean isExternal = hasCause(error, SQLException.class) || hasCause(error, IOException.class);
+        return !isExternal || error instanceof SQLFeatureNotSupportedException || states(error)
             .anyMatch(state -> !state.equals("PB009") && CLASSES_PERMANENT.stream().anyMatch(state::startsWith));
+    }
+
+    static boolean hasState(Throwable error, String... prefixes) {
+        return states(error).anyMatch(state -> Stream.of(prefixes).anyMatch(state::startsWith));
+    }
+
+    static boolean hasCause(Throwable error, Class<? extends Throwable> type) {
+        return causes(error, type).findAny().isPresent();
+    }
+
+    /** Returns the database error of another thread, and throws any other error of that thread as unchecked. */
+    static SQLException unwrap(Exception wrapper) {
+        if (wrapper.getCause() instanceof SQLException database) {
+            return database;
+        }
+        throw new CompletionException(wrapper.getCause());
     }
 
     static Optional<Duration> requestedDelay(Throwable error) {
@@ -37,6 +87,10 @@ final class Failures {
     static String describe(Throwable error) {
         Stream<String> texts = causes(error, Throwable.class).map(Throwable::toString);
         return texts.collect(Collectors.joining("; caused by ")).replace("\0", "\\0");
+    }
+
+    private static boolean hasCode(Throwable error, Set<Integer> codes) {
+        return causes(error, SQLException.class).map(SQLException::getErrorCode).anyMatch(codes::contains);
     }
 
     private static Stream<String> states(Throwable error) {

@@ -15,14 +15,22 @@ record GuardedConnection(Connection connection) implements InvocationHandler {
         return (Connection) Proxy.newProxyInstance(loader, interfaces, new GuardedConnection(connection));
     }
 
+    static boolean commits(String method, Object[] arguments) {
+        return method.equals("commit") || method.equals("setAutoCommit") && (Boolean) arguments[0];
+    }
+
+    static SQLException refusal(String method) {
+        return new SQLException(
+            "cannot call " + method + "(), because postbox ends this transaction; hint: throw to roll back", "2D000");
+    }
+
     @Override
     public Object invoke(Object proxy, Method method, Object[] arguments) throws Throwable {
         String name = method.getName();
-        if (name.equals("commit") || name.equals("rollback") && arguments == null
-                || name.equals("setAutoCommit") && (Boolean) arguments[0]) {
-            throw new SQLException(
-                "cannot call " + name + "(), because postbox ends this transaction; hint: throw to roll back", "2D000");
+        if (commits(name, arguments) || name.equals("rollback") && arguments == null) {
+            throw refusal(name);
         }
+
         try {
             return switch (name) {
                 case "close" -> null;

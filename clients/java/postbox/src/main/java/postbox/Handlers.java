@@ -1,13 +1,17 @@
 package postbox;
 
 import java.sql.Connection;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * A consumer's handlers, by event type and schema version. An event without a handler fails and becomes dead. Each
- * method returns a copy.
+ * A consumer's handlers, by event type and schema version. An event without a handler fails and becomes dead, unless
+ * the consumer lists its event types. Each method returns a copy.
  *
  * <pre>{@code
  * Handlers handlers = Handlers.create().on(OrderPlaced.class, (tx, order, message) -> bill(tx, order));
@@ -17,15 +21,17 @@ public final class Handlers {
     private final Map<Key, MessageHandler> byKey;
     /** Null if there is none. */
     private final MessageHandler fallback;
+    private final List<Middleware> middleware;
 
-    private Handlers(Map<Key, MessageHandler> byKey, MessageHandler fallback) {
+    private Handlers(Map<Key, MessageHandler> byKey, MessageHandler fallback, List<Middleware> middleware) {
         this.byKey = byKey;
         this.fallback = fallback;
+        this.middleware = middleware;
     }
 
     /** Returns an instance without any handler. */
     public static Handlers create() {
-        return new Handlers(Map.of(), null);
+        return new Handlers(Map.of(), null, List.of());
     }
 
     /**
@@ -49,7 +55,7 @@ public final class Handlers {
         if (copy.put(key, Objects.requireNonNull(handler)) != null) {
             throw new IllegalArgumentException(key + " already has a handler");
         }
-        return new Handlers(copy, fallback);
+        return new Handlers(copy, fallback, middleware);
     }
 
     /**
@@ -62,7 +68,14 @@ public final class Handlers {
         if (fallback != null) {
             throw new IllegalArgumentException("there already is a fallback handler");
         }
-        return new Handlers(byKey, Objects.requireNonNull(handler));
+        return new Handlers(byKey, Objects.requireNonNull(handler), middleware);
+    }
+
+    /** Adds middleware around all handlers. The first one added is the outermost. */
+    public Handlers use(Middleware inner) {
+        List<Middleware> copy = new ArrayList<>(middleware);
+        copy.add(Objects.requireNonNull(inner));
+        return new Handlers(byKey, fallback, copy);
     }
 
     /** Runs the event's handler in the event's trace, and with its correlation id. */
@@ -70,12 +83,13 @@ public final class Handlers {
         Key key = new Key(message.eventType(), message.schemaVersion());
         MessageHandler handler = byKey.containsKey(key) || handlesType(key.eventType()) ? byKey.get(key) : fallback;
         if (handler == null) {
-            throw new IllegalStateException("there is no handler for " + key + "; hint: add one, and retry the event");
+            throw new Unhandled(key);
         }
+
         Runnable leaveTrace = Tracing.enter(message.headers());
         try {
             Correlation.call(message.headers().get(Correlation.HEADER), () -> {
-                handler.handle(tx, message);
+                runFrom(0, handler, tx, message);
                 return null;
             });
         } finally {
@@ -83,8 +97,42 @@ public final class Handlers {
         }
     }
 
+    /** Runs the middleware from this index on, and the handler inside it. */
+    private void runFrom(int index, MessageHandler handler, Connection tx, Message message) throws Exception {
+        if (index == middleware.size()) {
+            handler.handle(tx, message);
+            return;
+        }
+
+        AtomicInteger unfinished = new AtomicInteger();
+        AtomicReference<Exception> failure = new AtomicReference<>();
+        middleware.get(index).around(tx, message, () -> {
+            unfinished.incrementAndGet();
+            try {
+                runFrom(index + 1, handler, tx, message);
+            } catch (Exception error) {
+                failure.set(error);
+                throw error;
+            }
+            unfinished.decrementAndGet();
+        });
+
+        if (unfinished.get() > 0) {
+            throw new IllegalStateException("a middleware returned although its handler has not", failure.get());
+        }
+    }
+
     private boolean handlesType(String eventType) {
         return byKey.keySet().stream().anyMatch(key -> key.eventType().equals(eventType));
+    }
+
+    /** No handler takes the event's type and version. */
+    static final class Unhandled extends IllegalStateException {
+        private static final long serialVersionUID = 1L;
+
+        private Unhandled(Key key) {
+            super("there is no handler for " + key + "; hint: add one, and retry the event if it is dead");
+        }
     }
 
     private record Key(String eventType, int schemaVersion) {

@@ -34,7 +34,8 @@ import java.util.regex.Pattern;
  *   <li>409 if the original request is still in progress
  *   <li>413 if the request body exceeds 2 MiB
  *   <li>422 if the key was used with a different method, path, query or body
- *   <li>500 if the response body exceeds 2 MiB, or an earlier filter has read the request body
+ *   <li>500 if the response body exceeds 2 MiB, the servlet has ended or aborted the transaction, an earlier filter
+ *       has consumed the request body, or the authentication comes later
  *   <li>503 if the database failed or the outcome of the commit is unknown; retry with the same key
  * </ul>
  */
@@ -47,49 +48,72 @@ public final class IdempotencyFilter implements Filter {
     private static final int BODY_BYTES_MAX = 2 << 20;
     /** Concurrent requests with one key conflict under SERIALIZABLE. The retry sees the stored response. */
     private static final int CONFLICT_RETRIES_MAX = 10;
+    /** A retry holds no connection while the original request runs. It asks again after a wait that doubles. */
+    private static final Duration PAUSE_MIN = Duration.ofMillis(20);
+    private static final Duration PAUSE_MAX = Duration.ofMillis(250);
+    /** What a transaction raises after its servlet has ended or aborted it. */
+    private static final String[] STATES_ENDED = {"PB007", "25P02", "25000", "2D000"};
 
     private final Postbox postbox;
     private final Transactions transactions;
     private final String operation;
     private final Function<HttpServletRequest, String> tenant;
     private final Duration patience;
+    /** The level in SQL, or null for the connection's default. */
+    private final String isolation;
 
     /** Creates the filter of one operation, such as {@code order.place}. Keys are scoped to the operation. */
     public IdempotencyFilter(Postbox postbox, Transactions transactions, String operation) {
-        this(postbox, transactions, operation, request -> null, Duration.ofSeconds(5));
+        this(postbox, transactions, operation, request -> "", Duration.ofSeconds(5), null);
     }
 
     private IdempotencyFilter(
             Postbox postbox, Transactions transactions, String operation, Function<HttpServletRequest, String> tenant,
-            Duration patience) {
+            Duration patience, String isolation) {
         this.postbox = Objects.requireNonNull(postbox);
         this.transactions = Objects.requireNonNull(transactions);
         this.operation = Objects.requireNonNull(operation);
         this.tenant = Objects.requireNonNull(tenant);
         this.patience = Objects.requireNonNull(patience);
+        this.isolation = isolation;
     }
 
     /**
      * Scopes keys to a tenant or user, so that no client gets another client's response. The function may return null
-     * for none. Put this filter after your authentication.
+     * for an anonymous client. Put this filter after your authentication.
      */
     public IdempotencyFilter withTenant(Function<HttpServletRequest, String> tenantOf) {
-        return new IdempotencyFilter(postbox, transactions, operation, tenantOf, patience);
+        return new IdempotencyFilter(postbox, transactions, operation, tenantOf, patience, isolation);
     }
 
     /** Sets how long a retry waits for the original request before it gets a 409. The default is 5 seconds. */
     public IdempotencyFilter withPatience(Duration timeout) {
-        return new IdempotencyFilter(postbox, transactions, operation, tenant, timeout);
+        return new IdempotencyFilter(postbox, transactions, operation, tenant, timeout, isolation);
+    }
+
+    /** Sets the isolation level of the request's transaction, such as {@link Connection#TRANSACTION_SERIALIZABLE}. */
+    public IdempotencyFilter withIsolation(int level) {
+        String sql = switch (level) {
+            case Connection.TRANSACTION_READ_UNCOMMITTED -> "READ UNCOMMITTED";
+            case Connection.TRANSACTION_READ_COMMITTED -> "READ COMMITTED";
+            case Connection.TRANSACTION_REPEATABLE_READ -> "REPEATABLE READ";
+            case Connection.TRANSACTION_SERIALIZABLE -> "SERIALIZABLE";
+            default -> throw new IllegalArgumentException(level + " is not an isolation level of java.sql.Connection");
+        };
+        return new IdempotencyFilter(postbox, transactions, operation, tenant, patience, sql);
     }
 
     /**
-     * Returns the request's transaction, which the filter commits or rolls back.
+     * Returns the request's transaction, which the filter commits or rolls back. It stops working with the request.
      *
      * @throws IllegalStateException if the request is not running under this filter
      */
     public static Connection transaction(ServletRequest request) {
-        if (request.getAttribute(ATTRIBUTE) instanceof Connection tx) {
-            return tx;
+        if (request.getAttribute(ATTRIBUTE) instanceof Running running) {
+            if (request instanceof HttpServletRequest wrapped) {
+                running.tenantGuard().observe(wrapped);
+            }
+            return running.tx();
         }
         throw new IllegalStateException("the request has no transaction; hint: map an IdempotencyFilter to its path");
     }
@@ -110,10 +134,12 @@ public final class IdempotencyFilter implements Filter {
             if (key == null || !KEY.matcher(key).matches()) {
                 throw Problem.noKey();
             }
-            byte[] body = readBody(request);
-            String scope = Objects.requireNonNullElse(tenant.apply(request), "");
-            Receipt receipt = new Receipt(postbox, operation, scope, key, hash(request, body));
-            String stored = runOnce(receipt, new BufferedRequest(request, body), buffer, chain);
+
+            ReceivedBody body = ReceivedBody.read(request, BODY_BYTES_MAX);
+            TenantGuard guard = new TenantGuard(request, tenant);
+            Receipt receipt = new Receipt(postbox, operation, guard.tenant(), key, hash(request, body.bytes()));
+
+            String stored = runOnce(receipt, new BufferedRequest(request, body, guard), buffer, chain);
             if (stored != null) {
                 StoredResponse.decode(stored).replay(buffer);
             }
@@ -127,32 +153,73 @@ public final class IdempotencyFilter implements Filter {
     /** Returns the stored response of a completed request, or null after the servlet has written to the buffer. */
     private String runOnce(Receipt receipt, BufferedRequest request, BufferedResponse buffer, FilterChain chain)
             throws IOException, ServletException, Problem {
-        for (int retries = 0; ; retries++) {
+        Stopwatch waiting = Stopwatch.start();
+        int conflicts = 0;
+        for (Duration pause = PAUSE_MIN; ; pause = Waits.doubled(pause, PAUSE_MAX)) {
             try {
-                return transactions.run(tx -> {
-                    String stored = receipt.begin(tx, patience);
-                    if (stored == null) {
-                        serve(tx, request, buffer, chain);
-                        receipt.finish(tx, StoredResponse.of(buffer).encode());
-                    }
-                    return stored;
-                });
+                return transactions.run(tx -> transact(tx, receipt, request, buffer, chain));
             } catch (Declined declined) {
                 declined.rethrow(buffer);
                 return null;
             } catch (Problem problem) {
                 throw problem;
             } catch (Exception error) {
-                if (receipt.isClaimed() || !Failures.isConflict(error) || retries == CONFLICT_RETRIES_MAX) {
+                if (receipt.isClaimed()) {
+                    throw Failures.hasState(error, STATES_ENDED)
+                        ? Problem.internal("the request's handler ended or aborted its transaction", error)
+                        : Problem.unavailable(error);
+                } else if (Failures.hasState(error, "55P03")) {
+                    awaitOriginal(Waits.min(pause, patience.minus(waiting.elapsed())));
+                } else if (!Failures.isConflict(error) || ++conflicts > CONFLICT_RETRIES_MAX) {
                     throw Problem.unavailable(error);
                 }
             }
         }
     }
 
-    private static void serve(Connection tx, BufferedRequest request, BufferedResponse buffer, FilterChain chain)
+    /** The pause is negative once the patience is used up. */
+    private static void awaitOriginal(Duration pause) throws Problem {
+        if (pause.isNegative()) {
+            throw Problem.running();
+        }
+
+        try {
+            Thread.sleep(pause.toMillis());
+        } catch (InterruptedException interrupted) {
+            Thread.currentThread().interrupt();
+            throw Problem.running();
+        }
+    }
+
+    private String transact(
+            Connection tx, Receipt receipt, BufferedRequest request, BufferedResponse buffer, FilterChain chain)
+            throws Exception {
+        if (isolation != null) {
+            Sql.execute(tx, "SET TRANSACTION ISOLATION LEVEL " + isolation);
+        }
+        String stored = receipt.begin(tx);
+        if (stored != null) {
+            return stored;
+        }
+
+        Handle handle = new Handle(tx, true);
+        try {
+            StoredResponse response =
+                handle.lend(lent -> transactions.runHandler(lent, shared -> serve(shared, request, buffer, chain)));
+            receipt.finish(tx, response.encode());
+            return null;
+        } catch (Exception error) {
+            if (handle.isUnwrapped() || Failures.spoilsConnection(error)) {
+                Connections.discard(tx);
+            }
+            throw error;
+        }
+    }
+
+    private static StoredResponse serve(
+            Connection tx, BufferedRequest request, BufferedResponse buffer, FilterChain chain)
             throws Declined, Problem {
-        request.setAttribute(ATTRIBUTE, tx);
+        request.setAttribute(ATTRIBUTE, new Running(tx, request.tenantGuard()));
         try {
             chain.doFilter(request, buffer);
         } catch (IOException | ServletException | RuntimeException | Error error) {
@@ -160,24 +227,21 @@ public final class IdempotencyFilter implements Filter {
         } finally {
             request.removeAttribute(ATTRIBUTE);
         }
-        if (buffer.getStatus() < 200 || buffer.getStatus() >= 400) {
+
+        StoredResponse response = StoredResponse.of(buffer);
+        if (response.status() < 200 || response.status() >= 400 || buffer.isPreempted()) {
             throw new Declined(null);
         }
-        if (buffer.body().length > BODY_BYTES_MAX) {
+        if (response.body().length > BODY_BYTES_MAX) {
             throw Problem.internal("the response body exceeds " + BODY_BYTES_MAX + " bytes", null);
         }
-    }
+        if (buffer.isTruncated()) {
+            throw Problem.internal("the response body is shorter than its Content-Length", null);
+        }
 
-    private static byte[] readBody(HttpServletRequest request) throws IOException, Problem {
-        byte[] body = request.getInputStream().readNBytes(BODY_BYTES_MAX + 1);
-        if (body.length > BODY_BYTES_MAX) {
-            throw Problem.tooLarge();
-        }
-        // Without the body, different requests would have the same hash.
-        if (body.length < request.getContentLengthLong()) {
-            throw Problem.internal("an earlier filter has read the request body; hint: put it after this one", null);
-        }
-        return body;
+        request.tenantGuard().observe(request);
+        request.tenantGuard().check();
+        return response;
     }
 
     /** All of postbox's libraries compute the same hash. */
@@ -187,6 +251,8 @@ public final class IdempotencyFilter implements Filter {
         digest.update((request.getMethod() + " " + request.getRequestURI() + query + "\n").getBytes(UTF_8));
         return Base64.getEncoder().encodeToString(digest.digest(body));
     }
+
+    private record Running(Connection tx, TenantGuard tenantGuard) {}
 
     /** Rolls back because the servlet has responded with an error status, or has thrown the cause. */
     private static final class Declined extends Exception {

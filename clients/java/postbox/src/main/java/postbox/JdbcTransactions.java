@@ -28,6 +28,11 @@ record JdbcTransactions(DataSource dataSource) implements Transactions {
                 connection.setAutoCommit(autoCommit);
             } catch (SQLException broken) {
                 error.addSuppressed(broken);
+                Connections.discard(connection);
+            }
+
+            if (Failures.spoilsConnection(error)) {
+                Connections.discard(connection);
             }
             throw error;
         }

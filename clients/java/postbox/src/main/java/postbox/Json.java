@@ -3,19 +3,12 @@ package postbox;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.fasterxml.jackson.core.JsonFactory;
-import com.fasterxml.jackson.core.JsonGenerator;
 import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.JsonToken;
 import com.fasterxml.jackson.core.StreamReadConstraints;
-import com.fasterxml.jackson.core.json.JsonWriteFeature;
-import com.fasterxml.jackson.databind.DeserializationFeature;
-import com.fasterxml.jackson.databind.JsonMappingException;
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
-import com.fasterxml.jackson.databind.ObjectReader;
-import com.fasterxml.jackson.databind.ObjectWriter;
 import com.fasterxml.jackson.databind.SerializationFeature;
-import com.fasterxml.jackson.databind.exc.InvalidDefinitionException;
-import com.fasterxml.jackson.databind.exc.ValueInstantiationException;
 import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.io.IOException;
@@ -23,7 +16,6 @@ import java.io.StringWriter;
 import java.io.UncheckedIOException;
 import java.util.LinkedHashMap;
 import java.util.Map;
-import java.util.stream.Collectors;
 
 /** Converts payloads with the application's mapper, and postbox's own documents with a fixed one. */
 final class Json {
@@ -44,53 +36,22 @@ final class Json {
         .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS, SerializationFeature.WRITE_DURATIONS_AS_TIMESTAMPS)
         .build();
 
-    private final ObjectWriter writer;
-    private final ObjectReader reader;
+    private final PayloadCodec codec;
 
-    Json(ObjectMapper application) {
-        ObjectMapper mapper = new PayloadMapper(application);
-        // Jackson would write NaN as a string. Without the quotes, it fails the syntax check.
-        JsonGenerator.Feature quoteNan = JsonWriteFeature.WRITE_NAN_AS_STRINGS.mappedFeature();
-        writer = mapper.writer().without(quoteNan);
-        // A producer may add fields. A missing or fractional number must not become 0 or be cut off.
-        reader = mapper.reader()
-            .without(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES, DeserializationFeature.ACCEPT_FLOAT_AS_INT)
-            .with(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES, DeserializationFeature.FAIL_ON_TRAILING_TOKENS);
+    Json(PayloadCodec codec) {
+        this.codec = codec;
     }
 
     String write(Object value) throws InvalidEventException {
-        String text;
-        try {
-            text = writer.writeValueAsString(value);
-        } catch (IOException error) {
-            String reason = error instanceof InvalidDefinitionException known ? ": " + known.getOriginalMessage() : "";
-            String problem = "cannot write " + value.getClass().getName() + " as JSON" + reason;
-            throw new InvalidEventException(problem, "22P02", error);
-        }
+        String text = codec.write(value);
         check(text);
         return text;
     }
 
-    /** Drops the exceptions of Jackson that quote the payload, because the worker logs and stores the error. */
     <T> T read(byte[] payload, Class<T> type) {
-        String problem = "the payload does not fit " + type.getName();
-        T value;
-        try {
-            value = reader.forType(type).readValue(payload);
-        } catch (InvalidDefinitionException error) {
-            throw new BadMessageException(problem + ": " + error.getOriginalMessage(), null);
-        } catch (ValueInstantiationException error) {
-            throw new BadMessageException(problem, error.getCause());
-        } catch (JsonMappingException error) {
-            String path = error.getPath().stream()
-                .map(step -> step.getFieldName() != null ? step.getFieldName() : Integer.toString(step.getIndex()))
-                .collect(Collectors.joining("/"));
-            throw new BadMessageException(problem + ": the value at /" + path + " is missing or invalid", null);
-        } catch (IOException error) {
-            throw new BadMessageException(problem + ": it is not valid JSON", null);
-        }
+        T value = codec.read(payload, type);
         if (value == null) {
-            throw new BadMessageException(problem + ": it is null", null);
+            throw PayloadCodec.misfit(type, ": it is null", null);
         }
         return value;
     }
@@ -104,6 +65,15 @@ final class Json {
         }
         if (!valid) {
             throw new InvalidEventException("the value is not valid JSON, or contains NaN or infinity", "22P02", null);
+        }
+    }
+
+    /** Has no limit on a string's length, because one may hold a whole payload. */
+    static JsonNode readOwn(String text) {
+        try (JsonParser parser = SYNTAX.createParser(text)) {
+            return OWN.readTree(parser);
+        } catch (IOException error) { // its text could quote a payload
+            throw new IllegalStateException("the database returned invalid JSON");
         }
     }
 

@@ -1,7 +1,9 @@
 package postbox;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.util.HexFormat;
 import java.util.Map;
 import java.util.Optional;
 import java.util.OptionalLong;
@@ -13,13 +15,20 @@ public final class Message {
     private final byte[] payload;
     private final int attempts;
     private final Json json;
+    private final String consumer;
 
     Message(Metadata metadata, Map<String, String> headers, byte[] payload, int attempts, Json json) {
+        this(metadata, headers, payload, attempts, json, "");
+    }
+
+    private Message(
+            Metadata metadata, Map<String, String> headers, byte[] payload, int attempts, Json json, String consumer) {
         this.metadata = metadata;
         this.headers = Map.copyOf(headers);
         this.payload = payload;
         this.attempts = attempts;
         this.json = json;
+        this.consumer = consumer;
     }
 
     /** Reads a row with the columns of the SQL function {@code take}. */
@@ -29,6 +38,28 @@ public final class Message {
             row.getInt("schema_version"), row.getString("content_type"));
         Map<String, String> headers = Json.headers(row.getString("headers"));
         return new Message(metadata, headers, row.getBytes("payload"), row.getInt("attempts"), json);
+    }
+
+    /** Reads an element of the array that {@code dispatch} returns on PostgreSQL. */
+    static Message read(JsonNode row, Json json) {
+        Long seq = row.hasNonNull("aggregate_seq") ? Long.valueOf(row.get("aggregate_seq").textValue()) : null;
+        var metadata = new Metadata(row.get("event_id").textValue(), row.get("event_type").textValue(),
+            row.get("aggregate_type").textValue(), row.get("aggregate_id").textValue(), seq,
+            row.get("schema_version").intValue(), row.get("content_type").textValue());
+
+        Map<String, String> headers = Json.headers(row.get("headers").textValue());
+        byte[] payload = row.hasNonNull("payload") ? HexFormat.of().parseHex(row.get("payload").textValue()) : null;
+        return new Message(metadata, headers, payload, row.get("attempts").intValue(), json);
+    }
+
+    /** Returns a copy that names the consumer. */
+    Message of(String receiver) {
+        return new Message(metadata, headers, payload, attempts, json, receiver);
+    }
+
+    /** Returns the consumer whose worker has taken the event. It is empty outside a worker. */
+    public String consumer() {
+        return consumer;
     }
 
     /** Returns the event id. Use it as the idempotency key of external calls, which a rollback does not undo. */

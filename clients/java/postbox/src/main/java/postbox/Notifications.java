@@ -10,14 +10,14 @@ import org.postgresql.PGNotification;
 
 /** Waits for PostgreSQL's notification of new events. The JVM loads this class only if pgJDBC is present. */
 final class Notifications implements AutoCloseable {
-    /** The driver's wait cannot be interrupted, so a stop is noticed after at most this time. */
-    private static final long SLICE_MILLIS = 50;
+    /** The driver's wait cannot be interrupted, so a finished lease or a stop is noticed after at most this time. */
+    private static final long SLICE_MILLIS = 20;
 
     private final Connection connection;
 
     Notifications(Connection connection) throws SQLException {
         this.connection = connection;
-        execute("LISTEN postbox_queue");
+        Sql.execute(connection, "LISTEN postbox_queue");
     }
 
     static boolean isSupported(Connection connection) throws SQLException {
@@ -25,11 +25,11 @@ final class Notifications implements AutoCloseable {
     }
 
     /** Returns whether the consumer has new events. */
-    boolean await(String consumer, Duration timeout, BooleanSupplier isStopping) throws SQLException {
+    boolean await(String consumer, Duration timeout, BooleanSupplier isWoken) throws SQLException {
         PGConnection postgres = connection.unwrap(PGConnection.class);
         long deadline = System.nanoTime() + timeout.toNanos();
         long left = timeout.toMillis();
-        while (left > 0 && !isStopping.getAsBoolean()) {
+        while (left > 0 && !isWoken.getAsBoolean()) {
             PGNotification[] received = postgres.getNotifications((int) Math.min(left, SLICE_MILLIS));
             for (int index = 0; received != null && index < received.length; index++) {
                 if (consumer.equals(received[index].getParameter())) {
@@ -45,17 +45,11 @@ final class Notifications implements AutoCloseable {
     @Override
     public void close() {
         try {
-            execute("UNLISTEN postbox_queue");
+            Sql.execute(connection, "UNLISTEN postbox_queue");
             connection.unwrap(PGConnection.class).getNotifications();
         } catch (SQLException error) {
             Worker.LOG.log(Level.DEBUG, "cannot stop listening", error);
-        }
-    }
-
-    private void execute(String sql) throws SQLException {
-        Sql.execute(connection, sql);
-        if (!connection.getAutoCommit()) {
-            connection.commit();
+            Connections.discard(connection);
         }
     }
 }

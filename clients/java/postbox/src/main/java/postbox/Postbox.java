@@ -44,7 +44,7 @@ public final class Postbox {
 
     /** Creates an instance for the schema {@code postbox}, whose JSON has dates and times as ISO 8601 text. */
     public static Postbox create() {
-        return new Postbox("postbox", new Json(Json.OWN), PAYLOAD_BYTES_MAX);
+        return new Postbox("postbox", new Json(new Jackson2Codec(Json.OWN)), PAYLOAD_BYTES_MAX);
     }
 
     /** Returns a copy for another schema on PostgreSQL, database on MySQL or table prefix on SQLite, unquoted. */
@@ -58,7 +58,11 @@ public final class Postbox {
      * string, and a time keeps its offset.
      */
     public Postbox withObjectMapper(ObjectMapper mapper) {
-        return new Postbox(schema, new Json(mapper), payloadBytesMax);
+        return withCodec(new Jackson2Codec(mapper));
+    }
+
+    Postbox withCodec(PayloadCodec codec) {
+        return new Postbox(schema, new Json(codec), payloadBytesMax);
     }
 
     /**

@@ -28,10 +28,12 @@ public final class PostboxTester {
     }
 
     /**
-     * Runs the event's handler in this transaction. The event is converted to JSON and back, as in a real delivery.
+     * Runs the middleware and the event's handler in this transaction. The event is converted to JSON and back, as in a
+     * real delivery.
      *
      * @param event an {@link EventType} record or an {@link Event}
      * @throws IllegalStateException if the event has no handler
+     * @throws SQLException if the handler ends the transaction, or catches an error that aborts it
      * @throws Exception whatever the handler throws
      */
     public void handle(Connection tx, Handlers handlers, Object event) throws Exception {
@@ -43,6 +45,18 @@ public final class PostboxTester {
         var metadata = new Message.Metadata(row.id().toString(), fields.eventType, fields.aggregateType,
             fields.aggregateId, fields.aggregateSeq, fields.schemaVersion, row.contentType());
         Message message = new Message(metadata, row.headers(), row.payload(), 0, postbox.json);
-        handlers.dispatch(GuardedConnection.of(tx), message);
+
+        Sql.execute(tx, "SAVEPOINT postbox_test");
+        new Handle(tx, true).lend(lent -> {
+            handlers.dispatch(lent, message);
+            return null;
+        });
+
+        try {
+            Sql.execute(tx, "RELEASE SAVEPOINT postbox_test");
+        } catch (SQLException error) {
+            throw new SQLException("the handler ended its transaction, or caught an error that aborted it; "
+                + "hint: use a savepoint", error.getSQLState(), error);
+        }
     }
 }

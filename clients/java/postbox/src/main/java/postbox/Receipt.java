@@ -2,7 +2,6 @@ package postbox;
 
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.time.Duration;
 
 /** Calls the SQL functions {@code begin_request} and {@code finish_request} for one request. */
 final class Receipt {
@@ -21,23 +20,27 @@ final class Receipt {
         this.hash = hash;
     }
 
-    /** Claims the key and returns null, or returns the stored response of a completed request. */
-    String begin(Connection tx, Duration patience) throws SQLException, Problem {
+    /**
+     * Claims the key and returns null, or returns the stored response of a completed request. It fails with 55P03 while
+     * another request has the key.
+     */
+    String begin(Connection tx) throws SQLException, Problem {
         String sql = """
             SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END
-            FROM %s(?, ?, ?, ?, ? * interval '1 millisecond')""";
-        long millis = Math.min(patience.toMillis(), Integer.MAX_VALUE);
+            FROM %s(?, ?, ?, ?, interval '1 millisecond')""";
         try {
             String stored = postbox.callPostgres(tx, "requests", dialect ->
-                Sql.text(tx, sql.formatted(dialect.name("begin_request")), operation, key, hash, tenant, millis));
+                Sql.text(tx, sql.formatted(dialect.name("begin_request")), operation, key, hash, tenant));
             isClaimed = stored == null;
             return stored;
         } catch (SQLException error) {
-            switch (String.valueOf(error.getSQLState())) {
-                case "55P03" -> throw Problem.running();
-                case "PB006" -> throw Problem.reused();
-                default -> throw error;
+            if (Failures.hasState(error, "PB006")) {
+                throw Problem.reused();
             }
+            if (Failures.spoilsConnection(error)) {
+                Connections.discard(tx);
+            }
+            throw error;
         }
     }
 

@@ -21,6 +21,14 @@ public interface Transactions {
      */
     <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E;
 
+    /**
+     * Runs a handler or a request inside {@link #run}, between postbox's own first and last statements. A framework
+     * overrides this to share {@code tx}, which stops working afterwards, and to flush its deferred writes.
+     */
+    default <T, E extends Exception> T runHandler(Connection tx, Work<T, E> handler) throws SQLException, E {
+        return handler.run(tx);
+    }
+
     /** The statements of one transaction. */
     @FunctionalInterface
     interface Work<T, E extends Exception> {

@@ -1,21 +1,14 @@
 package postbox;
 
-import java.lang.System.Logger.Level;
-import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.ArrayList;
-import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.Semaphore;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicInteger;
-import java.util.concurrent.atomic.AtomicReference;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import javax.sql.DataSource;
-import postbox.ReceiveQueue.Lease;
 
 /**
  * Applies the events in a consumer's receive queue, on PostgreSQL, MySQL or MariaDB. Each event has one effect, in
@@ -26,42 +19,18 @@ import postbox.ReceiveQueue.Lease;
  * Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
  * }</pre>
  *
- * <p>The worker's threads keep the JVM alive. They wait out a database outage, and log through {@link System.Logger}.
+ * <p>A running worker keeps the JVM alive. It waits out a database outage, and logs through {@link System.Logger}.
  */
 public final class Worker implements AutoCloseable {
     static final System.Logger LOG = System.getLogger(Worker.class.getName());
-    /** An idle worker asks again after a time that doubles from this value up to its poll interval. */
-    private static final Duration IDLE_MIN = Duration.ofMillis(10);
-    /** The wait after the database has failed. */
-    private static final Duration RECONNECT_DELAY = Duration.ofSeconds(1);
+    /** The time to record the cancelled handlers' outcomes and to leave the queue. */
+    private static final Duration CLEANUP_MAX = Duration.ofSeconds(5);
 
-    private final DataSource dataSource;
-    private final ReceiveQueue queue;
-    private final LeaseRunner runner;
-    private final Duration pollInterval;
-    private final List<Thread> threads = new ArrayList<>();
-    private final AtomicInteger running;
-    /** One idle thread listens for all, so the worker never needs more connections than it has threads. */
-    private final Semaphore listener;
-    private final Object wake = new Object();
-    private final AtomicReference<Throwable> failure = new AtomicReference<>();
-    /** Completes after the first look at the queue. */
-    private final CompletableFuture<Void> started = new CompletableFuture<>();
+    private final WorkerState state;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
-    private volatile boolean stopping;
 
-    private Worker(Builder settings) {
-        dataSource = settings.dataSource;
-        queue = new ReceiveQueue(settings.postbox, settings.consumer, settings.batch);
-        runner = new LeaseRunner(queue, settings.handlers, settings.transactions, dataSource);
-        pollInterval = settings.pollInterval;
-        listener = new Semaphore(settings.listen && OptionalClasses.PGJDBC ? 1 : 0);
-        running = new AtomicInteger(settings.concurrency);
-        for (int number = 1; number <= settings.concurrency; number++) {
-            Thread thread = new Thread(this::run, "postbox-" + settings.consumer + "-" + number);
-            thread.setDaemon(false);
-            threads.add(thread);
-        }
+    private Worker(WorkerSettings settings) {
+        state = new WorkerState(settings);
     }
 
     /**
@@ -72,118 +41,66 @@ public final class Worker implements AutoCloseable {
         return ended.minimalCompletionStage();
     }
 
-    /** Stops taking events, and waits for the running handlers to finish. Called from a handler, it does not wait. */
+    /** Begins the shutdown, and returns at once. Use it to stop several workers within one deadline. */
+    public void stop() {
+        state.stop();
+    }
+
+    /**
+     * Stops taking events, and waits for the running handlers until the {@link Builder#shutdownTimeout}. Called from a
+     * handler, it does not wait.
+     */
     @Override
     public void close() {
         stop();
-        if (!threads.contains(Thread.currentThread())) {
+        if (!state.ownsCurrentThread()) {
             ended.exceptionally(error -> null).join();
         }
     }
 
     private void run() {
         try {
-            work();
+            supervise();
         } catch (Throwable error) {
-            if (failure.compareAndSet(null, error)) {
-                LOG.log(Level.ERROR, "the worker of consumer " + queue.consumer() + " ends", error);
-            }
-            stop();
-        } finally {
-            if (running.decrementAndGet() == 0) {
-                if (failure.get() == null) {
-                    ended.complete(null);
-                } else {
-                    ended.completeExceptionally(failure.get());
-                }
-            }
+            state.fail(error);
+        }
+
+        state.held.close();
+        state.threads.shutdownNow();
+
+        Throwable failure = state.failure.get();
+        if (failure == null) {
+            ended.complete(null);
+        } else {
+            ended.completeExceptionally(failure);
         }
     }
 
-    private void work() throws SQLException, InterruptedException {
-        Duration idle = Duration.ZERO;
-        while (!stopping) {
-            Lease lease;
-            try {
-                lease = next(idle);
-            } catch (SQLException error) {
-                if (Failures.isPermanent(error)) {
-                    throw error;
-                }
-                started.complete(null);
-                LOG.log(Level.WARNING, "consumer " + queue.consumer() + " waits for the database: " + error);
-                pause(RECONNECT_DELAY);
-                idle = Duration.ZERO;
-                continue;
-            }
-            started.complete(null);
-            if (lease != null) {
-                runner.run(lease);
-                Thread.interrupted(); // only close() stops the worker, and a handler may have set this flag
-                idle = Duration.ZERO;
-            } else {
-                idle = idle.isZero() ? IDLE_MIN : idle.multipliedBy(2);
-                idle = idle.compareTo(pollInterval) < 0 ? idle : pollInterval;
-            }
-        }
-    }
+    /** Starts the slots and the dispatcher, and later runs the shutdown's timers. */
+    private void supervise() throws InterruptedException {
+        int concurrency = state.settings.concurrency();
+        state.connections.poolSize().filter(size -> size <= concurrency).ifPresent(size -> state.warn(
+            "a pool of " + size + " leaves no connection for heartbeats; hint: raise it to " + (concurrency + 1)));
 
-    /** Looks at the queue once, and waits for at most {@code idle}. Returns null if no event is due. */
-    private Lease next(Duration idle) throws SQLException, InterruptedException {
-        if (!idle.isZero() && listener.tryAcquire()) {
-            boolean isSupported = true;
-            try (Connection connection = dataSource.getConnection()) {
-                isSupported = Notifications.isSupported(connection);
-                if (isSupported) {
-                    return listen(connection, idle);
-                }
-            } finally {
-                listener.release(isSupported ? 1 : 0);
-            }
+        for (int slot = 0; slot < concurrency; slot++) {
+            state.spawn(new Slot(state)::run);
         }
-        pause(idle);
-        if (stopping) {
-            return null;
-        }
-        try (Connection connection = dataSource.getConnection()) {
-            return queue.take(connection);
-        }
-    }
+        Future<?> dispatcher = state.spawn(new Dispatcher(state)::run);
 
-    /** Takes after LISTEN, so that no event can arrive unnoticed between the two. */
-    private Lease listen(Connection connection, Duration idle) throws SQLException {
-        try (Notifications notifications = new Notifications(connection)) {
-            Lease lease = queue.take(connection);
-            if (lease != null || !notifications.await(queue.consumer(), idle, () -> stopping)) {
-                return lease;
-            }
-            wakeAll();
-            return queue.take(connection);
+        state.stopping.join();
+        if (Waits.endsWithin(dispatcher, state.settings.shutdownTimeout())) {
+            return;
         }
-    }
 
-    private void pause(Duration time) throws InterruptedException {
-        synchronized (wake) {
-            if (!stopping) {
-                TimeUnit.MILLISECONDS.timedWait(wake, time.toMillis());
-            }
-        }
-    }
-
-    private void stop() {
-        stopping = true;
-        wakeAll();
-    }
-
-    private void wakeAll() {
-        synchronized (wake) {
-            wake.notifyAll();
+        state.isCancelling = true;
+        if (!Waits.endsWithin(dispatcher, CLEANUP_MAX)) {
+            state.warn("the database did not answer during the shutdown, so the worker's leases will expire");
         }
     }
 
     /** The settings of a worker. {@link Postbox#worker} creates one. */
     public static final class Builder {
-        /** The limit of the SQL function {@code take}. */
+        /** The limit of the procedure {@code dispatch}. */
         private static final int BATCH_MAX = 10_000;
 
         private final Postbox postbox;
@@ -195,6 +112,11 @@ public final class Worker implements AutoCloseable {
         private int batch = 1;
         private Duration pollInterval = Duration.ofMillis(500);
         private boolean listen = true;
+        private String name;
+        private Duration timeout;
+        private Duration statementTimeout = Duration.ofSeconds(30);
+        private Duration warnAfter = Duration.ofSeconds(60);
+        private Duration shutdownTimeout = Duration.ofSeconds(20);
 
         Builder(Postbox postbox, DataSource dataSource, String consumer, Handlers handlers) {
             this.postbox = postbox;
@@ -204,7 +126,7 @@ public final class Worker implements AutoCloseable {
             transactions = Transactions.of(dataSource);
         }
 
-        /** Sets how many transactions run at once, each with a thread and a connection. The default is 1. */
+        /** Sets how many transactions run at once. The default is 1. Give the pool one connection more. */
         public Builder concurrency(int threads) {
             require(threads >= 1, "concurrency is " + threads + ", but must be at least 1");
             concurrency = threads;
@@ -223,7 +145,8 @@ public final class Worker implements AutoCloseable {
 
         /** Sets the longest time between two looks at an empty queue, at least 10 ms. The default is 500 ms. */
         public Builder pollInterval(Duration interval) {
-            require(interval.compareTo(IDLE_MIN) >= 0, "the poll interval " + interval + " is below 10 ms");
+            require(interval.compareTo(WorkerState.PAUSE_MIN) >= 0,
+                "the poll interval " + interval + " is below 10 ms");
             pollInterval = interval;
             return this;
         }
@@ -234,6 +157,43 @@ public final class Worker implements AutoCloseable {
          */
         public Builder listen(boolean listens) {
             listen = listens;
+            return this;
+        }
+
+        /** Sets the name under which operators see the worker. The default is {@code HOST:PID}. */
+        public Builder name(String label) {
+            name = Objects.requireNonNull(label);
+            return this;
+        }
+
+        /**
+         * Limits the time of one transaction's handlers. The worker then interrupts their thread, closes their
+         * connection and counts an attempt, whether or not they return. By default there is no limit.
+         */
+        public Builder timeout(Duration limit) {
+            timeout = positive("timeout", limit);
+            return this;
+        }
+
+        /** Limits each of the worker's own statements, and its wait for a connection. The default is 30 seconds. */
+        public Builder statementTimeout(Duration limit) {
+            statementTimeout = positive("statementTimeout", limit);
+            return this;
+        }
+
+        /** Sets when the worker logs that a handler is still running. The default is 60 seconds. */
+        public Builder warnAfter(Duration time) {
+            warnAfter = positive("warnAfter", time);
+            return this;
+        }
+
+        /**
+         * Sets how long a shutdown waits before it cancels the running handlers, which uses no attempt. The worker ends
+         * at most five seconds later. The default is 20 seconds.
+         */
+        public Builder shutdownTimeout(Duration limit) {
+            require(!limit.isNegative(), "shutdownTimeout is " + limit + ", but must not be negative");
+            shutdownTimeout = limit;
             return this;
         }
 
@@ -249,17 +209,44 @@ public final class Worker implements AutoCloseable {
          * @throws SQLException if the queue, the consumer or a privilege is missing, but not for an outage
          */
         public Worker start() throws SQLException {
-            Worker worker = new Worker(this);
-            worker.threads.forEach(Thread::start);
+            Worker worker = launch(false);
             try {
-                CompletableFuture.anyOf(worker.started, worker.ended).join();
+                CompletableFuture.anyOf(worker.state.started, worker.ended).join();
             } catch (CompletionException error) {
-                if (error.getCause() instanceof SQLException cause) {
-                    throw cause;
-                }
-                throw error;
+                throw Failures.unwrap(error);
             }
             return worker;
+        }
+
+        /**
+         * Applies events until none is due, for tests and cron jobs. It does not wait for later retries.
+         *
+         * @throws SQLException as {@link #start} does, and after an outage as long as the statement timeout
+         * @throws InterruptedException after a graceful shutdown, if the calling thread was interrupted
+         */
+        public void runUntilEmpty() throws SQLException, InterruptedException {
+            try (Worker worker = launch(true)) {
+                worker.ended.get();
+            } catch (ExecutionException error) {
+                throw Failures.unwrap(error);
+            }
+        }
+
+        private Worker launch(boolean endsWhenEmpty) {
+            boolean listens = listen && OptionalClasses.PGJDBC && !endsWhenEmpty;
+            Worker worker = new Worker(new WorkerSettings(
+                postbox, dataSource, transactions, consumer, handlers, name, concurrency, batch, pollInterval, listens,
+                timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty));
+
+            Thread supervisor = new Thread(worker::run, "postbox-" + consumer);
+            supervisor.setDaemon(false);
+            supervisor.start();
+            return worker;
+        }
+
+        private static Duration positive(String setting, Duration time) {
+            require(time.compareTo(Duration.ZERO) > 0, setting + " is " + time + ", but must be positive");
+            return time;
         }
 
         private static void require(boolean condition, String problem) {

@@ -1,5 +1,6 @@
 package postbox.spring;
 
+import io.micrometer.observation.ObservationRegistry;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.util.List;
@@ -17,30 +18,36 @@ import org.springframework.core.annotation.AnnotationUtils;
 import org.springframework.core.env.Environment;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.transaction.TransactionDefinition;
-import org.springframework.transaction.annotation.AnnotationTransactionAttributeSource;
+import org.springframework.transaction.interceptor.TransactionAttribute;
 import org.springframework.util.Assert;
 import org.springframework.util.ReflectionUtils;
 import postbox.Handlers;
 import postbox.Message;
+import postbox.Middleware;
 
 /** Finds and checks the {@link PostboxHandler} methods of all beans when the application starts. */
 final class HandlerMethods implements SmartInitializingSingleton {
-    /** With any other propagation, the handler's writes would commit apart from the record of the event. */
-    private static final List<Integer> PROPAGATIONS_JOINING = List.of(
-        TransactionDefinition.PROPAGATION_REQUIRED, TransactionDefinition.PROPAGATION_SUPPORTS,
-        TransactionDefinition.PROPAGATION_MANDATORY, TransactionDefinition.PROPAGATION_NESTED);
-
     private final ConfigurableListableBeanFactory beans;
     private final Environment environment;
     private final Map<String, Handlers> byConsumer = new TreeMap<>();
+    private final Map<String, Integer> isolations = new TreeMap<>();
+    private final SpringTransactions transactions;
+    private final TransactionalMethods transactional;
 
-    HandlerMethods(ConfigurableListableBeanFactory beans, Environment environment) {
+    HandlerMethods(ConfigurableListableBeanFactory beans, Environment environment, SpringTransactions transactions) {
         this.beans = beans;
         this.environment = environment;
+        this.transactions = transactions;
+        transactional = new TransactionalMethods(beans);
     }
 
     Map<String, Handlers> byConsumer() {
         return byConsumer;
+    }
+
+    /** Returns the transactions at the isolation level that the consumer's handlers ask for. */
+    SpringTransactions transactions(String consumer) {
+        return transactions.forWorker(isolations.getOrDefault(consumer, TransactionDefinition.ISOLATION_DEFAULT));
     }
 
     @Override
@@ -62,13 +69,21 @@ final class HandlerMethods implements SmartInitializingSingleton {
                 });
             }
         }
+
+        beans.getBeanProvider(ObservationRegistry.class).ifUnique(registry -> use(new ObservationMiddleware(registry)));
+        beans.getBeanProvider(Middleware.class).orderedStream().forEach(this::use);
+    }
+
+    private void use(Middleware middleware) {
+        byConsumer.replaceAll((consumer, handlers) -> handlers.use(middleware));
     }
 
     private void register(Object bean, Method method, PostboxHandler declared) {
-        checkJoinsTransaction(AopProxyUtils.ultimateTargetClass(bean), method);
+        String consumer = environment.resolveRequiredPlaceholders(declared.consumer());
+        checkJoinsTransaction(consumer, AopProxyUtils.ultimateTargetClass(bean), method);
+
         Method target = AopUtils.selectInvocableMethod(method, bean.getClass());
         ReflectionUtils.makeAccessible(target);
-        String consumer = environment.resolveRequiredPlaceholders(declared.consumer());
         Handlers handlers = byConsumer.getOrDefault(consumer, Handlers.create());
         List<Class<?>> parameters = List.of(method.getParameterTypes());
 
@@ -90,14 +105,28 @@ final class HandlerMethods implements SmartInitializingSingleton {
         byConsumer.put(consumer, handlers);
     }
 
-    private static void checkJoinsTransaction(Class<?> type, Method method) {
+    /** Otherwise the handler's writes would commit apart from the record of the event. */
+    private void checkJoinsTransaction(String consumer, Class<?> type, Method method) {
         boolean isAsync = AnnotatedElementUtils.hasAnnotation(method, Async.class)
             || AnnotatedElementUtils.hasAnnotation(type, Async.class);
         Assert.isTrue(method.getReturnType() == void.class && !isAsync,
             "it must return void and not be @Async, because the event counts as applied when it returns");
-        var own = new AnnotationTransactionAttributeSource(false).getTransactionAttribute(method, type);
-        Assert.isTrue(own == null || PROPAGATIONS_JOINING.contains(own.getPropagationBehavior()),
+
+        TransactionAttribute own = transactional.settings(method, type);
+        if (own == null) {
+            return;
+        }
+        Assert.isTrue(TransactionalMethods.joins(own),
             "its @Transactional does not join the worker's transaction; hint: remove the propagation");
+        Assert.isTrue(transactional.sharesManager(own, type, transactions),
+            "its @Transactional uses another manager than the worker; hint: keep the queue in that manager's database, "
+                + "and define a PostboxTemplate bean with that manager");
+
+        int level = own.getIsolationLevel();
+        if (level != TransactionDefinition.ISOLATION_DEFAULT) {
+            Assert.isTrue(isolations.computeIfAbsent(consumer, first -> level) == level,
+                "another handler of " + consumer + " asks for a different isolation level; hint: use the same one");
+        }
     }
 
     private static void invoke(Method method, Object bean, Object... arguments) throws Exception {

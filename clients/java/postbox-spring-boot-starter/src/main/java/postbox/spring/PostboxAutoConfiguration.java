@@ -1,7 +1,8 @@
 package postbox.spring;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
-import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.aop.Advisor;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -9,14 +10,16 @@ import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Role;
 import org.springframework.core.env.Environment;
 import org.springframework.transaction.PlatformTransactionManager;
 import postbox.Postbox;
 import postbox.Transactions;
 
 /**
- * Provides the beans {@link Postbox}, {@link PostboxTemplate}, {@link PostboxTestTemplate} and {@link Transactions},
- * and runs the {@link PostboxHandler} methods. All of them use the transaction manager of the primary template.
+ * Provides the beans {@link Postbox}, {@link PostboxTemplate}, {@link PostboxTestTemplate}, {@link PostboxWorkers} and
+ * {@link Transactions}, and runs the {@link PostboxHandler} methods. All of them use the transaction manager of the
+ * primary template.
  */
 @AutoConfiguration
 public final class PostboxAutoConfiguration {
@@ -25,14 +28,13 @@ public final class PostboxAutoConfiguration {
     /** Binds single properties, because binding the prefix would fail on an environment variable named POSTBOX. */
     @Bean
     @ConditionalOnMissingBean
-    Postbox postboxCore(Environment environment, ObjectProvider<ObjectMapper> mappers) {
+    Postbox postboxCore(Environment environment, BeanFactory beans) {
         Binder settings = Binder.get(environment);
         Postbox postbox = Postbox.create();
         postbox = settings.bind("postbox.schema", String.class).map(postbox::withSchema).orElse(postbox);
         postbox = settings.bind("postbox.payload-bytes-max", Integer.class)
             .map(postbox::withPayloadBytesMax).orElse(postbox);
-        ObjectMapper mapper = mappers.getIfUnique();
-        return mapper == null ? postbox : postbox.withObjectMapper(mapper);
+        return ApplicationMapper.applyTo(postbox, beans);
     }
 
     @Bean
@@ -53,13 +55,25 @@ public final class PostboxAutoConfiguration {
     }
 
     @Bean
-    HandlerMethods postboxHandlerMethods(ConfigurableListableBeanFactory beans, Environment environment) {
-        return new HandlerMethods(beans, environment);
+    HandlerMethods postboxHandlerMethods(
+            ConfigurableListableBeanFactory beans, Environment environment, PostboxTemplate template) {
+        return new HandlerMethods(beans, environment, template.transactions);
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static Advisor postboxJoinedSettings(ConfigurableListableBeanFactory beans) {
+        return JoinedSettings.advisor(new TransactionalMethods(beans));
+    }
+
+    @Bean
+    PostboxWorkers postboxWorkerFactory(PostboxTemplate template, HandlerMethods methods, Environment environment) {
+        return new PostboxWorkers(template.postbox, methods, environment);
     }
 
     @Bean
     @ConditionalOnProperty(name = "postbox.worker.enabled", matchIfMissing = true)
-    Workers postboxWorkers(PostboxTemplate template, HandlerMethods methods, ApplicationContext context) {
-        return new Workers(template.postbox, template.transactions, methods, context);
+    Workers postboxWorkers(PostboxWorkers factory, ApplicationContext context) {
+        return new Workers(factory, context);
     }
 }

@@ -24,8 +24,16 @@ public final class PostboxTestTemplate {
 
     /** Runs the consumer's {@link PostboxHandler} in the current transaction. See {@link PostboxTester#handle}. */
     public void handle(String consumer, Object event) throws Exception {
-        template.transactions.join(tx -> {
-            tester.handle(tx, methods.byConsumer().getOrDefault(consumer, Handlers.create()), event);
+        SpringTransactions transactions = methods.transactions(consumer);
+        Handlers handlers = methods.byConsumer().getOrDefault(consumer, Handlers.create()).use((tx, message, next) -> {
+            try (HandlerScope scope = HandlerScope.open(transactions, tx)) {
+                next.run();
+                transactions.flush(scope);
+            }
+        });
+
+        transactions.join(tx -> {
+            tester.handle(tx, handlers, event);
             return null;
         });
     }

@@ -18,7 +18,8 @@ import org.springframework.util.ClassUtils;
 import postbox.Transactions;
 
 /** Begins and joins the transactions of a JDBC or JPA transaction manager, on that manager's own data source. */
-record SpringTransactions(AbstractPlatformTransactionManager manager, DataSource dataSource, int timeoutSeconds)
+record SpringTransactions(
+        AbstractPlatformTransactionManager manager, DataSource dataSource, int timeoutSeconds, int isolation)
         implements Transactions {
     /** Spring has no value for "no timeout" that overrides a default. Drivers count milliseconds in an int. */
     private static final Duration TIMEOUT_MAX = Duration.ofDays(24);
@@ -39,20 +40,48 @@ record SpringTransactions(AbstractPlatformTransactionManager manager, DataSource
                 "postbox needs a JDBC or JPA transaction manager with a DataSource, not " + manager.getClass());
         }
         var known = (AbstractPlatformTransactionManager) manager;
-        return new SpringTransactions(known, dataSource, TransactionDefinition.TIMEOUT_DEFAULT);
+        return new SpringTransactions(
+            known, dataSource, TransactionDefinition.TIMEOUT_DEFAULT, TransactionDefinition.ISOLATION_DEFAULT);
     }
 
-    /** Returns a copy to which {@code spring.transaction.default-timeout} does not apply. */
-    SpringTransactions withoutTimeout() {
+    /** Returns a copy with this isolation level, to which {@code spring.transaction.default-timeout} does not apply. */
+    SpringTransactions forWorker(int level) {
         boolean hasTimeout = manager.getDefaultTimeout() != TransactionDefinition.TIMEOUT_DEFAULT;
-        return hasTimeout ? new SpringTransactions(manager, dataSource, (int) TIMEOUT_MAX.toSeconds()) : this;
+        int seconds = hasTimeout ? (int) TIMEOUT_MAX.toSeconds() : timeoutSeconds;
+        return new SpringTransactions(manager, dataSource, seconds, level);
     }
 
     @Override
     public <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E {
         var definition = new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
         definition.setTimeout(timeoutSeconds);
+        definition.setIsolationLevel(isolation);
         return finish(manager.getTransaction(definition), work);
+    }
+
+    @Override
+    public <T, E extends Exception> T runHandler(Connection tx, Work<T, E> handler) throws SQLException, E {
+        try (HandlerScope scope = HandlerScope.open(this, tx)) {
+            T result = handler.run(tx);
+
+            flush(scope);
+            if (CommitCallbacks.runEarly()) {
+                flush(scope);
+            }
+            return result;
+        }
+    }
+
+    /** Sends JPA's deferred writes, and fails if Spring would not commit. */
+    void flush(HandlerScope scope) throws SQLException {
+        TransactionStatus joined = manager.getTransaction(MANDATORY);
+        if (joined.isRollbackOnly() || scope.isRollbackOnly()) {
+            throw new SQLException("the handler returned, but its transaction is marked as rollback-only; "
+                + "hint: do not catch the exception of a @Transactional method", "25000");
+        }
+
+        joined.flush();
+        manager.commit(joined); // only leaves the outer transaction
     }
 
     /** Runs the work in the current transaction. An exception marks that transaction as rollback-only. */

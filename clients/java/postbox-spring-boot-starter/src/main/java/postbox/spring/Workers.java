@@ -1,51 +1,38 @@
 package postbox.spring;
 
 import java.sql.SQLException;
-import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import org.springframework.boot.availability.AvailabilityChangeEvent;
 import org.springframework.boot.availability.LivenessState;
-import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.SmartLifecycle;
-import postbox.Postbox;
 import postbox.Worker;
 
 /** Runs a worker for each consumer while the application runs. Stopping waits for the running handlers. */
 final class Workers implements SmartLifecycle {
-    private final Postbox postbox;
-    private final SpringTransactions transactions;
-    private final HandlerMethods methods;
+    private final PostboxWorkers factory;
     private final ApplicationContext context;
     private final List<Worker> workers = new CopyOnWriteArrayList<>();
 
-    Workers(Postbox postbox, SpringTransactions transactions, HandlerMethods methods, ApplicationContext context) {
-        this.postbox = postbox;
-        this.transactions = transactions;
-        this.methods = methods;
+    Workers(PostboxWorkers factory, ApplicationContext context) {
+        this.factory = factory;
         this.context = context;
     }
 
     @Override
     public void start() {
         try {
-            methods.byConsumer().forEach((consumer, handlers) ->
-                start(consumer, postbox.worker(transactions.dataSource(), consumer, handlers)));
+            factory.consumers().forEach(this::start);
         } catch (RuntimeException error) {
             stop();
             throw error;
         }
     }
 
-    private void start(String consumer, Worker.Builder builder) {
-        Binder settings = Binder.get(context.getEnvironment());
-        settings.bind("postbox.worker.concurrency", Integer.class).ifBound(builder::concurrency);
-        settings.bind("postbox.worker.batch", Integer.class).ifBound(builder::batch);
-        settings.bind("postbox.worker.poll-interval", Duration.class).ifBound(builder::pollInterval);
-        settings.bind("postbox.worker.listen", Boolean.class).ifBound(builder::listen);
+    private void start(String consumer) {
         try {
-            Worker worker = builder.transactions(transactions.withoutTimeout()).start();
+            Worker worker = factory.builder(consumer).start();
             workers.add(worker);
             worker.ended().exceptionally(error -> {
                 AvailabilityChangeEvent.publish(context, error, LivenessState.BROKEN);
@@ -58,6 +45,7 @@ final class Workers implements SmartLifecycle {
 
     @Override
     public void stop() {
+        workers.forEach(Worker::stop);
         workers.forEach(Worker::close);
         workers.clear();
     }

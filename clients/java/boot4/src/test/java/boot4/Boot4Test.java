@@ -1,0 +1,122 @@
+package boot4;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.math.BigDecimal;
+import java.net.URI;
+import java.time.OffsetDateTime;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.SpringBootVersion;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.jdbc.core.simple.JdbcClient;
+import org.springframework.test.context.DynamicPropertyRegistry;
+import org.springframework.test.context.DynamicPropertySource;
+import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Transactional;
+import postbox.AggregateId;
+import postbox.BadMessageException;
+import postbox.Event;
+import postbox.EventType;
+import postbox.InvalidEventException;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxTemplate;
+import postbox.spring.PostboxTestTemplate;
+import postbox.spring.PostboxWorkers;
+
+/** The starter, which is compiled against Spring Boot 3, in an application with Spring Boot 4 and Jackson 3. */
+@SpringBootTest(classes = Boot4Test.Shop.class, properties = {
+    "spring.jackson.property-naming-strategy=SNAKE_CASE", "postbox.worker.enabled=false",
+    "spring.main.banner-mode=off", "logging.level.root=warn"})
+class Boot4Test {
+    private static final String CONSUMER = UUID.randomUUID().toString();
+    private static final String JSON = "{\"order_id\":7,\"net_amount\":\"1.10\",\"at\":\"2030-01-02T03:04:05+02:00\"}";
+    private static final Paid PAID =
+        new Paid(7, new BigDecimal("1.10"), OffsetDateTime.parse("2030-01-02T03:04:05+02:00"));
+
+    @Autowired Shop shop;
+    @Autowired JdbcClient jdbc;
+    @Autowired Postbox core;
+    @Autowired PostboxTemplate postbox;
+    @Autowired PostboxTestTemplate tester;
+    @Autowired PostboxWorkers workers;
+
+    @DynamicPropertySource
+    static void database(DynamicPropertyRegistry settings) {
+        URI url = URI.create(System.getenv("DATABASE_URL"));
+        String address = url.getRawAuthority().replaceFirst(".*@", "");
+        String[] login = url.getUserInfo().split(":", 2);
+
+        settings.add("spring.datasource.url", () -> "jdbc:postgresql://" + address + url.getRawPath());
+        settings.add("spring.datasource.username", () -> login[0]);
+        settings.add("spring.datasource.password", () -> login.length == 2 ? login[1] : "");
+        settings.add("consumer", () -> CONSUMER);
+    }
+
+    @Test
+    @Transactional
+    void theApplicationsMapperWritesPayloads() {
+        assertThat(SpringBootVersion.getVersion()).startsWith("4.");
+
+        postbox.publish(PAID);
+        assertThat(tester.published().get(0).payload().orElseThrow()).asString(UTF_8).isEqualTo(JSON);
+
+        assertThatThrownBy(() -> postbox.publish(Event.of("order", "7", "paid").withJson(Double.NaN)))
+            .hasCauseInstanceOf(InvalidEventException.class);
+    }
+
+    @Test
+    void aWorkerReadsWithIt() throws Exception {
+        jdbc.sql("INSERT INTO postbox.queue_consumer VALUES (?, 1, 0, 0, 3600000, true)").param(CONSUMER).update();
+        jdbc.sql("INSERT INTO postbox.queue_receiver (consumer) VALUES (?)").param(CONSUMER).update();
+        jdbc.sql("""
+            SELECT postbox.queue_enqueue(?, NULL, 1, ARRAY[gen_random_uuid()], ARRAY[gen_random_uuid()], '{new}',
+              '{NULL}', '{order}', '{paid}', '{order}', '{7}', '{NULL}', '{1}', '{application/json}',
+              ARRAY['{}'::json], ARRAY[convert_to(?, 'UTF8')])""")
+            .params(CONSUMER, JSON).query().singleValue();
+
+        workers.runUntilEmpty(CONSUMER);
+        assertThat(shop.handled()).containsExactly(PAID);
+        assertThat(jdbc.sql("SELECT id FROM postbox.queue WHERE consumer = ?").param(CONSUMER).query().singleColumn())
+            .isEmpty();
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {
+        "{}", "{\"order_id\": 1.5}", "{\"order_id\": \"secret\"}", "{\"order_id\": 1, \"at\": 1}", "null", "secret"})
+    void aPayloadThatDoesNotFitFailsWithoutBeingQuoted(String payload) {
+        Message message = core.decode(Map.of("event_id", "1", "event_type", "paid"), payload.getBytes(UTF_8), "1");
+
+        assertThatThrownBy(() -> message.json(Paid.class))
+            .isInstanceOf(BadMessageException.class).hasNoCause().hasMessageNotContaining("secret");
+    }
+
+    @EventType(name = "paid", aggregate = "order")
+    record Paid(@AggregateId long orderId, BigDecimal netAmount, OffsetDateTime at) {}
+
+    @EnableAutoConfiguration
+    static class Shop {
+        private final List<Paid> handled = new CopyOnWriteArrayList<>();
+
+        @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 600)
+        @PostboxHandler(consumer = "${consumer}")
+        public void handle(Paid paid) {
+            handled.add(paid);
+        }
+
+        public List<Paid> handled() {
+            return handled;
+        }
+    }
+}

@@ -1,0 +1,70 @@
+package conformance;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
+import postbox.Message;
+import postbox.PermanentException;
+
+/** The handler of {@code script}, which runs the commands in its payload. */
+record Script(Session session) {
+    void handle(Message message) throws SQLException, InterruptedException {
+        for (String command : message.json(String[].class)) {
+            if (command.equals("first") && message.attempts() > 0) {
+                return;
+            }
+
+            String[] words = command.split(" ", 2);
+            run(words[0], words[words.length - 1]);
+        }
+    }
+
+    private void run(String verb, String sql) throws SQLException, InterruptedException {
+        switch (verb) {
+            case "sql" -> session.sql(sql);
+            case "swallow" -> swallow(sql);
+            case "commit" -> session.connection().commit();
+            case "rollback" -> session.connection().rollback();
+            case "nest" -> session.nest(sql, true);
+            case "undo" -> session.nest(sql, false);
+            case "serializable" -> session.serializable(sql);
+            case "late" -> leaveRunning(session.connection(), sql);
+            case "hang" -> new Semaphore(0).acquireUninterruptibly();
+            case "wait" -> awaitCancellation();
+            case "fail" -> throw new IllegalStateException("it failed");
+            case "permanent" -> throw new PermanentException("it failed");
+            case "first" -> { }
+            default -> throw new IllegalArgumentException("unknown command " + verb);
+        }
+    }
+
+    private void swallow(String sql) {
+        try {
+            session.sql(sql);
+        } catch (SQLException | RuntimeException error) {
+            System.err.println("swallowed " + error);
+        }
+    }
+
+    private static void leaveRunning(Connection tx, String sql) {
+        CompletableFuture.delayedExecutor(300, TimeUnit.MILLISECONDS).execute(() -> {
+            try (Statement statement = tx.createStatement()) {
+                statement.execute(sql);
+            } catch (SQLException error) {
+                System.err.println("swallowed " + error);
+            }
+            System.err.println("late work ended");
+        });
+    }
+
+    private static void awaitCancellation() throws InterruptedException {
+        try {
+            new Semaphore(0).acquire();
+        } finally {
+            System.err.println("handler cancelled");
+        }
+    }
+}

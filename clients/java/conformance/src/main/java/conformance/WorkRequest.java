@@ -1,0 +1,44 @@
+package conformance;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import postbox.Middleware;
+
+/** The settings in the request {@code work}. */
+record WorkRequest(JsonNode request) {
+    String consumer() {
+        return Wire.text(request, "consumer");
+    }
+
+    int concurrency() {
+        return request.get("concurrency").asInt();
+    }
+
+    int batch() {
+        return request.get("batch").asInt();
+    }
+
+    boolean endsWhenEmpty() {
+        return request.path("until_empty").asBoolean();
+    }
+
+    Optional<Duration> deadline(String name) {
+        return Optional.of(request.path(name + "_s"))
+            .filter(JsonNode::isNumber)
+            .map(seconds -> Duration.ofMillis(Math.round(seconds.asDouble() * 1000)));
+    }
+
+    List<Middleware> middleware() {
+        return request.path("middleware").asBoolean() ? List.of(logging("outer"), logging("inner")) : List.of();
+    }
+
+    private static Middleware logging(String name) {
+        return (tx, message, next) -> {
+            System.err.println("before " + name);
+            next.run();
+            System.err.println("after " + name);
+        };
+    }
+}

@@ -1,0 +1,255 @@
+package library;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static library.TestDatabase.POOL;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import jakarta.servlet.Filter;
+import jakarta.servlet.ServletException;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.net.InetAddress;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Base64;
+import java.util.List;
+import java.util.UUID;
+import java.util.stream.Stream;
+import java.util.zip.GZIPInputStream;
+import java.util.zip.GZIPOutputStream;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.boot.web.embedded.tomcat.TomcatServletWebServerFactory;
+import org.springframework.boot.web.server.WebServer;
+import org.springframework.security.authentication.UsernamePasswordAuthenticationToken;
+import org.springframework.security.authorization.AuthenticatedAuthorizationManager;
+import org.springframework.security.web.DefaultSecurityFilterChain;
+import org.springframework.security.web.FilterChainProxy;
+import org.springframework.security.web.access.ExceptionTranslationFilter;
+import org.springframework.security.web.access.intercept.AuthorizationFilter;
+import org.springframework.security.web.authentication.Http403ForbiddenEntryPoint;
+import org.springframework.security.web.authentication.www.BasicAuthenticationFilter;
+import org.springframework.security.web.csrf.CookieCsrfTokenRepository;
+import org.springframework.security.web.csrf.CsrfFilter;
+import org.springframework.security.web.csrf.CsrfTokenRequestAttributeHandler;
+import org.springframework.security.web.servletapi.SecurityContextHolderAwareRequestFilter;
+import org.springframework.web.util.ContentCachingResponseWrapper;
+import postbox.IdempotencyFilter;
+import postbox.Postbox;
+import postbox.Transactions;
+
+/** The filter in Tomcat, before and after the filters that applications usually have. */
+class FilterStackTest {
+    private static final HttpClient HTTP = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    /** Saves an order, and responds with the user and the amounts. */
+    private static final Filter PLACE = (request, response, chain) -> {
+        try (Statement insert = IdempotencyFilter.transaction(request).createStatement()) {
+            insert.execute("INSERT INTO orders VALUES (txid_current(), 1)");
+        } catch (SQLException error) {
+            throw new ServletException(error);
+        }
+
+        String user = ((HttpServletRequest) request).getRemoteUser();
+        ((HttpServletResponse) response).setStatus(201);
+        response.setContentType("text/plain");
+        response.getOutputStream().print(user + Arrays.toString(request.getParameterValues("amount")));
+    };
+
+    private final IdempotencyFilter unscoped = new IdempotencyFilter(Postbox.create(), Transactions.of(POOL), "place");
+    private final IdempotencyFilter once = unscoped.withTenant(HttpServletRequest::getRemoteUser);
+    private final String key = UUID.randomUUID().toString();
+    private final TomcatServletWebServerFactory tomcat = new TomcatServletWebServerFactory(0);
+    private WebServer server;
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+    }
+
+    @AfterEach
+    void stop() {
+        server.stop();
+        server.destroy();
+    }
+
+    @Test
+    void afterSpringSecurityEachUserHasTheirOwnKeys() throws Exception {
+        serve(security(), once);
+
+        assertThat(send(as("ann")).body()).isEqualTo("ann[1, 10]");
+        assertThat(send(as("bob")).body()).isEqualTo("bob[1, 10]");
+        assertThat(send(as("ann")).body()).isEqualTo("ann[1, 10]");
+
+        HttpResponse<String> anonymous = send(form("amount=10"));
+        assertThat(anonymous.statusCode()).isEqualTo(403);
+        assertOrders(2);
+    }
+
+    @Test
+    void beforeSpringSecurityItIsRefused() throws Exception {
+        serve(unscoped, security());
+        assertRefused(as("ann"));
+    }
+
+    @Test
+    void beforeSpringSecuritysAuthorizationItIsRefused() throws Exception {
+        serve(security(unscoped));
+        assertRefused(as("ann"));
+    }
+
+    @Test
+    void credentialsThatNobodyHasCheckedAreRefused() throws Exception {
+        serve(once);
+        assertRefused(as("ann"));
+    }
+
+    @Test
+    void aTenantThatAppearsLaterIsRefused() throws Exception {
+        serve(unscoped.withTenant(request -> (String) request.getAttribute("user")), (request, response, chain) -> {
+            request.setAttribute("user", "ann");
+            chain.doFilter(request, response);
+        });
+        assertRefused(form("amount=10"));
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aCsrfFilterMayParseTheForm(boolean isOutside) throws Exception {
+        CsrfFilter csrf = new CsrfFilter(new CookieCsrfTokenRepository());
+        csrf.setRequestHandler(new CsrfTokenRequestAttributeHandler());
+        serveWith(csrf, isOutside);
+
+        assertThat(send(form("amount=10&_csrf=wrong")).statusCode()).isEqualTo(403);
+        assertThat(send(form("amount=10&_csrf=token")).body()).isEqualTo("null[1, 10]");
+        assertThat(send(chunked("amount=10&_csrf=token")).body()).isEqualTo("null[1, 10]");
+        assertThat(send(chunked("amount=999&_csrf=token")).statusCode()).isEqualTo(422);
+        assertOrders(1);
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void onlyALaterFilterMayConsumeTheBody(boolean isOutside) throws Exception {
+        serveWith((request, response, chain) -> {
+            request.getInputStream().readAllBytes();
+            chain.doFilter(request, response);
+        }, isOutside);
+
+        assertThat(send(chunked("amount=10")).statusCode()).isEqualTo(isOutside ? 500 : 201);
+        assertThat(send(form("amount=999")).statusCode()).isEqualTo(isOutside ? 500 : 422);
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aReplayIsCompressedOnce(boolean isOutside) throws Exception {
+        serveWith((request, response, chain) -> {
+            var plain = new ContentCachingResponseWrapper((HttpServletResponse) response);
+            chain.doFilter(request, plain);
+            plain.setHeader("Content-Encoding", "gzip");
+            try (var gzip = new GZIPOutputStream(response.getOutputStream())) {
+                gzip.write(plain.getContentAsByteArray());
+            }
+        }, isOutside);
+
+        for (int attempt = 0; attempt < 2; attempt++) {
+            var response = HTTP.send(form("amount=10").build(), HttpResponse.BodyHandlers.ofInputStream());
+            assertThat(response.headers().allValues("Content-Encoding")).containsExactly("gzip");
+            assertThat(new GZIPInputStream(response.body())).hasContent("null[1, 10]");
+        }
+        assertOrders(1);
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void aTimeoutsResponseWins(boolean isOutside) throws Exception {
+        serveWith((request, response, chain) -> {
+            ((HttpServletResponse) response).setStatus(503);
+            response.getOutputStream().print("timed out");
+            response.flushBuffer();
+            chain.doFilter(request, response);
+        }, isOutside);
+
+        HttpResponse<String> response = send(form("amount=10"));
+        assertThat(response.statusCode()).isEqualTo(503);
+        assertThat(response.body()).isEqualTo("timed out");
+        assertOrders(0);
+    }
+
+    @Test
+    void anIncompleteResponseIsNotStored() throws Exception {
+        serve(once, (request, response, chain) -> {
+            response.setContentLength(1000);
+            chain.doFilter(request, response);
+        });
+        assertRefused(form("amount=10"));
+    }
+
+    /** Spring Security's chain, which accepts any password. */
+    private static Filter security(Filter... first) throws ServletException {
+        var servletApi = new SecurityContextHolderAwareRequestFilter();
+        servletApi.afterPropertiesSet();
+
+        List<Filter> filters = new ArrayList<>(List.of(first));
+        filters.add(new BasicAuthenticationFilter(login ->
+            UsernamePasswordAuthenticationToken.authenticated(login.getName(), null, List.of())));
+        filters.add(servletApi);
+        filters.add(new ExceptionTranslationFilter(new Http403ForbiddenEntryPoint()));
+        filters.add(new AuthorizationFilter(AuthenticatedAuthorizationManager.authenticated()));
+        return new FilterChainProxy(new DefaultSecurityFilterChain(request -> true, filters));
+    }
+
+    private void serveWith(Filter other, boolean isOutside) {
+        serve(isOutside ? other : once, isOutside ? once : other);
+    }
+
+    private void serve(Filter... filters) {
+        tomcat.setAddress(InetAddress.getLoopbackAddress());
+        tomcat.setRegisterDefaultServlet(true);
+        server = tomcat.getWebServer(context -> Stream.concat(Stream.of(filters), Stream.of(PLACE)).forEach(filter -> {
+            String name = filter instanceof FilterChainProxy ? "springSecurityFilterChain" : filter.toString();
+            context.addFilter(name, filter).addMappingForUrlPatterns(null, true, "/*");
+        }));
+        server.start();
+    }
+
+    private HttpRequest.Builder form(String body) {
+        return HttpRequest.newBuilder(URI.create("http://127.0.0.1:" + server.getPort() + "/orders?amount=1"))
+            .header("Idempotency-Key", key)
+            .header("Content-Type", "application/x-www-form-urlencoded")
+            .header("Cookie", "XSRF-TOKEN=token")
+            .POST(HttpRequest.BodyPublishers.ofString(body));
+    }
+
+    private HttpRequest.Builder chunked(String body) {
+        return form(body).POST(HttpRequest.BodyPublishers.ofByteArrays(List.of(body.getBytes(UTF_8))));
+    }
+
+    private HttpRequest.Builder as(String user) {
+        String login = Base64.getEncoder().encodeToString((user + ":any").getBytes(UTF_8));
+        return form("amount=10").header("Authorization", "Basic " + login);
+    }
+
+    private static HttpResponse<String> send(HttpRequest.Builder request) throws Exception {
+        return HTTP.send(request.build(), HttpResponse.BodyHandlers.ofString());
+    }
+
+    private static void assertRefused(HttpRequest.Builder request) throws Exception {
+        HttpResponse<String> response = send(request);
+        assertThat(response.statusCode()).isEqualTo(500);
+        assertThat(response.body()).contains("See the service log");
+        assertOrders(0);
+    }
+
+    private static void assertOrders(int count) {
+        assertThat(column("SELECT id FROM orders")).hasSize(count);
+    }
+}

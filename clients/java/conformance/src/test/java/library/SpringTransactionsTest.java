@@ -1,0 +1,272 @@
+package library;
+
+import static library.TestDatabase.JDBC;
+import static library.TestDatabase.POOL;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+
+import com.zaxxer.hikari.HikariDataSource;
+import io.micrometer.core.instrument.observation.DefaultMeterObservationHandler;
+import io.micrometer.core.instrument.simple.SimpleMeterRegistry;
+import io.micrometer.observation.ObservationRegistry;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.Id;
+import jakarta.persistence.PersistenceContext;
+import jakarta.persistence.Version;
+import java.sql.Connection;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.jackson.JacksonAutoConfiguration;
+import org.springframework.boot.autoconfigure.jdbc.DataSourceTransactionManagerAutoConfiguration;
+import org.springframework.boot.autoconfigure.orm.jpa.HibernateJpaAutoConfiguration;
+import org.springframework.boot.autoconfigure.transaction.TransactionAutoConfiguration;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.dao.DataAccessException;
+import org.springframework.jdbc.core.simple.JdbcClient;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.mock.web.MockHttpServletRequest;
+import org.springframework.mock.web.MockHttpServletResponse;
+import org.springframework.transaction.TransactionTimedOutException;
+import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import postbox.AggregateId;
+import postbox.EventType;
+import postbox.IdempotencyFilter;
+import postbox.Message;
+import postbox.Middleware;
+import postbox.Postbox;
+import postbox.Transactions;
+import postbox.spring.PostboxAutoConfiguration;
+import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxWorkers;
+
+/** Spring's transaction settings and callbacks, inside a handler's or a request's transaction. */
+class SpringTransactionsTest {
+    private final String consumer = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+        TestDatabase.register(consumer);
+    }
+
+    @Test
+    void aHandlerWithAnotherManagerFailsTheStart() {
+        application(false, Elsewhere.class)
+            .withBean("main", JdbcTransactionManager.class, () -> new JdbcTransactionManager(POOL),
+                bean -> bean.setPrimary(true))
+            .withBean("other", JdbcTransactionManager.class, () -> new JdbcTransactionManager(new HikariDataSource()))
+            .run(context -> assertThat(context).getFailure().hasMessageContaining("another manager"));
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void isolationAndTimeoutsAreHonouredOrRefused(boolean usesJpa) {
+        application(usesJpa, Seats.class).run(context -> {
+            Seats seats = context.getBean(Seats.class);
+            IdempotencyFilter filter = filter(context);
+
+            assertThatThrownBy(() -> post(filter, seats::book)).hasMessageContaining("another isolation level");
+            assertThat(post(filter.withIsolation(Connection.TRANSACTION_SERIALIZABLE), seats::book)).isEqualTo(200);
+            assertThatThrownBy(() -> post(filter, seats::dawdle))
+                .isInstanceOfAny(DataAccessException.class, TransactionTimedOutException.class);
+
+            deliver(context, "any", "{}");
+            assertThat(column("SELECT id FROM orders")).hasSize(2);
+        });
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aCallbackThatSwallowsAnErrorFails(boolean usesJpa) {
+        application(usesJpa, Callbacks.class).run(context -> {
+            Callbacks callbacks = context.getBean(Callbacks.class);
+            assertThat(post(filter(context), () -> callbacks.abortIn("none"))).isEqualTo(200);
+            assertThat(callbacks.phases).containsExactly("commit", "completion", "committed", "completed");
+
+            for (String phase : List.of("commit", "completion")) {
+                assertThat(post(filter(context), () -> callbacks.abortIn(phase))).isEqualTo(500);
+                deliver(context, phase, "{}");
+            }
+            assertThat(TestDatabase.awaitDead(consumer, 2)).allMatch(error -> error.contains("aborted"));
+        });
+    }
+
+    @Test
+    void anOptimisticLockUsesNoAttempt() {
+        JDBC.sql("CREATE TABLE stock AS SELECT 1 AS id, 0 AS version, 0 AS sold").update();
+        application(true, Contended.class).run(context -> deliver(context, "any", "{}"));
+
+        assertThat(column("SELECT sold || '/' || version FROM stock")).containsExactly("1/2");
+    }
+
+    @Test
+    void theApplicationsMapperMiddlewareAndMetersAreUsed() {
+        var meters = new SimpleMeterRegistry();
+        var observations = ObservationRegistry.create();
+        observations.observationConfig().observationHandler(new DefaultMeterObservationHandler(meters));
+
+        application(false, Tenants.class)
+            .withConfiguration(AutoConfigurations.of(JacksonAutoConfiguration.class))
+            .withPropertyValues("spring.jackson.property-naming-strategy=SNAKE_CASE")
+            .withBean(ObservationRegistry.class, () -> observations)
+            .withBean(JdbcClient.class, () -> JDBC)
+            .run(context -> {
+                deliver(context, "paid", "{\"order_id\": 7}");
+                deliver(context, "paid", "{}");
+            });
+
+        assertThat(column("SELECT id FROM orders")).containsExactly("7");
+        for (String error : List.of("none", "postbox.BadMessageException")) {
+            var series = meters.get("messaging.process.duration").tag("messaging.consumer.group.name", consumer);
+            assertThat(series.tag("error.type", error).timer().count()).isOne();
+        }
+    }
+
+    private void deliver(ApplicationContext context, String type, String payload) throws Exception {
+        TestDatabase.enqueue(consumer, type, payload);
+        context.getBean(PostboxWorkers.class).runUntilEmpty(consumer);
+    }
+
+    private static IdempotencyFilter filter(ApplicationContext context) {
+        return new IdempotencyFilter(context.getBean(Postbox.class), context.getBean(Transactions.class), "book");
+    }
+
+    private static int post(IdempotencyFilter filter, Runnable controller) throws Exception {
+        var request = new MockHttpServletRequest("POST", "/seats");
+        request.addHeader("Idempotency-Key", UUID.randomUUID().toString());
+
+        var response = new MockHttpServletResponse();
+        filter.doFilter(request, response, (buffered, held) -> controller.run());
+        return response.getStatus();
+    }
+
+    private ApplicationContextRunner application(boolean usesJpa, Class<?> handlers) {
+        return new ApplicationContextRunner()
+            .withInitializer(context -> context.getBeanFactory().registerSingleton("dataSource", POOL))
+            .withPropertyValues("consumer=" + consumer, "postbox.worker.enabled=false")
+            .withUserConfiguration(Entities.class, handlers)
+            .withConfiguration(AutoConfigurations.of(
+                usesJpa ? HibernateJpaAutoConfiguration.class : DataSourceTransactionManagerAutoConfiguration.class,
+                TransactionAutoConfiguration.class, PostboxAutoConfiguration.class));
+    }
+
+    @AutoConfigurationPackage
+    static class Entities {}
+
+    static class Elsewhere {
+        @Transactional("other")
+        @PostboxHandler(consumer = "any", fallback = true)
+        public void handle(Message message) {}
+    }
+
+    @Transactional(isolation = Isolation.SERIALIZABLE)
+    static class Seats {
+        @PostboxHandler(consumer = "${consumer}", fallback = true)
+        public void handle(Message message) {
+            book();
+        }
+
+        public void book() {
+            assertThat(column("SHOW transaction_isolation")).containsExactly("serializable");
+            JDBC.sql("INSERT INTO orders VALUES (txid_current(), 1)").update();
+        }
+
+        @Transactional(timeout = 1)
+        public void dawdle() {
+            column("SELECT pg_sleep(120)");
+        }
+    }
+
+    static class Callbacks {
+        final List<String> phases = new CopyOnWriteArrayList<>();
+
+        @PostboxHandler(consumer = "${consumer}", fallback = true)
+        public void handle(Message message) {
+            abortIn(message.eventType());
+        }
+
+        void abortIn(String failing) {
+            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                @Override
+                public void beforeCommit(boolean isReadOnly) {
+                    enter("commit");
+                }
+
+                @Override
+                public void beforeCompletion() {
+                    enter("completion");
+                }
+
+                @Override
+                public void afterCommit() {
+                    enter("committed");
+                }
+
+                @Override
+                public void afterCompletion(int status) {
+                    enter("completed");
+                }
+
+                private void enter(String phase) {
+                    phases.add(phase);
+                    if (phase.equals(failing)) {
+                        catchThrowable(() -> column("SELECT 1 / 0"));
+                    }
+                }
+            });
+        }
+    }
+
+    @Entity(name = "stock")
+    static class Stock {
+        @Id int id;
+        @Version int version;
+        int sold;
+    }
+
+    static class Contended {
+        @PersistenceContext EntityManager entities;
+
+        @PostboxHandler(consumer = "${consumer}", fallback = true)
+        public void handle(Message message) {
+            entities.find(Stock.class, 1).sold++;
+            CompletableFuture.runAsync(JDBC.sql("UPDATE stock SET version = 1 WHERE version = 0")::update).join();
+        }
+    }
+
+    @EventType(name = "paid", aggregate = "order")
+    record Paid(@AggregateId long orderId) {}
+
+    static class Tenants {
+        @Bean
+        Middleware tenant(JdbcClient jdbc) {
+            return (tx, message, next) -> {
+                String tenant = message.headers().getOrDefault("tenant_id", "none");
+                jdbc.sql("SELECT set_config('app.tenant', ?, true)").param(tenant).query().singleValue();
+                next.run();
+            };
+        }
+
+        @PostboxHandler(consumer = "${consumer}")
+        public void handle(Paid paid) {
+            assertThat(column("SHOW app.tenant")).containsExactly("none");
+            JDBC.sql("INSERT INTO orders VALUES (?, 1)").param(paid.orderId()).update();
+        }
+    }
+}

@@ -1,0 +1,144 @@
+package library;
+
+import static library.TestDatabase.JDBC;
+import static library.TestDatabase.POOL;
+import static library.TestDatabase.column;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+
+import com.zaxxer.hikari.HikariDataSource;
+import conformance.Databases;
+import io.opentelemetry.api.common.Attributes;
+import io.opentelemetry.api.trace.SpanKind;
+import io.opentelemetry.api.trace.StatusCode;
+import io.opentelemetry.sdk.testing.junit5.OpenTelemetryExtension;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.UUID;
+import java.util.concurrent.atomic.AtomicReference;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.postgresql.jdbc.PgConnection;
+import postbox.Event;
+import postbox.Handlers;
+import postbox.OpenTelemetryMiddleware;
+import postbox.PermanentException;
+import postbox.Postbox;
+import postbox.PostboxTester;
+import postbox.Transactions;
+import postbox.Worker;
+
+/** The handler's connection, middleware, and the test helper. */
+class WorkerTest {
+    @RegisterExtension
+    static final OpenTelemetryExtension TELEMETRY = OpenTelemetryExtension.create();
+    private static final Event EVENT = Event.of("order", "1", "any");
+    private static final String INSERT = "INSERT INTO invoices VALUES (1, 1)";
+
+    private final Postbox postbox = Postbox.create();
+    private final String consumer = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+        TestDatabase.register(consumer);
+        TestDatabase.enqueue(consumer, "any", "{}");
+    }
+
+    @Test
+    void statementsDieWithTheirHandler() throws Exception {
+        AtomicReference<PreparedStatement> leaked = new AtomicReference<>();
+        Handlers handlers = Handlers.create().fallback((tx, message) -> leaked.set(tx.prepareStatement(INSERT)));
+
+        Transactions.of(POOL).run(tx -> {
+            new PostboxTester(postbox).handle(tx, handlers, EVENT);
+            assertThatThrownBy(leaked.get()::execute).hasMessageContaining("has ended");
+            assertThatThrownBy(leaked.get().getConnection()::createStatement).hasMessageContaining("has ended");
+            return null;
+        });
+    }
+
+    @Test
+    void anUnwrappedConnectionIsClosedAfterAFailure() throws Exception {
+        AtomicReference<Connection> leaked = new AtomicReference<>();
+        postbox.worker(POOL, consumer, Handlers.create().fallback((tx, message) -> {
+            leaked.set(tx.unwrap(PgConnection.class));
+            throw new PermanentException("it failed");
+        })).runUntilEmpty();
+
+        assertThat(leaked.get().isClosed()).isTrue();
+    }
+
+    @Test
+    void middlewareCannotHideAFailure() throws Exception {
+        Handlers handlers = failing().use((tx, message, next) -> catchThrowable(next::run));
+        postbox.worker(POOL, consumer, handlers).runUntilEmpty();
+
+        assertThat(TestDatabase.awaitDead(consumer, 1).get(0)).contains("it failed");
+        assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"COMMIT", "ROLLBACK", "SELECT 1 / 0"})
+    void theTesterRefusesAnEndedTransaction(String sql) {
+        Handlers handlers = Handlers.create()
+            .fallback((tx, message) -> catchThrowable(() -> tx.createStatement().execute(sql)));
+
+        assertThatThrownBy(() -> Transactions.of(POOL).run(tx -> {
+            new PostboxTester(postbox).handle(tx, handlers, EVENT);
+            return null;
+        })).hasMessageContaining("ended its transaction");
+    }
+
+    @Test
+    void runningUntilEmptyEndsIfNoConnectionComes() throws SQLException {
+        try (HikariDataSource pool = Databases.pool(TestDatabase.URL, false)) {
+            pool.setMaximumPoolSize(1);
+            Worker.Builder worker = postbox.worker(pool, consumer, failing()).statementTimeout(Duration.ofMillis(100));
+
+            Connection only = pool.getConnection();
+            try (only) {
+                assertThatThrownBy(worker::runUntilEmpty).hasMessageContaining("no connection was available");
+            }
+        }
+    }
+
+    @Test
+    void openTelemetryGetsASpanAndADuration() throws Exception {
+        String trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+        JDBC.sql("UPDATE postbox.queue SET headers = json_build_object('traceparent', ?) WHERE consumer = ?")
+            .params("00-" + trace + "-00f067aa0ba902b7-01", consumer).update();
+
+        Handlers handlers = failing().use(new OpenTelemetryMiddleware(TELEMETRY.getOpenTelemetry()));
+        postbox.worker(POOL, consumer, handlers).runUntilEmpty();
+
+        var span = TELEMETRY.getSpans().get(0);
+        assertThat(span.getTraceId()).isEqualTo(trace);
+        assertThat(span.getKind()).isEqualTo(SpanKind.CONSUMER);
+        assertThat(span.getStatus().getStatusCode()).isEqualTo(StatusCode.ERROR);
+
+        var metric = TELEMETRY.getMetrics().get(0);
+        assertThat(metric.getName()).isEqualTo("messaging.process.duration");
+        assertThat(metric.getUnit()).isEqualTo("s");
+        assertThat(metric.getData().getPoints().iterator().next().getAttributes()).isEqualTo(Attributes.builder()
+            .put("messaging.system", "postbox")
+            .put("messaging.operation.name", "process")
+            .put("messaging.consumer.group.name", consumer)
+            .put("error.type", "java.io.IOException")
+            .build());
+    }
+
+    private static Handlers failing() {
+        return Handlers.create().fallback((tx, message) -> {
+            tx.createStatement().execute(INSERT);
+            throw new IOException("it failed");
+        });
+    }
+}

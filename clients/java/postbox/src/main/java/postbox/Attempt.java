@@ -1,0 +1,257 @@
+package postbox;
+
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * One lease's transaction. It runs on a thread of its own, which its {@link Slot} can abandon at any step. From then
+ * on, the connection belongs to the slot.
+ */
+final class Attempt {
+    /** Limits the probe and the closing of a cancelled connection, which may still be busy. */
+    private static final Duration CLEANUP_MAX = Duration.ofSeconds(1);
+
+    private final WorkerState worker;
+    private final WorkerSettings settings;
+    private final Lease lease;
+    private final boolean isPlainJdbc;
+    private final CompletableFuture<Void> discarded = new CompletableFuture<>();
+    private volatile LeaseStatements statements;
+    private volatile Handle handle;
+    private volatile Message current;
+    private volatile boolean hasEndedTransaction;
+
+    // This object's monitor guards these fields.
+    private Progress progress = new Progress(Step.BEGINNING, Stopwatch.start());
+    private Thread thread;
+    private Connection connection;
+    private Throwable failure;
+    private boolean isCancelled;
+    private boolean isDone;
+
+    Attempt(WorkerState worker, Lease lease) {
+        this.worker = worker;
+        this.lease = lease;
+        settings = worker.settings;
+        isPlainJdbc = settings.transactions() instanceof JdbcTransactions;
+        current = lease.messages().get(0);
+    }
+
+    void run() {
+        try {
+            enter(Step.BEGINNING);
+            if (settings.transactions() instanceof JdbcTransactions plain) {
+                try (Connection borrowed = plain.dataSource().getConnection()) {
+                    adopt(borrowed); // on MySQL, leaving autocommit mode is already a round trip
+                    JdbcTransactions.run(borrowed, this::apply);
+                }
+            } else {
+                settings.transactions().run(this::apply);
+            }
+        } catch (Throwable error) { // also an Error, so that an event which overflows the stack becomes dead
+            fail(error);
+        }
+
+        synchronized (this) {
+            isDone = true;
+        }
+    }
+
+    synchronized Progress progress() {
+        return progress;
+    }
+
+    /** Returns false if the attempt has moved on since the caller looked. */
+    boolean cancel(Progress seen, Exception reason) throws InterruptedException {
+        synchronized (this) {
+            if (isDone || progress != seen) {
+                return false;
+            }
+
+            isCancelled = true;
+            fail(reason);
+            if (handle != null) {
+                handle.kill();
+            }
+            if (thread != null && seen.step() != Step.CLOSING) {
+                reason.setStackTrace(thread.getStackTrace()); // shows where the handler hangs
+                thread.interrupt();
+            }
+        }
+
+        if (seen.step() == Step.HANDLING) {
+            warn("cancelling the handler, because " + reason.getMessage(), null);
+            if (!handle.isBusy()) {
+                Waits.endsWithin(worker.threads.submit(this::probe), CLEANUP_MAX);
+            }
+        }
+        return true;
+    }
+
+    /** Closes the connection unless the attempt has ended by itself. The slot calls this once, in every case. */
+    void release() throws InterruptedException {
+        Connection abandoned;
+        synchronized (this) {
+            isCancelled = isCancelled || !isDone;
+            abandoned = isCancelled ? connection : null;
+            if (connection != null) {
+                worker.transactionsOpen.decrementAndGet();
+            }
+        }
+
+        if (abandoned == null) {
+            discarded.complete(null);
+        } else {
+            Waits.endsWithin(Connections.discardLater(abandoned).thenAccept(discarded::complete), CLEANUP_MAX);
+        }
+    }
+
+    /** Returns nothing after a commit. A failure to begin is logged, or ends the worker if waiting cannot help. */
+    synchronized Optional<Outcome> outcome() {
+        if (failure == null) {
+            return Optional.empty();
+        }
+        if (progress.step() != Step.BEGINNING) {
+            return Optional.of(Outcome.of(failure, hasEndedTransaction));
+        }
+
+        if (!isCancelled && Failures.isFatal(failure)) {
+            worker.fail(failure);
+        } else if (!Failures.isConflict(failure)) {
+            warn("cannot begin the handler's transaction: " + Failures.describe(failure), null);
+        }
+        return Optional.of(Outcome.blameless(failure));
+    }
+
+    /** The cause may be null. */
+    void warn(String problem, Throwable cause) {
+        String subject = "consumer " + settings.consumer() + ", event " + current.eventId();
+        String batch = lease.messages().size() > 1 ? " in a batch of " + lease.messages().size() : "";
+        Worker.LOG.log(Level.WARNING, subject + batch + ": " + problem, cause);
+    }
+
+    private Void apply(Connection tx) throws Exception {
+        begin(tx);
+
+        enter(Step.HANDLING);
+        try {
+            runHandlers();
+        } catch (Throwable error) {
+            fail(error);
+            enter(Step.CLOSING);
+            inspect(error);
+            throw error;
+        }
+
+        finish();
+        return null;
+    }
+
+    private void begin(Connection tx) throws SQLException {
+        adopt(tx);
+        try {
+            statements = new LeaseStatements(tx, settings.postbox().dialect(tx), lease);
+            statements.begin();
+        } catch (SQLException error) {
+            if (!Failures.isConflict(error)) {
+                Connections.discard(tx);
+            }
+            throw error;
+        }
+
+        // The connections of Transactions.of() refuse a commit under every policy.
+        handle = new Handle(tx, lease.refusesCommit() || isPlainJdbc);
+    }
+
+    private void runHandlers() throws Exception {
+        handle.lend(lent -> settings.transactions().runHandler(lent, tx -> {
+            for (Message message : lease.messages()) {
+                handle.checkAlive();
+                current = message;
+                settings.handlers().dispatch(tx, message);
+            }
+            return null;
+        }));
+    }
+
+    private void finish() throws SQLException {
+        enter(Step.CLOSING);
+        try {
+            if (!statements.finish(isPlainJdbc)) {
+                warn("the handler committed by itself, so its writes were not atomic", null);
+            }
+        } catch (SQLException error) {
+            fail(error);
+            hasEndedTransaction = Failures.hasState(error, "PB014");
+
+            if (Failures.hasState(error, "25P02")) {
+                inspect(error);
+            } else if (handle.isUnwrapped() || !Failures.isConflict(error)) {
+                Connections.discard(statements.tx());
+            }
+            throw error;
+        }
+
+        synchronized (this) {
+            progress = new Progress(Step.CLOSING, Stopwatch.start()); // the commit has a deadline of its own
+        }
+    }
+
+    /** Finds out what a failed handler has left of its transaction and its connection. */
+    private void inspect(Throwable error) {
+        if (!probe() || handle.isUnwrapped() || Failures.spoilsConnection(error)) {
+            Connections.discard(statements.tx());
+        }
+    }
+
+    /** Returns whether the connection still works. */
+    private boolean probe() {
+        try {
+            hasEndedTransaction = lease.isGuarded() && statements.probe();
+            return true;
+        } catch (SQLException error) {
+            return false;
+        }
+    }
+
+    private void adopt(Connection borrowed) {
+        synchronized (this) {
+            if (!isCancelled && connection == null) {
+                connection = borrowed;
+                worker.transactionsOpen.incrementAndGet();
+            }
+        }
+        enter(Step.BEGINNING);
+    }
+
+    /** Starts the step's deadline, or throws if the attempt is cancelled. */
+    private void enter(Step step) {
+        synchronized (this) {
+            Thread.interrupted(); // a handler may have left the flag set, which disturbs drivers and pools
+            if (!isCancelled) {
+                thread = Thread.currentThread();
+                progress = new Progress(step, Stopwatch.start());
+                return;
+            }
+        }
+
+        // A rollback would mislead the slot's probe, and would return the connection to the pool.
+        discarded.join();
+        throw new CancellationException("the worker has cancelled this transaction");
+    }
+
+    /** Keeps the first error, because later ones follow from it. */
+    private synchronized void fail(Throwable error) {
+        failure = Objects.requireNonNullElse(failure, error);
+    }
+
+    enum Step { BEGINNING, HANDLING, CLOSING }
+
+    record Progress(Step step, Stopwatch since) {}
+}

@@ -1,0 +1,27 @@
+package postbox;
+
+import java.util.ArrayList;
+import java.util.List;
+
+/**
+ * The events of one transaction, of which there is at least one.
+ *
+ * @param isGuarded whether it comes from {@code dispatch}, and not from {@code take} of the queue's first version
+ */
+record Lease(String id, List<Message> messages, boolean isGuarded, boolean refusesCommit) {
+    /** Joins adjacent rows of the same lease. */
+    static List<Lease> group(List<Row> rows, boolean isGuarded) {
+        List<Lease> leases = new ArrayList<>();
+        Lease last = null;
+        for (Row row : rows) {
+            if (last == null || !last.id().equals(row.lease())) {
+                last = new Lease(row.lease(), new ArrayList<>(), isGuarded, row.refusesCommit());
+                leases.add(last);
+            }
+            last.messages().add(row.message());
+        }
+        return leases;
+    }
+
+    record Row(String lease, Message message, boolean refusesCommit) {}
+}

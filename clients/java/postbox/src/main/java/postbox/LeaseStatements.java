@@ -1,0 +1,61 @@
+package postbox;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+
+/** The worker's own statements inside a handler's transaction. */
+record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
+    /** A handler may have changed to a role that cannot call {@code finish_lease}. */
+    private static final String FINISH_POSTGRES = """
+        SELECT set_config('role', current_setting('postbox.role'), true) IS NOT NULL AS is_intact
+        WHERE current_setting('postbox.role', true) <> '';
+        SELECT %s(?) AS is_intact""";
+
+    /** Locks the lease, and sets a savepoint that exists only in this transaction. */
+    void begin() throws SQLException {
+        String call = lease.isGuarded()
+            ? dialect.name("begin_lease") + "(?)"
+            : dialect.name("complete") + "(" + dialect.uuidParameter() + ")";
+
+        if (dialect instanceof PostgresDialect) {
+            Sql.query(tx, "SELECT " + call + "; SAVEPOINT postbox_handler", row -> null, lease.id());
+        } else if (lease.isGuarded()) {
+            Sql.query(tx, "CALL " + call, row -> null, lease.id());
+        } else {
+            Sql.query(tx, "SELECT " + call, row -> null, lease.id());
+            Sql.execute(tx, "SAVEPOINT postbox_handler");
+        }
+    }
+
+    /**
+     * Completes the lease, and returns false if the handler has committed by itself.
+     *
+     * @param mayCommit whether no framework manages the transaction, so that the commit can share this round trip
+     */
+    boolean finish(boolean mayCommit) throws SQLException {
+        if (!lease.isGuarded()) {
+            // PostgreSQL's driver would report the commit of an aborted transaction as successful.
+            Sql.execute(tx, "RELEASE SAVEPOINT postbox_handler");
+            return true;
+        }
+
+        String call = dialect instanceof PostgresDialect
+            ? FINISH_POSTGRES + (mayCommit ? "; COMMIT" : "")
+            : "CALL %s(?)";
+        String sql = call.formatted(dialect.name("finish_lease"));
+        return !Sql.query(tx, sql, row -> row.getBoolean("is_intact"), lease.id()).contains(false);
+    }
+
+    /** Returns whether the handler has ended the transaction. This works even if an error has aborted it. */
+    boolean probe() throws SQLException {
+        try {
+            Sql.execute(tx, "ROLLBACK TO SAVEPOINT postbox_handler");
+            return false;
+        } catch (SQLException error) {
+            if (Failures.isMissingSavepoint(error)) {
+                return true;
+            }
+            throw error;
+        }
+    }
+}

@@ -1,0 +1,20 @@
+package postbox;
+
+import java.sql.Connection;
+
+/** Wraps each handler call, inside its transaction. Add it with {@link Handlers#use}, or as a Spring bean. */
+@FunctionalInterface
+public interface Middleware {
+    /**
+     * Calls {@code next} on this thread to run the handler. If it returns without doing so, the event counts as
+     * applied. It may replace the handler's exception with another, but cannot turn a failure into a success.
+     */
+    void around(Connection tx, Message message, Next next) throws Exception;
+
+    /** The remaining middleware and the handler. */
+    @FunctionalInterface
+    interface Next {
+        /** Runs them, and throws whatever they throw. */
+        void run() throws Exception;
+    }
+}
