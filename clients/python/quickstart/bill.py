@@ -1,11 +1,13 @@
 import os
+from datetime import timedelta
 
 import psycopg
 
 import postbox.psycopg
 from events import OrderPlaced
 
-worker = postbox.Worker(postbox.psycopg.database(os.environ["DATABASE_URL"]), "billing")
+database = postbox.psycopg.database(os.environ["DATABASE_URL"])
+worker = postbox.Worker(database, "billing", timeout=timedelta(seconds=60))
 
 
 @worker.on(OrderPlaced)

@@ -24,7 +24,7 @@ settings.configure(
         "default": {"ENGINE": "django.db.backends.postgresql", "ATOMIC_REQUESTS": True},
         "replica": {"ENGINE": "django.db.backends.postgresql", "CONN_MAX_AGE": None},
     },
-    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework.authtoken"],
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework.authtoken", "postbox.django"],
     REST_FRAMEWORK={
         "DEFAULT_AUTHENTICATION_CLASSES": ["rest_framework.authentication.TokenAuthentication"],
         "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
@@ -100,3 +100,29 @@ def django_site(request, url):
     with override_settings(ROOT_URLCONF=request.module.__name__):
         yield
     connections.close_all()
+
+
+ENQUEUE = """SELECT postbox.queue_enqueue(%s, NULL, 1, ARRAY[gen_random_uuid()], ARRAY[gen_random_uuid()], '{new}',
+  '{NULL}', '{order}', '{raw}', '{order}', '{1}', '{NULL}', '{1}', '{application/json}', ARRAY['{}'::json], '{NULL}')"""
+
+
+class Queue:
+    """A new consumer with one attempt and a lease that outlasts the test."""
+
+    def __init__(self, db):
+        self.db = db
+        self.name = uuid.uuid4().hex
+        db.execute("INSERT INTO postbox.queue_consumer VALUES (%s, 1, 0, 0, 3600000, true)", [self.name])
+        db.execute("INSERT INTO postbox.queue_receiver (consumer) VALUES (%s)", [self.name])
+
+    def send(self):
+        self.db.execute(ENQUEUE, [self.name])
+
+    def is_dead(self):
+        sql = "SELECT error FROM postbox.queue_event WHERE consumer = %s AND state = 'dead'"
+        return self.db.execute(sql, [self.name]).fetchone()
+
+
+@pytest.fixture
+def queue(db):
+    return Queue(db)

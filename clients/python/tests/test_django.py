@@ -47,7 +47,7 @@ def test_lazy_responses_are_stored(how, db):
 
 
 def test_a_view_that_rolls_back_reports_no_success(db):
-    assert (post("undone").status_code, counts(db)) == (503, (0, 0))
+    assert (post("undone").status_code, counts(db)) == (500, (0, 0))
 
 
 def test_a_large_request_is_refused(db):

@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr, create_model
+from pydantic import Base64Bytes, BaseModel, Field, SecretStr, create_model
 
 from postbox import Event, InvalidEvent, ReceivedEvent, TypedEvent
 
@@ -167,3 +167,29 @@ def test_a_subclass_does_not_pass_for_its_base():
 
     with pytest.raises(TypeError, match="not an event"):
         Event.of(Cancelled(1, 1))
+
+
+@both
+def test_a_naive_time_causes_one_warning(kind, caplog):
+    cls = kind(list[datetime])
+    Event.of(cls(id=1, value=[datetime.now(UTC)]))
+    assert caplog.messages == []
+
+    for _ in range(2):
+        Event.of(cls(id=1, value=[datetime.now()]))
+    assert ["without a zone" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize(
+    "cls,value,written",
+    [
+        (dataclass_of(bytes), b"\xfb\xff", "+/8="),
+        (model_of(Base64Bytes), b"+/8=", "+/8="),
+        (model_of(bytes), b"text", "text"),
+        (dataclass_of(int | None), None, None),
+        (model_of(int | None), None, None),
+    ],
+)
+def test_bytes_and_none_are_written_as_the_overview_says(cls, value, written):
+    found = json.loads(Event.of(cls(id=1, value=value)).json_text)["value"]
+    assert (found and found.strip()) == written  # Pydantic before 2.10 ends Base64 with a line break

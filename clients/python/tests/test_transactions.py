@@ -128,7 +128,7 @@ def test_a_session_locks_its_rows_before_the_event(url, db):
     assert counts(db) == (1, 1)
 
 
-@pytest.mark.parametrize("cursor_factory", [psycopg.Cursor, psycopg.ClientCursor, psycopg.RawCursor])
+@pytest.mark.parametrize("cursor_factory", [psycopg.ClientCursor, psycopg.Cursor, getattr(psycopg, "RawCursor", None)])
 def test_psycopgs_factories_and_pipelines_change_nothing(cursor_factory, url):
     with psycopg.connect(url, autocommit=True, cursor_factory=cursor_factory, row_factory=dict_row) as tx:
         with tx.pipeline():

@@ -1,12 +1,14 @@
 """What a Python handler can do to its transaction, and how a worker starts and stops."""
 
 import asyncio
+import logging
 import signal
+import sys
 import threading
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from types import SimpleNamespace
 
 import asyncpg
 import psycopg
@@ -23,29 +25,6 @@ from conftest import DEADLINE_S, counts, until, with_driver
 from postbox import AsyncOutbox, AsyncWorker, Event, NotInstalled, Worker
 
 INSERT = "INSERT INTO effect VALUES (1)"
-ENQUEUE = """SELECT postbox.queue_enqueue(%s, NULL, 1, ARRAY[gen_random_uuid()], ARRAY[gen_random_uuid()], '{new}',
-  '{NULL}', '{order}', '{raw}', '{order}', '{1}', '{NULL}', '{1}', '{application/json}', ARRAY['{}'::json], '{NULL}')"""
-
-
-class Queue:
-    """A new consumer with one attempt and a lease that outlasts the test."""
-
-    def __init__(self, db):
-        self.db, self.name = db, uuid.uuid4().hex
-        db.execute("INSERT INTO postbox.queue_consumer VALUES (%s, 1, 0, 0, 3600000, true)", [self.name])
-        db.execute("INSERT INTO postbox.queue_receiver (consumer) VALUES (%s)", [self.name])
-
-    def send(self):
-        self.db.execute(ENQUEUE, [self.name])
-
-    def is_dead(self):
-        sql = "SELECT error FROM postbox.queue_event WHERE consumer = %s AND state = 'dead'"
-        return self.db.execute(sql, [self.name]).fetchone()
-
-
-@pytest.fixture
-def queue(db):
-    return Queue(db)
 
 
 @contextmanager
@@ -195,8 +174,9 @@ def test_cancelling_lets_the_handler_finish(queue, url):
 
 
 def test_a_notification_ends_the_wait_and_the_pool_gets_a_clean_connection(queue, url, monkeypatch):
-    monkeypatch.setattr("postbox._loop.IDLE_MIN_S", 3600)
-    has_looked = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s AND state = 'idle' AND query = 'COMMIT'"
+    monkeypatch.setattr("postbox._worker.dispatcher.PAUSE_MIN_S", 3600)
+    monkeypatch.setattr("postbox._worker.dispatcher._HEARTBEAT_S", 3600)
+    has_looked = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s AND state = 'idle' AND query ~ '^CALL'"
     with ConnectionPool(url, min_size=1, max_size=1, kwargs={"application_name": queue.name}, open=True) as pool:
         worker = Worker(postbox.psycopg.database(pool.connection), queue.name, poll_interval=timedelta(hours=1))
         worker.fallback(lambda tx, event: tx.execute("INSERT INTO effect SELECT count(*) FROM effect").close())
@@ -207,3 +187,52 @@ def test_a_notification_ends_the_wait_and_the_pool_gets_a_clean_connection(queue
                 until(lambda number=number: counts(queue.db)[0] == number)
         with pool.connection() as connection:
             assert connection.execute("SELECT pg_listening_channels()").fetchall() == []
+
+
+def test_a_background_worker_logs_why_it_ends(url, caplog):
+    async def main():
+        task = asyncio.create_task(AsyncWorker(postbox.psycopg.async_database(url), "biling").run())
+        await asyncio.wait([task], timeout=DEADLINE_S)
+        return task
+
+    task = asyncio.run(main())
+    [record] = caplog.records
+    assert (record.levelno, record.exc_info[1]) == (logging.ERROR, task.exception())
+    assert "no consumer 'biling'" in record.message
+
+
+def test_a_handlers_error_is_logged_with_its_stack(queue, url, caplog):
+    assert_fails_without_effect(queue, Worker(postbox.psycopg.database(url), queue.name), raises_rollback)
+    assert "in raises_rollback" in caplog.text
+
+
+def test_an_error_in_the_driver_is_no_outage_and_an_old_version_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "asyncpg", SimpleNamespace(__version__="0.21.0"))
+    with pytest.raises(AttributeError, match="asyncpg 0.21.0 is too old"):
+        Worker(postbox.psycopg.database(lambda: psycopg.absent), "billing").run()
+
+
+def test_running_until_empty_gives_up_after_an_outage():
+    def refused():
+        raise ConnectionRefusedError
+
+    worker = Worker(postbox.psycopg.database(refused), "billing", statement_timeout=timedelta(milliseconds=200))
+    with pytest.raises(OSError):
+        worker.run(until_empty=True)
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy"])
+def test_a_hung_handler_does_not_keep_the_pools_only_connection(kind, queue, url, caplog):
+    engine = create_engine(with_driver(url, "psycopg"), pool_size=1, max_overflow=0)
+    released = threading.Event()
+
+    with ConnectionPool(url, min_size=1, max_size=1, open=True) as pool:
+        databases = {
+            "psycopg": postbox.psycopg.database(pool.connection),
+            "sqlalchemy": postbox.sqlalchemy.database(sessionmaker(engine)),
+        }
+        worker = Worker(databases[kind], queue.name, timeout=timedelta(milliseconds=100))
+        assert_fails_without_effect(queue, worker, lambda tx, event: released.wait())
+
+    released.set()
+    assert "allow at least 2" in caplog.text

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 POOLER = os.environ.get("POOLER") == "1"
 # Enough for a worker and five concurrent requests.
 POOL_SIZE = 10
+ENGINE_POOL: dict[str, Any] = {"pool_size": POOL_SIZE, "max_overflow": 0}
 PSYCOPG_OPTIONS: dict[str, Any] = {"prepare_threshold": None} if POOLER else {}
 
 
@@ -90,7 +91,7 @@ async def sqlalchemy(url: str, has_session: bool = True) -> Adapter:
 
     scheme, _, rest = url.partition(":")
     prefix = {"postgres": "postgresql+psycopg:", "mysql": "mysql+pymysql:", "sqlite": "sqlite:///"}[scheme]
-    engine = create_engine(prefix + rest, connect_args=PSYCOPG_OPTIONS)
+    engine = create_engine(prefix + rest, connect_args=PSYCOPG_OPTIONS, **ENGINE_POOL)
     if not has_session:
         return Adapter(False, engine.begin, engine.connect, _run_text, database(engine), engine)
     sessions = sessionmaker(engine)
@@ -108,7 +109,7 @@ async def sqlalchemy_async_session(url: str) -> Adapter:
         "prepared_statement_name_func": lambda: "",
     }
     url = url.replace("postgres:", "postgresql+asyncpg:", 1)
-    engine = create_async_engine(url, connect_args=unprepared if POOLER else {})
+    engine = create_async_engine(url, connect_args=unprepared if POOLER else {}, **ENGINE_POOL)
     sessions = async_sessionmaker(engine)
     return Adapter(True, sessions.begin, sessions, _run_text, async_database(sessions), engine)
 
@@ -118,7 +119,9 @@ async def sqlalchemy_async_connection(url: str) -> Adapter:
 
     from postbox.sqlalchemy import async_database
 
-    engine = create_async_engine(url.replace("postgres:", "postgresql+psycopg:", 1), connect_args=PSYCOPG_OPTIONS)
+    engine = create_async_engine(
+        url.replace("postgres:", "postgresql+psycopg:", 1), connect_args=PSYCOPG_OPTIONS, **ENGINE_POOL
+    )
     return Adapter(True, engine.begin, engine.connect, _run_text, async_database(engine), engine)
 
 

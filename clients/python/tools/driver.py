@@ -8,9 +8,9 @@ import sys
 import threading
 import traceback
 from base64 import b64decode
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -19,7 +19,8 @@ from opentelemetry import context, propagate
 import postbox
 import servers
 from adapters import ADAPTERS
-from service import Json, Service, event_of, fields_of, finish, result_of
+from coroutines import entered, finish, result_of
+from service import Json, Service, event_of, fields_of
 
 KINDS: dict[type, str] = {
     postbox.NotInTransaction: "not_in_transaction",
@@ -62,7 +63,7 @@ class Driver:
             case "outside" if request["with"] == "pool":
                 return await result_of(self.service.outbox.publish(self.adapter.pool, event_of(request["event"])))
             case "outside":
-                async with self.entered(self.adapter.connection()) as connection:
+                async with entered(self.adapter.connection()) as connection:
                     return await result_of(self.service.outbox.publish(connection, event_of(request["event"])))
             case "decode":
                 return fields_of(postbox.decode(request["headers"], b64decode(request["body"]), request.get("key")))
@@ -72,26 +73,17 @@ class Driver:
             case "schema":
                 return postbox.schema_sql(request["database"], request["part"])
             case "work":
-                return self.work(self.service.worker(request["consumer"], request["concurrency"], request["batch"]))
+                return await self.work(request)
             case "serve":
                 serve = getattr(servers, request["framework"])
                 return serve(self.service, timedelta(seconds=request["patience_s"]), self.loop)
         raise ValueError(f"unknown request {request['do']}")
 
-    @asynccontextmanager
-    async def entered(self, manager: Any) -> AsyncIterator[Any]:
-        if self.adapter.is_async:
-            async with manager as value:
-                yield value
-        else:
-            with manager as value:
-                yield value
-
     async def transaction(self, request: Json) -> list[Any]:
         token = context.attach(propagate.extract({"traceparent": request.get("traceparent") or ""}))
         try:
             with postbox.correlate(request.get("correlation_id")), suppress(Rollback):
-                async with self.entered(self.adapter.transaction()) as tx:
+                async with entered(self.adapter.transaction()) as tx:
                     results = [await result_of(self.service.step(tx, step)) for step in request["steps"]]
                     if request.get("rollback"):
                         raise Rollback
@@ -99,7 +91,12 @@ class Driver:
         finally:
             context.detach(token)
 
-    def work(self, worker: Any) -> None:
+    async def work(self, request: Json) -> None:
+        worker = self.service.worker(request)
+        if request.get("until_empty"):
+            await result_of(worker.run(until_empty=True))
+            return
+
         running = self.on_loop(worker.run()) if self.adapter.is_async else ThreadPoolExecutor().submit(worker.run)
         running.add_done_callback(exit_on_error)
         self.workers[running] = worker

@@ -7,7 +7,8 @@ import threading
 from datetime import timedelta
 from typing import Any
 
-from service import SCHEMA, Service, finish
+from coroutines import finish
+from service import SCHEMA, Service
 
 HEADERS = {"Location": "/orders/1"}
 

@@ -3,19 +3,21 @@
 The code is written once, as coroutines. With a blocking adapter they never suspend, and `finish` runs them.
 """
 
-import inspect
 import json
 import os
 import signal
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import postbox
 from adapters import POOLER, Adapter
+from coroutines import finish, result_of
 from postbox import testing
+from script import Script, log
 
 SCHEMA = os.environ.get("SCHEMA", "postbox")
 Json = dict[str, Any]
@@ -28,18 +30,6 @@ class OrderPlaced(
     order: str
     total: int
     note: str
-
-
-def finish(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return end.value
-    raise RuntimeError("a blocking adapter suspended")
-
-
-async def result_of(value: Any) -> Any:
-    return await value if inspect.isawaitable(value) else value
 
 
 def event_of(fields: Json) -> postbox.Event:
@@ -108,7 +98,9 @@ class Service:
                 return self._published(tx)
             case "handle_typed":
                 handle: Any = testing.handle_async if is_async else testing.handle
-                return handle(self.worker("test"), tx, OrderPlaced(step["order"], int(step["total"]), step["note"]))
+                return handle(
+                    self.worker({"consumer": "test"}), tx, OrderPlaced(step["order"], int(step["total"]), step["note"])
+                )
         raise ValueError(f"unknown step {step['do']}")
 
     async def _next_seq(self, tx: Any, aggregate: tuple[Any, Any]) -> str:
@@ -118,13 +110,24 @@ class Service:
         published: Any = testing.published_async if self.adapter.is_async else testing.published
         return [fields_of(event) for event in await result_of(published(tx, schema=SCHEMA))]
 
-    def worker(self, consumer: str, concurrency: int = 1, batch: int = 1) -> Any:
+    def worker(self, request: Json) -> Any:
+        options = {name: request.get(name, 1) for name in ["concurrency", "batch"]}
+        for name in ["timeout", "statement_timeout", "warn_after", "shutdown_timeout"]:
+            if seconds := request.get(f"{name}_s"):
+                options[name] = timedelta(seconds=seconds)
+
         cls: Any = postbox.AsyncWorker if self.adapter.is_async else postbox.Worker
-        database = self.adapter.database
-        worker = cls(database, consumer, schema=SCHEMA, concurrency=concurrency, batch=batch, listen=not POOLER)
-        for event, handler in [(OrderPlaced, self._on_order), ("raw", self._on_raw)]:
-            worker.on(event)(handler if self.adapter.is_async else _blocking(handler))
+        worker = cls(self.adapter.database, request["consumer"], schema=SCHEMA, listen=not POOLER, **options)
+
+        worker.on(OrderPlaced)(self._native(self._on_order))
+        worker.on("raw")(self._native(self._on_raw))
+        worker.on("script")(self._native(Script(self.adapter).run))
+        for name in ["outer", "inner"] if request.get("middleware") else []:
+            worker.middleware(self._native(partial(_logging, name)))
         return worker
+
+    def _native(self, function: Any) -> Any:
+        return function if self.adapter.is_async else lambda *arguments: finish(function(*arguments))
 
     async def _on_order(self, tx: Any, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
         await self.insert_effect(tx, event.event_id, f"{order.total}|{order.note}")
@@ -155,5 +158,7 @@ class Service:
         return {"event_id": event_id, "note": body["note"]}
 
 
-def _blocking(handler: Any) -> Any:
-    return lambda *arguments: finish(handler(*arguments))
+async def _logging(name: str, _tx: Any, _event: postbox.ReceivedEvent, call_next: Callable[[], Any]) -> None:
+    log(f"before {name}")
+    await result_of(call_next())
+    log(f"after {name}")

@@ -2,10 +2,10 @@
 
 The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect workers to a driver. `asgi` and `django`
 have the middleware for idempotent requests, and `testing` has the test helpers. `pymongo` has the outbox and the inbox
-for MongoDB.
+for MongoDB, and `opentelemetry` the spans and metrics of workers.
 """
 
-from postbox._context import correlate, correlation_id
+from postbox._context import cancellation, correlate, correlation_id
 from postbox._database import AsyncDatabase, Database
 from postbox._errors import (
     BadMessage,
@@ -15,6 +15,7 @@ from postbox._errors import (
     NotInstalled,
     NotInTransaction,
     PayloadTooLarge,
+    PermanentError,
     PostboxError,
     SequenceConflict,
     TryLater,
@@ -26,7 +27,7 @@ from postbox._outbox import AsyncOutbox, Outbox
 from postbox._schema import schema_sql
 from postbox._signature import verify
 from postbox._transaction import AsyncTransaction, Transaction
-from postbox._worker import AsyncWorker, Worker
+from postbox._worker.api import AsyncWorker, Worker
 
 __all__ = [
     "AsyncDatabase",
@@ -45,6 +46,7 @@ __all__ = [
     "NotInstalled",
     "Outbox",
     "PayloadTooLarge",
+    "PermanentError",
     "PostboxError",
     "ReceivedEvent",
     "SequenceConflict",
@@ -52,6 +54,7 @@ __all__ = [
     "TryLater",
     "TypedEvent",
     "Worker",
+    "cancellation",
     "correlate",
     "correlation_id",
     "decode",

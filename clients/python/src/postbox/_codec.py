@@ -1,7 +1,9 @@
 """Converts dataclasses to JSON values and back, by their type annotations. What would not come back is refused."""
 
 import dataclasses
+import logging
 import math
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time
@@ -12,11 +14,14 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, NewType, TypeVar, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from postbox import _json, _pydantic
+from postbox import _json, _pydantic, _versions
 from postbox._errors import InvalidEvent
 
 T = TypeVar("T")
 Convert = Callable[[Any], Any]
+
+# How a dataclass and Pydantic both write a naive `datetime`.
+_NAIVE_TIME = re.compile(r'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?"')
 
 
 class _Codec(NamedTuple):
@@ -35,14 +40,27 @@ class _Misfit(Exception):
 def dumps(event: object) -> str:
     cls: type = type(event)
     try:
-        return _writer(cls)(event)
+        text = _writer(cls)(event)
     except _Misfit as misfit:
         raise InvalidEvent(f"cannot write {cls.__name__}{misfit.path}: {misfit}") from None
+
+    if _NAIVE_TIME.search(text):
+        _warn_of_naive_time(cls)
+    return text
+
+
+@cache  # once for each type
+def _warn_of_naive_time(cls: type) -> None:
+    logging.getLogger("postbox").warning(
+        "%s has a time without a zone, which other languages refuse or misread; hint: use datetime.now(UTC)",
+        cls.__name__,
+    )
 
 
 @cache
 def _writer(cls: type) -> Callable[[object], str]:
     if _pydantic.is_model(cls):
+        _versions.require("pydantic")
         return _pydantic.dumps
     write = codec_of(cls).write
     return lambda event: _json.dumps(write(event))

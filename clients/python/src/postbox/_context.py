@@ -1,5 +1,6 @@
 """Carries the trace context and the correlation id into events, and from an event into its handler."""
 
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
@@ -18,6 +19,19 @@ T = TypeVar("T")
 _correlation_id: ContextVar[str | None] = ContextVar("postbox_correlation_id", default=None)
 # The trace headers of the event that is being handled. They keep a trace whole in a service without OpenTelemetry.
 _inherited_trace: ContextVar[dict[str, str]] = ContextVar("postbox_trace")
+_cancellation: ContextVar[threading.Event] = ContextVar("postbox_cancellation")
+
+
+def cancellation() -> threading.Event:
+    """Returns an event that the worker sets when it cancels the current handler. Outside a worker, it is never set.
+
+    Python cannot interrupt a thread, so a long blocking handler checks `is_set()`, and sleeps with `wait(seconds)`.
+    """
+    return _cancellation.get(None) or threading.Event()
+
+
+def cancelled_by(signal: threading.Event) -> AbstractContextManager[None]:
+    return _holding(_cancellation, signal)
 
 
 def correlation_id() -> str | None:

@@ -1,52 +1,119 @@
 """Where workers and middleware get their connections and transactions. Each driver's module creates these objects."""
 
+import asyncio
+import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, nullcontext, suppress
 from typing import Any, Generic, TypeVar
 
 from postbox._executor import Executor
+from postbox._guard import Guard
+from postbox._sqlstate import lacks_savepoint
 from postbox._transaction import attach, call_async
+from postbox._wire import Wire
 
-T = TypeVar("T")
 Tx = TypeVar("Tx", covariant=True)
 
-Listener = Callable[[float], Awaitable[bool]]
-"""Waits this many seconds for the consumer's notification. Returns whether one has arrived since the last call."""
+# How often a link looks whether the handler's last statement has ended.
+_BUSY_CHECK_S = 0.01
+
+
+class _Rollback(Exception):
+    """Leaves a transaction's block without a commit."""
 
 
 class Link(ABC, Generic[Tx]):
-    """One connection. With a blocking driver, no method suspends."""
+    """One connection, which runs one transaction at a time. With a blocking driver, no method suspends."""
 
     is_async = False
+    # Whether a worker keeps the connection between two uses, because no pool would.
+    is_kept = True
+    # Whether the connection must be closed, instead of being used again.
+    is_broken = False
+    # Whether COMMIT may follow the worker's last statement as SQL. ORMs must send their own.
+    takes_commit = False
+    pool_size: int | None = None
+
+    def __init__(self, driver: Any, wire: Wire) -> None:
+        """`driver` is the connection below any ORM or proxy."""
+        self.driver = driver
+        self.wire = wire
+        self.guard = Guard()
+        self._block = AsyncExitStack()
+
+    async def begin(self) -> Tx:
+        """Begins a transaction, and returns the handle for its handler."""
+        self.guard = Guard()
+        return await self._begin()
 
     @abstractmethod
-    def transaction(self) -> AbstractAsyncContextManager[Tx]:
-        """Commits if the block ends without an exception."""
+    async def _begin(self) -> Tx:
+        """Enters the driver's transaction into `_block`."""
+
+    def around_handler(self) -> AbstractContextManager[None]:
+        """A worker's handlers run in this block."""
+        return nullcontext()
+
+    async def flush(self) -> None:
+        """Writes an ORM's pending changes. Raises an error if the transaction is known to be unfit for a commit."""
+        self.guard.check()
+
+    def revoke(self) -> None:
+        """Kills the handle. Safe in any thread."""
+        self.guard.close()
+
+    async def until_quiet(self) -> None:
+        """Waits for a statement that the handler has left running. Few drivers allow a second one beside it."""
+        while self.guard.is_busy:
+            await self.sleep(_BUSY_CHECK_S)
+
+    async def is_intact(self) -> bool:
+        """Whether the worker's transaction is still the current one. Undoes the handler's writes if it is."""
+        if self.is_returned():
+            raise ConnectionError("the connection is closed")
+
+        try:
+            await self.wire.execute("ROLLBACK TO SAVEPOINT postbox_handler", ())
+        except Exception as error:
+            if lacks_savepoint(error):
+                return False
+            raise
+        return True
+
+    async def commit(self) -> None:
+        with self.guard.bypassed():
+            await self._block.aclose()
+
+    def after_commit(self) -> Callable[[], None] | None:
+        """The application's code that waits for the commit, if there is any."""
+        return None
+
+    async def roll_back(self) -> None:
+        with self.guard.bypassed(), suppress(_Rollback):
+            async with self._block:
+                raise _Rollback
+
+    def is_returned(self) -> bool:
+        """Whether an ORM has let go of `driver`, which may then serve someone else."""
+        return False
+
+    @abstractmethod
+    async def discard(self) -> None:
+        """Closes the connection, so that its pool replaces it. No statement is running, but the handler may be."""
 
     async def executor(self, tx: Any) -> Executor:
         return await call_async(tx, _identity) if self.is_async else attach(tx)
 
-    @asynccontextmanager
-    async def own_transaction(self) -> AsyncIterator[Executor]:
-        """A transaction for the library's statements alone, in which none has run yet."""
-        async with self.transaction() as tx:
-            yield await self.executor(tx)
-
-    def driver_connection(self) -> Any:
-        """The connection of psycopg or asyncpg that can listen for notifications, if there is one."""
-        return None
+    async def sleep(self, seconds: float) -> None:
+        if self.is_async:
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)
 
 
 async def _identity(db: Executor) -> Executor:
     return db
-
-
-@asynccontextmanager
-async def entered(manager: AbstractContextManager[T]) -> AsyncIterator[T]:
-    """Lets the shared coroutines use a blocking context manager."""
-    with manager as value:
-        yield value
 
 
 class Database(Generic[Tx]):

@@ -22,14 +22,14 @@ _ACTIVE = 1
 # The flag SERVER_STATUS_IN_TRANS of MySQL's protocol.
 _IN_TRANSACTION = 1
 _DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
-_PLACEHOLDERS: dict[str, Placeholder] = {"format": "%s", "pyformat": "%s", "qmark": "?", "numeric_dollar": "$1"}
+PLACEHOLDERS: dict[str, Placeholder] = {"format": "%s", "pyformat": "%s", "qmark": "?", "numeric_dollar": "$1"}
 
 
 def _outside(hint: str) -> NotInTransaction:
     return NotInTransaction(f"the connection is not in a transaction; hint: {hint}")
 
 
-def _dialect(name: str) -> Dialect:
+def dialect_of(name: str) -> Dialect:
     if name not in _DIALECTS:
         raise TypeError(f"postbox does not support the database {name}")
     return _DIALECTS[name]
@@ -46,15 +46,17 @@ class AsyncExecutor(Executor):
 
 
 class Psycopg(Executor):
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, may_begin: bool = False) -> None:
         state = connection.pgconn.transaction_status
         # A busy connection is in a pipeline or serves another task, so only psycopg's count of blocks can tell.
-        if state == _IDLE or (state == _ACTIVE and connection.autocommit and not connection._num_transactions):
+        is_outside = state == _IDLE or (state == _ACTIVE and connection.autocommit and not connection._num_transactions)
+        if is_outside and not may_begin:
             raise _outside("use `with connection.transaction():`")
         self.connection = connection
         psycopg = sys.modules["psycopg"]
         self.tuple_row = psycopg.rows.tuple_row
-        if issubclass(connection.cursor_factory, (psycopg.RawCursor, psycopg.AsyncRawCursor)):
+        has_raw_cursors = hasattr(psycopg, "RawCursor")  # from version 3.2
+        if has_raw_cursors and issubclass(connection.cursor_factory, (psycopg.RawCursor, psycopg.AsyncRawCursor)):
             self.placeholder = "$1"
 
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
@@ -109,23 +111,16 @@ class _DbApi(Executor):
             return cursor.fetchall() if cursor.description else (), cursor.rowcount
 
 
-class PyMySQLBeforeBegin(_DbApi):
-    """For the procedure `take`, which must begin its transaction itself."""
-
+class PyMySQL(_DbApi):
     dialect = "mysql"
 
     def __init__(self, connection: Any) -> None:
+        if not connection.server_status & _IN_TRANSACTION:
+            raise _outside("call `connection.begin()` first")
         self.connection = connection
 
     def cursor(self) -> Any:
         return self.connection.cursor(sys.modules["pymysql"].cursors.Cursor)
-
-
-class PyMySQL(PyMySQLBeforeBegin):
-    def __init__(self, connection: Any) -> None:
-        if not connection.server_status & _IN_TRANSACTION:
-            raise _outside("call `connection.begin()` first")
-        super().__init__(connection)
 
 
 class Sqlite(_DbApi):
@@ -148,7 +143,7 @@ class Django(_DbApi):
         if not connection.in_atomic_block:
             raise _outside(f"use `with transaction.atomic(using={connection.alias!r}):`")
         self.connection = connection
-        self.dialect = _dialect(connection.vendor)
+        self.dialect = dialect_of(connection.vendor)
 
 
 class SQLAlchemy(Executor):
@@ -161,15 +156,26 @@ class SQLAlchemy(Executor):
         self.connection = connection
 
     def adopt(self, connection: Any) -> None:
-        dialect, driver = connection.dialect, connection.connection.dbapi_connection
-        self.dialect = _dialect(dialect.name)
-        self.placeholder = _PLACEHOLDERS[dialect.paramstyle]
+        dialect = connection.dialect
+        driver = connection.connection.dbapi_connection
+        self.dialect = dialect_of(dialect.name)
+        self.placeholder = PLACEHOLDERS[dialect.paramstyle]
         # On SQLite, the usual recipe turns autocommit on and sends BEGIN itself.
-        if dialect.detect_autocommit_setting(driver) and not (self.dialect == "sqlite" and driver.in_transaction):
+        if _autocommits(dialect, driver) and not (self.dialect == "sqlite" and driver.in_transaction):
             raise _outside("its isolation level is AUTOCOMMIT, so choose another")
 
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
         return _read(self.connection.exec_driver_sql(sql, tuple(values)))
+
+
+def _autocommits(dialect: Any, driver: Any) -> bool:
+    if hasattr(dialect, "detect_autocommit_setting"):  # from SQLAlchemy 2.0.43
+        return bool(dialect.detect_autocommit_setting(driver))
+    if dialect.name == "sqlite":
+        return driver.isolation_level is None
+    if callable(driver.autocommit):  # most of MySQL's drivers
+        return bool(getattr(driver, "driver_connection", driver).get_autocommit())
+    return bool(driver.autocommit)
 
 
 def _read(result: Any) -> tuple[Rows, int]:

@@ -47,6 +47,10 @@ class BadSignature(PostboxError):
     """The webhook's signature is missing, wrong or too old."""
 
 
+class PermanentError(Exception):
+    """Raise this in a handler to roll back and make the event dead at once, because no retry could succeed."""
+
+
 class TryLater(Exception):
     """Raise this in a handler to roll back and get the event again after `delay`, at most 30 days.
 

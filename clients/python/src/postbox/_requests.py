@@ -2,8 +2,9 @@
 
 import json
 import logging
+import time
 from base64 import b64decode, b64encode
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from hashlib import sha256
@@ -11,9 +12,11 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
+from postbox._borrowed import Borrowed
 from postbox._database import AsyncDatabase, Database
 from postbox._dialects import require_postgres
-from postbox._sqlstate import is_conflict, sqlstate
+from postbox._errors import NotInTransaction
+from postbox._sqlstate import is_conflict, is_read_only, sqlstate
 
 _log = logging.getLogger("postbox")
 
@@ -24,8 +27,11 @@ BODY_BYTES_MAX = 2 << 20
 _KEY_BYTES_MAX = 1_000
 # Concurrent requests with one key conflict under SERIALIZABLE. The next try sees the stored response.
 _CONFLICT_RETRIES_MAX = 10
+# A retry waits for the original request without a connection, for a time that doubles between these.
+_PAUSE_MIN_S = 0.02
+_PAUSE_MAX_S = 0.25
 _BEGIN = """SELECT replayed, response::text
-FROM @begin_request(?, ?, ?, ?, CAST(? AS double precision) * interval '1 second')"""
+FROM @begin_request(?, ?, ?, ?, interval '1 ms')"""
 _FINISH = "SELECT @finish_request(?, ?, CAST(? AS text)::json, ?)::text"
 
 
@@ -71,10 +77,6 @@ def is_stored(status: int) -> bool:
     return 200 <= status < 400
 
 
-class _Rollback(Exception):
-    """Leaves a transaction's block without a commit."""
-
-
 class Receipt:
     """The transaction of one request. Call `begin`, then perhaps `commit`, and always `close`."""
 
@@ -88,39 +90,49 @@ class Receipt:
         self._operation = operation
         self._tenant = tenant
         self._key = key
-        self._connection = AsyncExitStack()
-        self._transaction = AsyncExitStack()
+        self._borrowed = Borrowed(database)
         self.tx: Any = None
 
     async def begin(self, request_hash: str, patience: timedelta) -> Response | None:
         """Claims the key and sets `tx`, or returns the response to send instead of running the handler."""
-        values = [self._operation, self._key, request_hash, self._tenant, patience.total_seconds()]
+        values = [self._operation, self._key, request_hash, self._tenant]
         try:
-            is_replayed, stored = await self._claim(values)
+            is_replayed, stored = await self._claim(values, time.monotonic() + patience.total_seconds())
         except Exception as error:
             if sqlstate(error) == "55P03":
                 return problem(409, "A request with this idempotency key is in progress. Retry later.")
             if sqlstate(error) == "PB006":
                 return problem(422, "This idempotency key was used for another request.")
-            return self._unavailable()
+            return self._unavailable(error)
         return self._replay(stored) if is_replayed else None
 
-    async def _claim(self, values: list[object]) -> tuple[bool, str]:
-        self._link = await self._connection.enter_async_context(self._database._connect())
-        retries = 0
+    async def _claim(self, values: list[str], deadline: float) -> tuple[bool, str]:
+        conflicts = 0
+        pause_s = _PAUSE_MIN_S
+
         while True:
-            self.tx = await self._transaction.enter_async_context(self._link.transaction())
-            db = await self._link.executor(self.tx)
-            require_postgres(db.dialect, "the middleware")
             try:
-                rows, _ = await db.run(self._schema, "requests", _BEGIN, values)
+                return await self._try_claim(values)
             except Exception as error:
-                if not is_conflict(error) or retries == _CONFLICT_RETRIES_MAX:
+                conflicts += is_conflict(error)
+                may_retry = is_conflict(error) and conflicts <= _CONFLICT_RETRIES_MAX
+                may_wait = sqlstate(error) == "55P03" and time.monotonic() < deadline
+                if not may_retry and not may_wait:
                     raise
-                retries += 1
-                await self._roll_back()
-            else:
-                return rows[0][0], rows[0][1]
+
+            await self.close()
+            await self._borrowed.link.sleep(max(min(pause_s, deadline - time.monotonic()), 0))
+            pause_s = min(pause_s * 2, _PAUSE_MAX_S)
+
+    async def _try_claim(self, values: list[str]) -> tuple[bool, str]:
+        await self._borrowed.open()
+        link = self._borrowed.link
+        require_postgres(link.wire.dialect, "the middleware")
+
+        self.tx = await link.begin()
+        db = await link.executor(self.tx)
+        [[is_replayed, stored]], _ = await db.run(self._schema, "requests", _BEGIN, values)
+        return is_replayed, stored
 
     async def commit(self, response: Response) -> Response | None:
         """Stores the response and commits. If that fails, returns the response to send instead."""
@@ -129,27 +141,44 @@ class Receipt:
         # A session cookie must not be replayed to whoever sends the retry.
         headers = [(name.lower(), value) for name, value in response.headers if name.lower() != "set-cookie"]
         stored = json.dumps({"status": response.status, "headers": headers, "body": b64encode(response.body).decode()})
+
         try:
-            db = await self._link.executor(self.tx)
-            await db.run(self._schema, "requests", _FINISH, [self._operation, self._key, stored, self._tenant])
-            await self._transaction.aclose()
-        except Exception:
-            return self._unavailable()
+            await self._finish(stored)
+        except Exception as error:
+            # Some writes may have stayed, so the client must not be told to retry.
+            if isinstance(error, NotInTransaction) or sqlstate(error) in ("PB007", "25P02"):
+                return self.refuse("the handler ended or aborted its transaction; hint: use a savepoint")
+            return self._unavailable(error)
         return None
+
+    async def _finish(self, stored: str) -> None:
+        link = self._borrowed.link
+        await link.flush()
+        link.revoke()
+        await link.until_quiet()
+
+        with link.guard.bypassed():
+            db = await link.executor(self.tx)
+            await db.run(self._schema, "requests", _FINISH, [self._operation, self._key, stored, self._tenant])
+        await link.commit()
 
     async def close(self) -> None:
         """Rolls back what is not committed, which frees the key, and releases the connection."""
         self.tx = None
-        try:
-            await self._roll_back()
-        finally:
-            with suppress(Exception):  # the outcome is settled
-                await self._connection.aclose()
+        if not self._borrowed.is_open:
+            return
 
-    async def _roll_back(self) -> None:
-        with suppress(Exception):  # a broken connection has rolled back
-            async with self._transaction:
-                raise _Rollback
+        link = self._borrowed.link
+        link.revoke()
+        is_clean = False
+        try:
+            with suppress(Exception):  # closing the connection rolls back too
+                if not link.guard.is_busy:
+                    await link.roll_back()
+                    is_clean = True
+        finally:
+            link.is_broken |= not is_clean
+            await self._borrowed.close()
 
     def _replay(self, text: str) -> Response:
         try:
@@ -160,7 +189,10 @@ class Receipt:
         except (KeyError, TypeError, ValueError):
             return self.refuse("cannot decode the stored response")
 
-    def _unavailable(self) -> Response:
+    def _unavailable(self, error: Exception) -> Response:
+        if is_read_only(error) and self._borrowed.is_open:
+            self._borrowed.link.is_broken = True
+
         _log.exception("the idempotent request %s failed", self._operation)
         return problem(503, "Try again with the same Idempotency-Key.")
 

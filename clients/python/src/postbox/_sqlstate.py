@@ -20,6 +20,7 @@ _MYSQL_MISSING = {1049, 1054, 1146, 1305}
 _MYSQL_STATES = {
     **dict.fromkeys([1044, 1049, 1142, 1143, 1305, 1370], "42000"),
     **{30000 + number: f"PB{number:03}" for number in range(1, 100)},
+    **dict.fromkeys([1290, 1792, 1836], "25006"),
     1054: "42S22",
     1062: "23000",
     1146: "42S02",
@@ -27,7 +28,7 @@ _MYSQL_STATES = {
 }
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def causes(error: BaseException | None) -> Iterator[BaseException]:
     """Django and SQLAlchemy raise their own exception from the driver's."""
     seen = set()
     while error is not None and id(error) not in seen:
@@ -37,7 +38,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _mysql_number(error: BaseException) -> int | None:
-    is_mysql = type(error).__module__.partition(".")[0] in ("pymysql", "MySQLdb")
+    is_mysql = type(error).__module__.partition(".")[0] in ("pymysql", "MySQLdb", "asyncmy")
     return error.args[0] if is_mysql and error.args and isinstance(error.args[0], int) else None
 
 
@@ -50,7 +51,7 @@ def _own_state(error: BaseException) -> str | None:
 
 def sqlstate(error: BaseException) -> str:
     """The SQLSTATE of the error or of a cause, or an empty string."""
-    return next(filter(None, map(_own_state, _causes(error))), "")
+    return next(filter(None, map(_own_state, causes(error))), "")
 
 
 def is_conflict(error: BaseException) -> bool:
@@ -58,11 +59,33 @@ def is_conflict(error: BaseException) -> bool:
     return sqlstate(error) in ("40001", "40P01")
 
 
+def _has_mysql_number(error: BaseException | None, *numbers: int) -> bool:
+    return any(_mysql_number(cause) in numbers for cause in causes(error))
+
+
+def is_rolled_back(error: BaseException) -> bool:
+    """Whether MySQL has rolled back by itself. A nested transaction then fails to find its savepoint."""
+    hidden = [cause.__context__ for cause in causes(error) if _mysql_number(cause) == 1305]
+    return any(_has_mysql_number(candidate, 1020, 1213) for candidate in [error, *hidden])
+
+
+def is_read_only(error: BaseException) -> bool:
+    return sqlstate(error) == "25006"
+
+
+def lacks_savepoint(error: BaseException) -> bool:
+    return sqlstate(error) in ("3B001", "25P01") or _has_mysql_number(error, 1305)
+
+
+def lacks_routine(error: BaseException) -> bool:
+    return sqlstate(error) == "42883" or _has_mysql_number(error, 1305)
+
+
 def typed_error(error: Exception, part: str, checks_sequence: bool) -> PostboxError | None:
     """The typed error for a failed statement of the schema's `part`, or `None` if the error is not postbox's."""
     # The innermost cause is the driver's. SQLAlchemy's message would quote the parameters, and so the payload.
-    causes = list(_causes(error))
-    cause = next((cause for cause in reversed(causes) if _own_state(cause) or _sqlite_code(cause)), None)
+    chain = list(causes(error))
+    cause = next((cause for cause in reversed(chain) if _own_state(cause) or _sqlite_code(cause)), None)
     if cause is None:
         return None
     state = _own_state(cause)

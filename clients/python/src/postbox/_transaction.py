@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NoReturn, Protocol, TypeAlias, TypeVar
 
-from postbox import _drivers
+from postbox import _drivers, _versions
 from postbox._drivers import AsyncExecutor
 from postbox._errors import NotInTransaction
 from postbox._executor import Executor
@@ -57,7 +57,9 @@ _EXECUTORS: dict[tuple[str, str], type[Executor]] = {
 @lru_cache(maxsize=256)
 def _executor_type(cls: type, is_async: bool) -> Any:
     for base in cls.__mro__:
-        if found := _EXECUTORS.get((base.__module__.partition(".")[0], base.__name__)):
+        package = base.__module__.partition(".")[0]
+        if found := _EXECUTORS.get((package, base.__name__)):
+            _versions.require(package)
             if issubclass(found, AsyncExecutor) == is_async:
                 return found
             kind, classes = ("blocking", "Outbox or Inbox") if is_async else ("async", "AsyncOutbox or AsyncInbox")

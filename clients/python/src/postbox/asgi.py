@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
@@ -11,18 +11,19 @@ from typing import Any, TypeVar
 from postbox import _requests
 from postbox._database import AsyncDatabase, Database
 from postbox._errors import NotInTransaction
+from postbox._exchange import EXCHANGE_KEY, App, Exchange, Message, Receive, Send, watch_streams
 from postbox._executor import run_blocking
 from postbox._requests import BODY_BYTES_MAX, Receipt, Response
 
 __all__ = ["IdempotencyMiddleware", "transaction"]
 
 _T = TypeVar("_T")
-_Message = MutableMapping[str, Any]
-_Receive = Callable[[], Awaitable[_Message]]
-_Send = Callable[[_Message], Awaitable[None]]
-_App = Callable[[_Message, _Receive, _Send], Awaitable[None]]
 
 _SCOPE_KEY = "postbox.receipt"
+_LATE_AUTHENTICATION = (
+    "the client was authenticated inside the middleware, so other clients could get its response; hint: authenticate "
+    "in a middleware that you add later, and set `tenant`"
+)
 
 
 def transaction(request: Mapping[str, Any], database: Database[_T] | AsyncDatabase[_T]) -> _T:
@@ -49,11 +50,11 @@ class IdempotencyMiddleware:
 
     def __init__(
         self,
-        app: _App,
+        app: App,
         *,
         database: Database[Any] | AsyncDatabase[Any],
         routes: Mapping[str, str],
-        tenant: Callable[[_Message], str] = lambda scope: "",
+        tenant: Callable[[Message], str] = lambda scope: "",
         patience: timedelta = _requests.PATIENCE,
         schema: str = "postbox",
     ) -> None:
@@ -64,6 +65,8 @@ class IdempotencyMiddleware:
         """
         if isinstance(database, Database) and database._is_thread_local:
             raise TypeError("Django's connections belong to one thread; hint: use postbox.django.idempotent")
+
+        watch_streams(app)
         self._app = app
         self._database = database
         self._routes = [(_pattern(route), operation) for route, operation in routes.items()]
@@ -72,7 +75,7 @@ class IdempotencyMiddleware:
         self._schema = schema
         self._shielded: set[asyncio.Task[None]] = set()
 
-    async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         operation = self._operation(scope) if scope["type"] == "http" else None
         if operation is None:
             return await self._app(scope, receive, send)
@@ -84,12 +87,13 @@ class IdempotencyMiddleware:
         task.add_done_callback(self._shielded.discard)
         await asyncio.shield(task)
 
-    def _operation(self, scope: _Message) -> str | None:
-        path, root = scope["path"], scope.get("root_path", "")
+    def _operation(self, scope: Message) -> str | None:
+        path = scope["path"]
+        root = scope.get("root_path", "")
         line = f"{scope['method']} {path.removeprefix(root) if path.startswith(root + '/') else path}"
         return next((operation for pattern, operation in self._routes if pattern.fullmatch(line)), None)
 
-    async def _handle_blocking(self, operation: str, scope: _Message, receive: _Receive, send: _Send) -> None:
+    async def _handle_blocking(self, operation: str, scope: Message, receive: Receive, send: Send) -> None:
         # In a shared pool, waiting retries could occupy every thread, and keep the original from committing.
         thread = ThreadPoolExecutor(1, "postbox")
         context = copy_context()
@@ -105,9 +109,9 @@ class IdempotencyMiddleware:
     async def _handle(
         self,
         operation: str,
-        scope: _Message,
-        receive: _Receive,
-        send: _Send,
+        scope: Message,
+        receive: Receive,
+        send: Send,
         run: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
     ) -> None:
         key = next((value for name, value in scope["headers"] if name == b"idempotency-key"), b"").decode("latin-1")
@@ -119,52 +123,62 @@ class IdempotencyMiddleware:
         if len(body) > BODY_BYTES_MAX:
             return await _send(send, _requests.too_large())
         target = _requests.target_of(scope.get("raw_path"), scope["path"], scope.get("query_string", b""))
-        receipt = Receipt(self._database, self._schema, operation, self._tenant(scope), key)
+        tenant = self._tenant(scope)
+        receipt = Receipt(self._database, self._schema, operation, tenant, key)
+
+        async def commit(response: Response) -> Any:
+            if exchange.is_cut:
+                return receipt.refuse("the client left, or the response ended before it was complete")
+            if not _requests.is_stored(response.status):
+                return None
+            if self._authenticates_late(tenant, scope, inner):
+                return receipt.refuse(_LATE_AUTHENTICATION)
+            return await run(receipt.commit(response))
 
         async def settle(response: Response) -> None:
-            failure = await run(receipt.commit(response)) if _requests.is_stored(response.status) else None
+            failure = await commit(response)
             await run(receipt.close())
             await _send(send, failure or response)
             if failure:
                 raise _NotCommitted
+
+        exchange = Exchange(body, receive, settle)
+        # Extensions would let the application send a response that cannot be buffered.
+        extensions = _without_responses(scope.get("extensions") or {})
+        inner = {**scope, _SCOPE_KEY: receipt, EXCHANGE_KEY: exchange, "extensions": extensions}
 
         try:
             digest = _requests.request_hash(scope["method"], target, body)
             if answer := await run(receipt.begin(digest, self._patience)):
                 await run(receipt.close())
                 return await _send(send, answer)
-            # Extensions would let the application send a response that cannot be buffered.
-            inner = {**scope, _SCOPE_KEY: receipt, "extensions": _without_responses(scope.get("extensions") or {})}
+
             try:
-                await self._app(inner, _replaying(body, receive), _Buffer(settle))
+                await self._app(inner, exchange.receive, exchange.send)
             except* _NotCommitted:
                 pass
         finally:
             await run(receipt.close())
+
+    def _authenticates_late(self, tenant: str, before: Message, after: Message) -> bool:
+        """Whether the application has identified the client in a step that a replay would skip."""
+        # Routing changes the scope's paths, which `tenant` may read.
+        identity = {name: after[name] for name in ("user", "auth", "state", "session") if name in after}
+        if self._tenant({**before, **identity}) != tenant:
+            return True
+        if "user" in before:
+            return False
+        return "user" in after or (not tenant and _has_security(getattr(after.get("route"), "dependant", None)))
 
 
 class _NotCommitted(Exception):
     """Unwinds the application from its last `send`, so that the response's background tasks do not run."""
 
 
-class _Buffer:
-    """The `send` of the application. It holds the response back until it is complete or too large to store."""
-
-    def __init__(self, settle: Callable[[Response], Awaitable[None]]) -> None:
-        self._settle = settle
-        self._start: _Message = {}
-        self._body = bytearray()
-
-    async def __call__(self, message: _Message) -> None:
-        if message["type"] == "http.response.start":
-            self._start = message
-        elif message["type"] == "http.response.body":
-            self._body += message.get("body", b"")
-            status = self._start["status"]
-            if not message.get("more_body") or (len(self._body) > BODY_BYTES_MAX and _requests.is_stored(status)):
-                pairs = self._start.get("headers", ())
-                headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
-                await self._settle(Response(status, headers, bytes(self._body)))
+def _has_security(dependant: Any) -> bool:
+    """Whether a FastAPI endpoint depends on a security scheme, such as `OAuth2PasswordBearer`."""
+    inner = getattr(dependant, "dependencies", ())
+    return any(hasattr(dependency.call, "scheme_name") or _has_security(dependency) for dependency in inner)
 
 
 def _pattern(route: str) -> re.Pattern[str]:
@@ -177,7 +191,7 @@ def _without_responses(extensions: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in extensions.items() if not name.startswith("http.response.")}
 
 
-async def _read_body(receive: _Receive) -> bytes | None:
+async def _read_body(receive: Receive) -> bytes | None:
     """Returns `None` if the client has gone. Stops reading once the body is too large."""
     body = bytearray()
     while True:
@@ -189,16 +203,7 @@ async def _read_body(receive: _Receive) -> bytes | None:
             return bytes(body)
 
 
-def _replaying(body: bytes, receive: _Receive) -> _Receive:
-    unread: list[_Message] = [{"type": "http.request", "body": body}]
-
-    async def replay() -> _Message:
-        return unread.pop() if unread else await receive()
-
-    return replay
-
-
-async def _send(send: _Send, response: Response) -> None:
+async def _send(send: Send, response: Response) -> None:
     headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in response.headers]
     await send({"type": "http.response.start", "status": response.status, "headers": headers})
     await send({"type": "http.response.body", "body": response.body})

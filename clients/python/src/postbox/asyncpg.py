@@ -1,11 +1,17 @@
 """Connections of asyncpg, for workers and middleware."""
 
+import inspect
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, closing, nullcontext
+from functools import partial
 from typing import Any, TypeVar
+
+from asyncpg.connection import _ConnectionProxy
 
 from postbox._database import AsyncDatabase, Link
 from postbox._errors import PostboxError
+from postbox._guard import Guard
+from postbox._wire import AsyncpgWire
 
 __all__ = ["async_database"]
 
@@ -23,18 +29,66 @@ def async_database(acquire: Callable[[], AbstractAsyncContextManager[_Connection
     return AsyncDatabase(link)
 
 
+class _Handle(_ConnectionProxy):
+    """asyncpg counts every instance of this base class as a `Connection`."""
+
+    def __init__(self, connection: Any, guard: Guard) -> None:
+        vars(self).update(_target=connection, _guard=guard)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        return self._target.__class__
+
+    def __getattr__(self, name: str) -> Any:
+        self._guard.check()
+        found = getattr(self._target, name)
+        return partial(self._call, found) if callable(found) and not isinstance(found, type) else found
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._target, name, value)
+
+    def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._guard.check()
+        result = method(*args, **kwargs)
+        return self._awaited(result) if inspect.iscoroutine(result) else result
+
+    async def _awaited(self, statement: Any) -> Any:
+        with closing(statement), self._guard.statement():
+            return await statement
+
+
+def _guarded(connection: Any, guard: Guard) -> AbstractContextManager[Any]:
+    return nullcontext(_Handle(connection, guard))
+
+
 class _Link(Link[Any]):
     is_async = True
 
     def __init__(self, connection: Any) -> None:
-        if connection.is_in_transaction():  # asyncpg would make each of our transactions a savepoint
+        if not connection.is_closed() and connection.is_in_transaction():  # ours would then be a savepoint
             raise PostboxError("the new connection is already in a transaction; hint: pass pool.acquire")
-        self.connection = connection
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[Any]:
-        async with self.connection.transaction():
-            yield self.connection
+        super().__init__(getattr(connection, "_con", connection), AsyncpgWire(connection))
+        self._connection = connection
+        self._transaction: Any = None
 
-    def driver_connection(self) -> Any:
-        return self.connection
+        if holder := getattr(connection, "_holder", None):
+            self.is_kept = False
+            self.pool_size = holder._pool.get_max_size()
+
+    async def _begin(self) -> Any:
+        self._transaction = self._connection.transaction()
+        await self._block.enter_async_context(self._transaction)
+        return _Handle(self._connection, self.guard)
+
+    def revoke(self) -> None:
+        super().revoke()
+
+        # Prepared statements, cursors and nested transactions bypass the handle. This is how a pool invalidates them.
+        if self._transaction is not None:
+            self.driver._pool_release_ctr += 1
+            self._transaction._con_release_ctr = self.driver._pool_release_ctr
+            self._transaction = None
+
+    async def discard(self) -> None:
+        self.driver.terminate()

@@ -1,17 +1,30 @@
 """Connections of psycopg 3, for workers and middleware."""
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+)
 from typing import Any, TypeVar, overload
 
 from psycopg import AsyncConnection, Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
-from postbox._database import AsyncDatabase, Database, Link, entered
-from postbox._errors import PostboxError
+from postbox import _versions
+from postbox._database import AsyncDatabase, Database, Link
+from postbox._drivers import AsyncPsycopg, Psycopg
+from postbox._errors import NotInTransaction, PostboxError
+from postbox._executor import Executor
+from postbox._guard import Guard, refuse, twin
+from postbox._wire import PsycopgWire, resolved
 
 __all__ = ["async_database", "database"]
+
+_versions.require("psycopg")
 
 _Row = TypeVar("_Row")
 
@@ -51,19 +64,67 @@ def async_database(
     return AsyncDatabase(link)
 
 
+class _Handle:
+    """Everything that a connection or its cursors send goes through `wait`."""
+
+    __slots__ = ()
+    _guard: Guard
+    commit = rollback = close = refuse
+
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
+        with self._guard.statement():
+            return super().wait(*args, **kwargs)  # type: ignore[misc]
+
+
+class _AsyncHandle:
+    __slots__ = ()
+    _guard: Guard
+    commit = rollback = close = refuse
+
+    async def wait(self, *args: Any, **kwargs: Any) -> Any:
+        with self._guard.statement():
+            return await super().wait(*args, **kwargs)  # type: ignore[misc]
+
+
+def _guarded(connection: Any, guard: Guard) -> AbstractContextManager[Any]:
+    return nullcontext(twin(connection, _AsyncHandle if isinstance(connection, AsyncConnection) else _Handle, guard))
+
+
 class _Link(Link[Any]):
+    takes_commit = True
+
     def __init__(self, connection: Any) -> None:
-        # psycopg would make each of our transactions a savepoint, which commits nothing.
         if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
             raise PostboxError("the new connection is already in a transaction; hint: commit after setting it up")
-        self.connection = connection
+
+        super().__init__(connection, PsycopgWire(connection))
         self.is_async = isinstance(connection, AsyncConnection)
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[Any]:
-        block = self.connection.transaction()
-        async with block if self.is_async else entered(block):
-            yield self.connection
+        if pool := getattr(connection, "_pool", None):
+            self.is_kept = False
+            self.pool_size = pool.max_size or None
 
-    def driver_connection(self) -> Any:
-        return self.connection
+    async def _begin(self) -> Any:
+        # psycopg begins at the first statement. It does so again after a handler's ROLLBACK, so no later write stays.
+        previous = await self.wire.set_autocommit(False)
+        self._block.push_async_callback(self.wire.set_autocommit, previous)
+        return self._block.enter_context(_guarded(self.driver, self.guard))
+
+    async def executor(self, tx: Any) -> Executor:
+        return (AsyncPsycopg if self.is_async else Psycopg)(self.driver, may_begin=True)
+
+    async def flush(self) -> None:
+        await super().flush()
+        if self.driver._num_transactions:
+            raise NotInTransaction("the handler left a nested transaction open; hint: wait for all of its work")
+
+    async def commit(self) -> None:
+        await resolved(self.driver.commit())
+        await super().commit()
+
+    async def roll_back(self) -> None:
+        await resolved(self.driver.rollback())
+        await super().roll_back()
+
+    async def discard(self) -> None:
+        self.driver.pgconn.finish()  # with some pools, `close` only returns the connection

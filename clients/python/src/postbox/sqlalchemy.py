@@ -1,20 +1,33 @@
 """Sessions and connections of SQLAlchemy, for workers and middleware."""
 
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import event, util
+from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.pool import NullPool, QueuePool
 
-from postbox._database import AsyncDatabase, Database, Link, entered
-from postbox._errors import PostboxError
-from postbox._executor import Executor
+from postbox import _versions
+from postbox._database import AsyncDatabase, Database, Link
+from postbox._drivers import PLACEHOLDERS, dialect_of
+from postbox._errors import NotInTransaction, PostboxError
+from postbox._executor import run_blocking
+from postbox._guard import Guard, patched
+from postbox._wire import DbApiWire, PsycopgWire, Wire, resolved
 
 if TYPE_CHECKING:  # this part of SQLAlchemy needs greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 
 __all__ = ["async_database", "database"]
+
+_versions.require("sqlalchemy")
 
 _Session = TypeVar("_Session", bound=Session)
 _AsyncSession = TypeVar("_AsyncSession", bound="AsyncSession")
@@ -60,49 +73,131 @@ def _split(source: Any, is_async: bool) -> tuple[Any, Any]:
     return engine, make_session
 
 
-def _refuse_commit(connection: Connection) -> NoReturn:
-    connection.invalidate()  # SQLAlchemy would not roll back after a commit that fails here
+def _refuse_commit(guard: Guard) -> NoReturn:
+    guard.close()
     raise PostboxError("a handler must not commit; hint: return to commit, and call flush() to write earlier")
 
 
 @contextmanager
-def _without_commit(connection: Connection) -> Iterator[None]:
-    event.listen(connection, "commit", _refuse_commit)
-    try:
-        yield
-    finally:
-        event.remove(connection, "commit", _refuse_commit)
+def _guarded(tx: Any, guard: Guard) -> Iterator[Any]:
+    current = tx() if callable(tx) else tx  # a scoped session
+    target = getattr(current, "sync_session", None) or getattr(current, "sync_connection", current)
+    methods: dict[str, object] = {"commit": lambda: _refuse_commit(guard)}
+    if isinstance(target, Session):
+        methods["connection"] = partial(_connection_of, target.connection)
+
+    with patched(target, **methods):
+        yield tx
+
+
+def _connection_of(
+    connection: Callable[..., Connection], bind_arguments: Any = None, execution_options: Any = None
+) -> Connection:
+    """SQLAlchemy would ignore another isolation level, and only warn."""
+    level = (execution_options or {}).get("isolation_level")
+    if level and level.replace("_", " ").upper() != connection(bind_arguments).get_isolation_level():
+        raise PostboxError(f"the transaction cannot change to {level}; hint: set isolation_level on the engine")
+    return connection(bind_arguments, execution_options)
+
+
+def _wire_of(connection: Connection) -> Wire:
+    pooled = connection.connection
+    if hasattr(pooled.driver_connection, "pgconn"):
+        return PsycopgWire(pooled.driver_connection)
+
+    dialect = connection.dialect
+    wire = partial(DbApiWire, pooled.dbapi_connection, dialect_of(dialect.name), PLACEHOLDERS[dialect.paramstyle])
+    return wire(util.greenlet_spawn) if dialect.is_async else wire()
 
 
 class _Link(Link[Any]):
+    """Runs at most one transaction, because its `Connection` is the handle or stands behind it."""
+
     def __init__(self, connection: Any, sync_connection: Connection, make_session: Any) -> None:
-        self.connection = connection
-        self.sync_connection = sync_connection
-        self.make_session = make_session
+        super().__init__(sync_connection.connection.driver_connection, _wire_of(sync_connection))
+        self._connection = connection
+        self._sync_connection = sync_connection
+        self._make_session = make_session
+        self._session: Any = None
+        # The probe's result just before SQLAlchemy rolled back, as it does after a failed flush.
+        self._was_intact: bool | None = None
         self.is_async = connection is not sync_connection
 
-    def _entered(self, manager: Any) -> AbstractAsyncContextManager[Any]:
-        return manager if self.is_async else entered(manager)
+        pool = sync_connection.engine.pool
+        self.is_kept = isinstance(pool, NullPool)
+        if isinstance(pool, QueuePool) and pool._max_overflow >= 0:
+            self.pool_size = pool.size() + pool._max_overflow
 
-    @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[Any]:
-        if self.make_session is None:
-            async with self._entered(self.connection.begin()):
-                with _without_commit(self.sync_connection):
-                    yield self.connection
-        else:
-            async with self._entered(self.make_session(bind=self.connection)) as session:
-                async with self._entered(session.begin()):
-                    with _without_commit(self.sync_connection):
-                        yield session
+    async def _enter(self, manager: Any) -> Any:
+        return await self._block.enter_async_context(manager) if self.is_async else self._block.enter_context(manager)
 
-    @asynccontextmanager
-    async def own_transaction(self) -> AsyncIterator[Executor]:
-        # SQLAlchemy would reconnect by itself, but the new connection would not listen.
-        if self.sync_connection.invalidated:
-            raise ConnectionError("the connection was closed")
-        async with self._entered(self.connection.begin()):
-            yield await self.executor(self.connection)
+    async def _begin(self) -> Any:
+        self.is_kept = False
+        self._guard_connection()
 
-    def driver_connection(self) -> Any:
-        return self.sync_connection.connection.driver_connection
+        tx = self._connection
+        if self._make_session is not None:
+            tx = self._session = await self._enter(self._make_session(bind=self._connection))
+
+        await self._enter(tx.begin())
+        await self.executor(tx)  # makes a session join the connection, and refuses AUTOCOMMIT
+        return self._block.enter_context(_guarded(tx, self.guard))
+
+    def _guard_connection(self) -> None:
+        unguarded = self._sync_connection._execute_context
+
+        def execute(*args: Any, **kwargs: Any) -> Any:
+            with self.guard.statement():
+                return unguarded(*args, **kwargs)
+
+        # A connection has no event for the end of a failed statement.
+        vars(self._sync_connection)["_execute_context"] = execute
+        event.listen(self._sync_connection, "commit", self._before_commit)
+
+    @contextmanager
+    def around_handler(self) -> Iterator[None]:
+        event.listen(self._sync_connection, "rollback", self._before_rollback)
+        yield
+
+    def _before_commit(self, _connection: Connection) -> None:
+        if not self.guard.is_bypassed:
+            self.is_broken = True  # SQLAlchemy does not roll back after a commit that fails here
+            _refuse_commit(self.guard)
+
+    def _before_rollback(self, _connection: Connection) -> None:
+        """Kills the handle, so that nothing can commit after this rollback."""
+        if self.guard.is_bypassed:
+            return
+
+        try:
+            with self.guard.statement(), suppress(Exception):  # the rollback reports a broken connection
+                probe = super().is_intact()
+                self._was_intact = util.await_only(probe) if self.is_async else run_blocking(probe)
+        finally:
+            self.is_broken |= self._was_intact is None
+            self.guard.close()
+
+    async def flush(self) -> None:
+        await super().flush()
+
+        if not self._sync_connection.in_transaction() or self.is_returned():
+            raise NotInTransaction("the handler has ended its transaction; hint: raise an error to roll back")
+        if self._session is not None:
+            await resolved(self._session.flush())
+
+    async def is_intact(self) -> bool:
+        if self._was_intact is not None:
+            return self._was_intact
+        return await super().is_intact()
+
+    async def commit(self) -> None:
+        if not self._sync_connection.in_transaction():  # the block would end without an error
+            raise NotInTransaction("work that the handler left running has ended the transaction")
+        await super().commit()
+
+    def is_returned(self) -> bool:
+        return self._sync_connection.closed or self._sync_connection.invalidated
+
+    async def discard(self) -> None:
+        await resolved(self._connection.invalidate())
+        await self.roll_back()

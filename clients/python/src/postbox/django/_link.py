@@ -1,46 +1,138 @@
 """Django's connections and transactions."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postbox._database import Database, Link
-from postbox._errors import PostboxError
+from postbox._drivers import dialect_of
+from postbox._errors import NotInTransaction, PostboxError
+from postbox._guard import Guard
+from postbox._wire import DbApiWire, PsycopgWire
 
 
 def database(using: str = DEFAULT_DB_ALIAS) -> Database[BaseDatabaseWrapper]:
     """Runs a worker's handlers in `transaction.atomic(using)`, so they can use the ORM. They get the connection."""
 
     @asynccontextmanager
-    async def link() -> AsyncIterator[DjangoLink]:
+    async def link() -> AsyncIterator[_WorkerLink]:
         try:
-            yield _WorkerLink(connections[using])
+            found = _WorkerLink(connections[using])
+            found.connection.execute_wrappers.append(found.execute)
+            yield found
+
+            if not found.is_broken:  # a cancelled handler may still be running
+                found.connection.execute_wrappers.remove(found.execute)
         finally:
-            with suppress(Exception):  # the connection may be broken
-                connections.close_all()
+            for connection in connections.all():
+                with suppress(Exception):  # it may be broken
+                    connection.close()
 
     return Database(link, is_thread_local=True)
 
 
-class DjangoLink(Link[BaseDatabaseWrapper]):
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        if not connection.settings_dict["AUTOCOMMIT"]:  # atomic() would then commit nothing
-            raise PostboxError(f"the database {connection.alias!r} has AUTOCOMMIT off; hint: use Django's default")
-        self.connection = connection
+def request_database(using: str) -> Database[BaseDatabaseWrapper]:
+    """The connection of the current request."""
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[BaseDatabaseWrapper]:
-        with transaction.atomic(self.connection.alias, durable=not self.connection.settings_dict["ATOMIC_REQUESTS"]):
-            yield self.connection
+    async def link() -> AsyncIterator[_Link]:
+        found = _Link(connections[using])
+        yield found
+
+        if not found.is_kept and not found.connection.in_atomic_block:
+            found.connection.close()  # a waiting retry leaves the connection to its pool
+
+    return Database(link, is_thread_local=True)
 
 
-class _WorkerLink(DjangoLink):
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        super().__init__(connection)
-        connection.ensure_connection()
+class _Link(Link[BaseDatabaseWrapper]):
+    def __init__(self, connection: Any) -> None:
+        if not connection.settings_dict["AUTOCOMMIT"]:  # atomic() would then commit nothing
+            raise PostboxError(f"the database {connection.alias!r} has AUTOCOMMIT off; hint: use Django's default")
 
-    def driver_connection(self) -> Any:
-        return self.connection.connection
+        connection.cursor().close()  # connects, after Django's health check
+        driver = connection.connection
+        wire = PsycopgWire(driver) if hasattr(driver, "pgconn") else DbApiWire(driver, dialect_of(connection.vendor))
+        super().__init__(driver, wire)
+        self.connection = connection
+
+        if pool := getattr(connection, "pool", None):
+            self.is_kept = False
+            self.pool_size = pool.max_size
+
+    async def _begin(self) -> Any:
+        # Below @api_view, the transaction of ATOMIC_REQUESTS is already open. It too commits before anything is sent.
+        is_outermost = not self.connection.settings_dict["ATOMIC_REQUESTS"]
+        self._block.enter_context(transaction.atomic(self.connection.alias, durable=is_outermost))
+        self._depth = len(self.connection.savepoint_ids)
+        return self.connection
+
+    async def flush(self) -> None:
+        await super().flush()
+
+        if len(self.connection.savepoint_ids) != self._depth:
+            self.is_broken = True
+            raise NotInTransaction("the handler left an atomic block open; hint: use `with transaction.atomic():`")
+        if self.connection.needs_rollback:
+            raise NotInTransaction(
+                "the transaction is marked for rollback; hint: catch database errors around an inner atomic block"
+            )
+
+    def is_returned(self) -> bool:
+        return self.connection.connection is not self.driver
+
+    async def discard(self) -> None:
+        if not self.is_returned():
+            with suppress(Exception):  # PyMySQL refuses to close twice
+                self.driver.close()
+        self.connection.close()
+
+
+class _WorkerLink(_Link):
+    """Its thread ends after `discard`, so the atomic block stays open, in which Django does not reconnect."""
+
+    def execute(self, execute: Callable[..., Any], *arguments: Any) -> Any:
+        self.connection.validate_thread_sharing()  # Django checks that only when it creates the cursor
+        with self.guard.statement():
+            return execute(*arguments)
+
+    @contextmanager
+    def around_handler(self) -> Iterator[None]:
+        self._clean_other_aliases()
+        try:
+            yield
+        finally:
+            self._clean_other_aliases()
+
+    def _clean_other_aliases(self) -> None:
+        """Does what Django does around a request."""
+        for other in connections.all():
+            if other is not self.connection:
+                with suppress(Exception):  # a connection that fails to close is dropped too
+                    other.close_if_unusable_or_obsolete()
+
+    async def commit(self) -> None:
+        # The callbacks of `on_commit` are the application's code, which the statement timeout must not limit.
+        self._callbacks = self.connection.run_on_commit
+        self.connection.run_on_commit = []
+        await super().commit()
+
+    def after_commit(self) -> Callable[[], None] | None:
+        return self._run_callbacks if self._callbacks else None
+
+    def _run_callbacks(self) -> None:
+        self.guard = Guard()
+        self.connection.run_on_commit = self._callbacks
+        self.connection.run_and_clear_commit_hooks()
+        self.is_broken |= self.is_returned()
+
+    async def roll_back(self) -> None:
+        await super().roll_back()
+        self.is_broken |= self.is_returned() or self.connection.in_atomic_block
+
+    async def discard(self) -> None:
+        self.connection.inc_thread_sharing()  # a cancelled handler still occupies the connection's thread
+        await super().discard()

@@ -1,22 +1,20 @@
 """The decorator for idempotent views."""
 
 import inspect
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from datetime import timedelta
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 
 from postbox import _requests
-from postbox._database import Database
 from postbox._executor import run_blocking
 from postbox._requests import BODY_BYTES_MAX, Receipt, Response
 from postbox.django import _rest_framework
 from postbox.django._body import body_of
-from postbox.django._link import DjangoLink
+from postbox.django._link import request_database
 
 _P = ParamSpec("_P")
 _Request = TypeVar("_Request", bound=HttpRequest)
@@ -50,9 +48,7 @@ def idempotent(
     With Django REST framework, it runs after authentication, permissions and throttles, above or below `@api_view`.
     """
 
-    @asynccontextmanager
-    async def link() -> AsyncIterator[DjangoLink]:
-        yield DjangoLink(connections[using])
+    database = request_database(using)
 
     def once(view: Callable[..., HttpResponseBase], request: Any, /, *args: Any, **kwargs: Any) -> HttpResponseBase:
         key = request.headers.get("Idempotency-Key", "")
@@ -64,7 +60,7 @@ def idempotent(
             return _http_response(_requests.too_large())
 
         client = tenant(request)
-        receipt = Receipt(Database(link), schema, operation, client, key)
+        receipt = Receipt(database, schema, operation, client, key)
         try:
             if answer := run_blocking(receipt.begin(_request_hash(request, body), patience)):
                 return _http_response(answer)

@@ -1,0 +1,78 @@
+"""A connection from the time that it is borrowed until it is given back or closed."""
+
+import socket
+import threading
+from contextlib import AsyncExitStack, suppress
+from typing import Any
+
+from postbox._database import AsyncDatabase, Database, Link
+
+
+class Borrowed:
+    link: Link[Any]
+
+    def __init__(self, database: Database[Any] | AsyncDatabase[Any]) -> None:
+        self._database = database
+        self._stack = AsyncExitStack()
+        self._lock = threading.Lock()
+        self.is_open = False
+        # A duplicate, because the driver may close its own descriptor, whose number the system then reuses.
+        self.descriptor: int | None = None
+
+    async def open(self) -> None:
+        self.link = await self._stack.enter_async_context(self._database._connect())
+        self.is_open = True
+
+        original = _descriptor_of(self.link.driver)
+        self.descriptor = None if original is None else socket.dup(original)
+
+    def sever(self) -> None:
+        """Shuts the socket down, which fails a running statement in any driver. Safe in any thread."""
+        with self._lock:
+            if not self.is_open:
+                return
+
+            self.link.is_broken = True
+            if self.descriptor is not None and not self.link.is_returned():
+                with suppress(OSError), socket.socket(fileno=socket.dup(self.descriptor)) as duplicate:
+                    duplicate.shutdown(socket.SHUT_RDWR)
+
+    async def close(self) -> None:
+        """Gives the connection back. Errors are ignored, because the transaction's outcome is settled."""
+        if not self.is_open:
+            return
+
+        try:
+            if self.link.is_broken:
+                await self._discard()
+        finally:
+            await self._release()
+
+    async def _discard(self) -> None:
+        self.link.revoke()
+        self.sever()
+
+        await self.link.until_quiet()  # a driver in C must not be closed under another thread
+        with suppress(Exception), self.link.guard.bypassed():
+            await self.link.discard()
+
+    async def _release(self) -> None:
+        try:
+            with suppress(Exception), self.link.guard.bypassed():
+                await self._stack.aclose()
+        finally:
+            with self._lock:
+                self.is_open = False
+                if self.descriptor is not None:
+                    socket.close(self.descriptor)
+                    self.descriptor = None
+
+
+def _descriptor_of(driver: Any) -> int | None:
+    """Without one, a worker still leaves a silent connection behind, but cannot end the statement's thread."""
+    if hasattr(driver, "fileno"):  # psycopg and psycopg2
+        return int(driver.fileno())
+
+    transport = getattr(driver, "_transport", None)  # asyncpg
+    found = transport.get_extra_info("socket") if transport else getattr(driver, "_sock", None)  # PyMySQL
+    return found.fileno() if found is not None and hasattr(found, "shutdown") else None

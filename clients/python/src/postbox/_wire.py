@@ -1,0 +1,105 @@
+"""Runs a worker's own statements directly on the driver's connection, below any ORM and its guard."""
+
+import inspect
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, closing
+from typing import Any
+
+from postbox._executor import Dialect, Executor, Placeholder, Rows
+
+
+async def resolved(result: Any) -> Any:
+    """The result of a method that is async in some drivers."""
+    return await result if inspect.isawaitable(result) else result
+
+
+class Wire(Executor):
+    # Whether `execute` takes several statements. It then returns the last rows.
+    takes_scripts = False
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    async def set_autocommit(self, is_on: bool) -> bool:
+        """Returns the previous mode. Does nothing if the driver never begins a transaction by itself."""
+        return is_on
+
+    @asynccontextmanager
+    async def autocommitting(self) -> AsyncIterator[None]:
+        """After an error, the mode is not restored, so the connection must be discarded."""
+        previous = await self.set_autocommit(True)
+        yield
+        await self.set_autocommit(previous)
+
+
+class PsycopgWire(Wire):
+    """Binds values on the client, which allows scripts and prepares nothing."""
+
+    takes_scripts = True
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self._psycopg = sys.modules["psycopg"]
+        self.is_async = isinstance(connection, self._psycopg.AsyncConnection)
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        cls = self._psycopg.AsyncClientCursor if self.is_async else self._psycopg.ClientCursor
+        cursor = cls(self.connection, row_factory=self._psycopg.rows.tuple_row)
+        await resolved(cursor.execute(sql, values))
+
+        rows: Rows = ()
+        while True:
+            if cursor.pgresult.nfields:
+                rows = await resolved(cursor.fetchall())
+            if not cursor.nextset():
+                return rows, 0
+
+    async def set_autocommit(self, is_on: bool) -> bool:
+        previous: bool = self.connection.autocommit
+        if previous != is_on and self.is_async:
+            await self.connection.set_autocommit(is_on)
+        elif previous != is_on:
+            self.connection.autocommit = is_on
+        return previous
+
+
+class AsyncpgWire(Wire):
+    placeholder = "$1"
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        return await self.connection.fetch(sql, *values), 0
+
+
+class DbApiWire(Wire):
+    def __init__(
+        self,
+        connection: Any,
+        dialect: Dialect,
+        placeholder: Placeholder = "%s",
+        call: Callable[..., Any] = lambda function, *arguments: function(*arguments),
+    ) -> None:
+        """`call` runs a blocking function. SQLAlchemy's async drivers need a greenlet for that."""
+        super().__init__(connection)
+        self.dialect = dialect
+        self.placeholder = placeholder
+        self._call = call
+
+    def cursor(self) -> Any:
+        return self.connection.cursor()
+
+    async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
+        return await resolved(self._call(self._fetch, sql, tuple(values))), 0
+
+    def _fetch(self, sql: str, values: Sequence[object]) -> Rows:
+        with closing(self.cursor()) as cursor:
+            cursor.execute(sql, values)
+            return cursor.fetchall() if cursor.description else ()
+
+    async def set_autocommit(self, is_on: bool) -> bool:
+        if self.dialect != "postgres":  # MySQL's procedures work in both modes
+            return is_on
+
+        previous: bool = self.connection.autocommit
+        self.connection.autocommit = is_on
+        return previous

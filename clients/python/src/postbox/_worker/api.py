@@ -1,0 +1,235 @@
+"""The public classes `Worker` and `AsyncWorker`."""
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from datetime import timedelta
+from typing import Any, Generic, TypeVar, overload
+
+from postbox._codec import codec_of
+from postbox._database import AsyncDatabase, Database
+from postbox._event import ReceivedEvent, TypedEvent, declaration_of
+from postbox._worker.handlers import Handlers
+from postbox._worker.run import Run
+from postbox._worker.settings import Settings
+from postbox._worker.supervisor import supervise
+
+Tx = TypeVar("Tx")
+E = TypeVar("E", bound=TypedEvent)
+Result = TypeVar("Result")
+
+_POLL_INTERVAL = timedelta(milliseconds=500)
+_STATEMENT_TIMEOUT = timedelta(seconds=30)
+_WARN_AFTER = timedelta(seconds=60)
+# With the five seconds that may follow, this fits into Kubernetes' default grace period.
+_SHUTDOWN_TIMEOUT = timedelta(seconds=20)
+
+
+class _Worker(Generic[Tx, Result]):
+    """`Result` is what a handler returns."""
+
+    def __init__(self, database: Database[Tx] | AsyncDatabase[Tx], settings: Settings) -> None:
+        self._is_async = isinstance(self, AsyncWorker)
+        if not isinstance(database, AsyncDatabase if self._is_async else Database):
+            function = "async_database" if self._is_async else "database"
+            raise TypeError(f"{type(self).__name__} cannot use {type(database).__name__}; hint: pass {function}(..)")
+
+        self._database = database
+        self._settings = settings
+        self._handlers = Handlers(self._is_async)
+        self._runs: list[Run] = []
+        self._is_stopping = False
+
+    @overload
+    def on(
+        self, event: type[E], /
+    ) -> Callable[[Callable[[Tx, E, ReceivedEvent], Result]], Callable[[Tx, E, ReceivedEvent], Result]]: ...
+
+    @overload
+    def on(
+        self, event: str, /, *, schema_version: int = 1
+    ) -> Callable[[Callable[[Tx, ReceivedEvent], Result]], Callable[[Tx, ReceivedEvent], Result]]: ...
+
+    def on(self, event: type[TypedEvent] | str, /, *, schema_version: int = 1) -> Callable[[Any], Any]:
+        """A decorator that registers the handler of one event type and schema version.
+
+        For a typed event, the handler takes `(tx, payload, event)`. For the name of an event type, it takes
+        `(tx, event)`. Its writes in `tx` commit with the record that the event is applied. An exception rolls them
+        back and uses an attempt, unless it is `TryLater`, a serialization failure or a deadlock. `PermanentError`
+        makes the event dead at once. `tx` works only until the handler ends.
+        """
+        if isinstance(event, str):
+            return lambda handler: self._handlers.add((event, schema_version), handler, None)
+        declared = declaration_of(event)
+        codec_of(event)  # refuses a field's type now, instead of at the first event
+        return lambda handler: self._handlers.add((declared.event_type, declared.schema_version), handler, event)
+
+    def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
+        """A decorator that registers the handler of all other event types. Without one, they fail and become dead.
+
+        An unknown version of a type that has a handler always fails.
+        """
+        self._handlers.add(None, handler, None)
+        return handler
+
+    def middleware(
+        self, middleware: Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]
+    ) -> Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]:
+        """A decorator for a function that wraps each handler call, inside its transaction. The first is the outermost.
+
+        The function takes `(tx, event, call_next)`. It may raise another error than the handler's, but not suppress it.
+        """
+        self._handlers.add_middleware(middleware)
+        return middleware
+
+    def stop(self) -> None:
+        """Makes `run` return once the running handlers have finished, or were cancelled after `shutdown_timeout`.
+
+        It is safe in any thread and in a signal handler. A stopped worker does not run again.
+        """
+        self._is_stopping = True
+        for run in list(self._runs):
+            run.stop()
+
+    async def _run(self, until_empty: bool) -> None:
+        run = Run(self._database, self._settings, self._handlers)
+        self._runs.append(run)
+        if self._is_stopping:
+            run.stop()
+
+        try:
+            await supervise(run, until_empty)
+        finally:
+            self._runs.remove(run)
+
+        if run.failure is not None:
+            raise run.failure
+
+    @contextmanager
+    def _stopping_on(self, signals: bool) -> Iterator[None]:
+        numbers = [signal.SIGINT, signal.SIGTERM] if signals else []
+        previous = {number: signal.signal(number, lambda *_: self.stop()) for number in numbers}
+        try:
+            yield
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+
+class Worker(_Worker[Tx, None]):
+    """Applies the events in a consumer's receive queue, each once and in order per aggregate.
+
+        worker = postbox.Worker(postbox.psycopg.database(url), "billing")
+
+        @worker.on(OrderPlaced)
+        def bill(tx: psycopg.Connection, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
+            tx.execute("INSERT INTO invoices VALUES (%s, %s)", [order.id, order.total])
+
+        worker.run(signals=True)
+
+    Run any number of workers, in any number of processes.
+    """
+
+    def __init__(
+        self,
+        database: Database[Tx],
+        consumer: str,
+        *,
+        schema: str = "postbox",
+        concurrency: int = 1,
+        batch: int = 1,
+        poll_interval: timedelta = _POLL_INTERVAL,
+        listen: bool = True,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        statement_timeout: timedelta = _STATEMENT_TIMEOUT,
+        warn_after: timedelta = _WARN_AFTER,
+        shutdown_timeout: timedelta = _SHUTDOWN_TIMEOUT,
+    ) -> None:
+        """`consumer` is the name in `[receive.NAME]`. The constructor does not connect.
+
+        `concurrency` transactions run at once, and the worker needs one connection more than that. Up to `batch`
+        events share a transaction. `poll_interval` is the longest time between two looks at an empty queue. `listen`
+        uses PostgreSQL's notifications, and must be false behind a pooler in transaction mode. Operators see the worker
+        under `name`, which is `HOST:PID` by default.
+
+        A transaction's handlers are logged after `warn_after`. They are cancelled after `timeout`, or
+        `shutdown_timeout` after a stop. `statement_timeout` limits each of the worker's own statements, and its wait
+        for a connection.
+        """
+        settings = Settings(
+            consumer=consumer,
+            schema=schema,
+            name=name,
+            concurrency=concurrency,
+            batch=batch,
+            listen=listen,
+            poll_interval_s=poll_interval.total_seconds(),
+            timeout_s=None if timeout is None else timeout.total_seconds(),
+            statement_timeout_s=statement_timeout.total_seconds(),
+            warn_after_s=warn_after.total_seconds(),
+            shutdown_timeout_s=shutdown_timeout.total_seconds(),
+        )
+        super().__init__(database, settings)
+
+    def run(self, *, signals: bool = False, until_empty: bool = False) -> None:
+        """Applies events until `stop` is called, or with `signals` until SIGINT or SIGTERM.
+
+        It waits out a database outage, and raises an error if the queue, the consumer or a privilege is missing. With
+        `until_empty`, it also returns once no event is due, and gives up after an outage of `statement_timeout`.
+        """
+        # The caller's thread may have an event loop already.
+        with self._stopping_on(signals), ThreadPoolExecutor(1, "postbox") as thread:
+            try:
+                thread.submit(copy_context().run, self._run_loop, until_empty).result()
+            except BaseException:
+                self.stop()
+                raise
+
+    def _run_loop(self, until_empty: bool) -> None:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default cannot watch a socket
+            runner.run(self._run(until_empty))
+
+
+class AsyncWorker(_Worker[Tx, Awaitable[None]]):
+    """`Worker` for async drivers and handlers. Its transactions run as tasks, so a handler must not block."""
+
+    def __init__(
+        self,
+        database: AsyncDatabase[Tx],
+        consumer: str,
+        *,
+        schema: str = "postbox",
+        concurrency: int = 1,
+        batch: int = 1,
+        poll_interval: timedelta = _POLL_INTERVAL,
+        listen: bool = True,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        statement_timeout: timedelta = _STATEMENT_TIMEOUT,
+        warn_after: timedelta = _WARN_AFTER,
+        shutdown_timeout: timedelta = _SHUTDOWN_TIMEOUT,
+    ) -> None:
+        """See `Worker`."""
+        settings = Settings(
+            consumer=consumer,
+            schema=schema,
+            name=name,
+            concurrency=concurrency,
+            batch=batch,
+            listen=listen,
+            poll_interval_s=poll_interval.total_seconds(),
+            timeout_s=None if timeout is None else timeout.total_seconds(),
+            statement_timeout_s=statement_timeout.total_seconds(),
+            warn_after_s=warn_after.total_seconds(),
+            shutdown_timeout_s=shutdown_timeout.total_seconds(),
+        )
+        super().__init__(database, settings)
+
+    async def run(self, *, signals: bool = False, until_empty: bool = False) -> None:
+        """See `Worker.run`. Cancelling it also lets the running handlers finish. Cancelling it again aborts them."""
+        with self._stopping_on(signals):
+            await self._run(until_empty)

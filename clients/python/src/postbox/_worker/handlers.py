@@ -1,0 +1,106 @@
+"""Finds an event's handler, and calls it through the middleware."""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from postbox._context import continuing
+from postbox._event import ReceivedEvent, TypedEvent
+from postbox._executor import run_blocking
+from postbox._worker.outcome import Unhandled
+
+# An event type and a schema version, or `None` for the fallback.
+Key = tuple[str, int] | None
+_Call = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Handlers:
+    def __init__(self, is_async: bool) -> None:
+        self._is_async = is_async
+        self._handlers: dict[Key, tuple[Callable[..., Any], type[TypedEvent] | None]] = {}
+        self._middleware: list[Callable[..., Any]] = []
+
+    def add(self, key: Key, handler: Any, cls: type[TypedEvent] | None) -> Any:
+        if key in self._handlers:
+            raise ValueError(f"the worker already has a handler for {key or 'all other events'}")
+
+        self._check_kind(handler)
+        self._handlers[key] = (handler, cls)
+        return handler
+
+    def add_middleware(self, middleware: Callable[..., Any]) -> None:
+        self._check_kind(middleware)
+        self._middleware.append(middleware)
+
+    def _check_kind(self, function: object) -> None:
+        if inspect.iscoroutinefunction(function) and not self._is_async:
+            raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker")
+
+    async def handle(self, tx: Any, event: ReceivedEvent) -> None:
+        handler, cls = self._find(event)
+
+        async def innermost() -> None:
+            await self._completed(handler(tx, event) if cls is None else handler(tx, event.typed(cls), event))
+
+        call: _Call = innermost
+        for middleware in reversed(self._middleware):
+            call = partial(self._around, partial(middleware, tx, event), call)
+
+        with continuing(event.headers):
+            await call()
+
+    def _find(self, event: ReceivedEvent) -> tuple[Callable[..., Any], type[TypedEvent] | None]:
+        found = self._handlers.get((event.event_type, event.schema_version))
+        if found is None and not any(key and key[0] == event.event_type for key in self._handlers):
+            found = self._handlers.get(None)
+
+        if found is None:
+            raise Unhandled(
+                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, and "
+                "retry the event"
+            )
+        return found
+
+    async def _around(self, middleware: Callable[..., Any], inner: _Call) -> None:
+        """Middleware may skip the handler or replace its error. It cannot make a failed handler succeed."""
+        failures: list[BaseException] = []
+        unfinished = 0
+
+        async def observed() -> None:
+            nonlocal unfinished
+            try:
+                await inner()
+            except BaseException as error:
+                failures.append(error)
+                raise
+            unfinished -= 1
+
+        def call_next() -> Any:
+            nonlocal unfinished
+            unfinished += 1
+            return observed() if self._is_async else run_blocking(observed())
+
+        await self._completed(middleware(call_next))
+        if failures:
+            raise failures[0]
+        if unfinished:
+            raise TypeError("the middleware returned before the handler; hint: write `await call_next()`")
+
+    async def _completed(self, result: object) -> None:
+        if self._is_async:
+            result = await _awaited(result)
+        if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise TypeError("the handler returned work that has not run; hint: look for a missing `await` or a `yield`")
+
+
+async def _awaited(result: object) -> object:
+    if not inspect.isawaitable(result):
+        raise TypeError("AsyncWorker cannot run a blocking handler; hint: define it with `async def`")
+    try:
+        return await result
+    except asyncio.CancelledError as error:
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise
+        raise RuntimeError("the handler awaited something that was cancelled") from error

@@ -1,0 +1,90 @@
+"""Runs the steps on one connection, one after another and in one context, away from their supervisor."""
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import copy_context
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from postbox._executor import run_blocking
+
+T = TypeVar("T")
+Step = Coroutine[Any, Any, T]
+
+# A step whose socket is shut down fails by itself. Cancelling it earlier would make the driver call the server.
+_GRACE_S = 0.1
+# The event loop holds its tasks only weakly.
+_running: set[asyncio.Future[Any]] = set()
+
+
+def _forget(step: asyncio.Future[Any]) -> None:
+    _running.discard(step)
+    if not step.cancelled():
+        step.exception()  # asyncio would log the error of a step that was left behind
+
+
+class TaskRunner:
+    def __init__(self) -> None:
+        self._context = copy_context()
+        self._current: asyncio.Task[Any] | None = None
+
+    def start(self, step: Step[T]) -> asyncio.Future[T]:
+        self._current = asyncio.create_task(step, context=self._context)
+        _running.add(self._current)
+        self._current.add_done_callback(_forget)
+        return self._current
+
+    def finish(self, last: Step[None]) -> asyncio.Future[None]:
+        """Runs `last` once the current step has ended."""
+        return self.start(self._after(self._current, last))
+
+    def abandon(self) -> None:
+        if self._current:
+            self._current.cancel()
+
+    @staticmethod
+    async def _after(current: asyncio.Task[Any] | None, last: Step[None]) -> None:
+        try:
+            if current and not current.done():
+                await asyncio.wait([current], timeout=_GRACE_S)
+                current.cancel()
+                await asyncio.wait([current])
+        finally:
+            await last
+
+
+class ThreadRunner:
+    """The thread is a daemon, so that a step that never returns does not keep the process alive."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._steps: SimpleQueue[tuple[Step[Any], asyncio.Future[Any]] | None] = SimpleQueue()
+        threading.Thread(target=copy_context().run, args=[self._work], name="postbox", daemon=True).start()
+
+    def start(self, step: Step[T]) -> asyncio.Future[T]:
+        result: asyncio.Future[T] = self._loop.create_future()
+        result.add_done_callback(_forget)
+        self._steps.put((step, result))
+        return result
+
+    def finish(self, last: Step[None]) -> asyncio.Future[None]:
+        """Runs `last` once the current step has ended."""
+        result = self.start(last)
+        self.abandon()
+        return result
+
+    def abandon(self) -> None:
+        self._steps.put(None)
+
+    def _work(self) -> None:
+        for step, result in iter(self._steps.get, None):
+            try:
+                self._report(result.set_result, run_blocking(step))
+            except BaseException as error:
+                self._report(result.set_exception, error)
+
+    def _report(self, setter: Any, value: object) -> None:
+        with suppress(RuntimeError):  # the worker has returned, and its loop is closed
+            self._loop.call_soon_threadsafe(setter, value)

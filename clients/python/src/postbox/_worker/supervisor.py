@@ -1,0 +1,42 @@
+"""Starts a run, and shuts it down within its deadline."""
+
+import asyncio
+
+from postbox._worker.dispatcher import Dispatcher
+from postbox._worker.run import Run
+
+# These follow the shutdown timeout, and together stay below five seconds.
+_RECORD_MAX_S = 4.0
+_CLOSE_MAX_S = 0.8
+
+
+async def supervise(run: Run, until_empty: bool) -> None:
+    """Cancelling this stops the run gracefully. Cancelling it again cancels the handlers."""
+    dispatcher = asyncio.create_task(Dispatcher(run, until_empty).work())
+    dispatcher.add_done_callback(run.check_task)
+
+    try:
+        await run.stopping.wait()
+    finally:
+        run.stop()
+        await _shut_down(run, dispatcher)
+
+
+async def _shut_down(run: Run, dispatcher: asyncio.Task[None]) -> None:
+    try:
+        await asyncio.wait([dispatcher, *run.attempts], timeout=run.settings.shutdown_timeout_s)
+    finally:
+        run.cancelling.set_result(None)
+        await _abort(run, dispatcher)
+
+
+async def _abort(run: Run, dispatcher: asyncio.Task[None]) -> None:
+    try:
+        await asyncio.wait([dispatcher, *run.attempts], timeout=_RECORD_MAX_S)
+    finally:
+        tasks = [dispatcher, *run.attempts]
+        for task in tasks:
+            task.cancel()
+
+        await asyncio.wait(tasks)
+        await run.lines.close(_CLOSE_MAX_S)

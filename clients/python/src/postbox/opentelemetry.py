@@ -1,0 +1,80 @@
+"""Spans and metrics for a worker's handlers. This module needs the package `opentelemetry-api`."""
+
+import inspect
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from opentelemetry import metrics, trace
+
+from postbox._event import ReceivedEvent
+from postbox._worker.api import AsyncWorker, Worker
+
+__all__ = ["instrument"]
+
+# The conventions advise these. The SDK's default buckets suit milliseconds.
+_BUCKETS_S = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10]
+_BUCKETS_OPTION = "explicit_bucket_boundaries_advisory"
+
+
+def instrument(
+    worker: Worker[Any] | AsyncWorker[Any],
+    *,
+    tracer_provider: trace.TracerProvider | None = None,
+    meter_provider: metrics.MeterProvider | None = None,
+) -> None:
+    """Adds middleware that gives each handler call a consumer span in its event's trace.
+
+    It also records the histogram `messaging.process.duration`, in seconds. The providers default to the global ones.
+    """
+    tracer = trace.get_tracer("postbox", tracer_provider=tracer_provider)
+    meter = metrics.get_meter("postbox", meter_provider=meter_provider)
+    telemetry = _Telemetry(worker._settings.consumer, tracer, meter)
+
+    if isinstance(worker, AsyncWorker):
+        worker.middleware(telemetry.around_async)
+    else:
+        worker.middleware(telemetry.around)
+
+
+class _Telemetry:
+    def __init__(self, consumer: str, tracer: trace.Tracer, meter: metrics.Meter) -> None:
+        self._consumer = consumer
+        self._tracer = tracer
+
+        takes_buckets = _BUCKETS_OPTION in inspect.signature(meter.create_histogram).parameters  # from version 1.30
+        options: dict[str, Any] = {_BUCKETS_OPTION: _BUCKETS_S} if takes_buckets else {}
+        self._duration = meter.create_histogram("messaging.process.duration", "s", "A handler's duration", **options)
+
+    def around(self, _tx: object, event: ReceivedEvent, call_next: Callable[[], None]) -> None:
+        with self._measured(event):
+            call_next()
+
+    async def around_async(self, _tx: object, event: ReceivedEvent, call_next: Callable[[], Awaitable[None]]) -> None:
+        with self._measured(event):
+            await call_next()
+
+    @contextmanager
+    def _measured(self, event: ReceivedEvent) -> Iterator[None]:
+        attributes = {
+            "messaging.system": "postbox",
+            "messaging.operation.name": "process",
+            "messaging.consumer.group.name": self._consumer,
+        }
+        started_at = time.perf_counter()
+
+        with self._tracer.start_as_current_span(
+            f"process {self._consumer}",
+            kind=trace.SpanKind.CONSUMER,
+            attributes=attributes | {"messaging.operation.type": "process", "messaging.message.id": event.event_id},
+        ) as span:
+            try:
+                yield
+            except BaseException as error:
+                attributes["error.type"] = type(error).__qualname__
+                span.set_attribute("error.type", attributes["error.type"])
+                span.set_status(trace.StatusCode.ERROR)
+                raise
+            finally:
+                self._duration.record(time.perf_counter() - started_at, attributes)

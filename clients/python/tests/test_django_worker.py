@@ -1,0 +1,87 @@
+"""Workers on Django's connections, run by the management command."""
+
+import threading
+from concurrent.futures import Future
+from datetime import timedelta
+
+import django
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
+
+import postbox.django
+from conftest import DEADLINE_S, counts
+from postbox import Worker
+
+pytestmark = pytest.mark.usefixtures("django_site")
+urlpatterns = []
+
+
+@pytest.fixture(params=["kept", "pooled"] if django.VERSION >= (5, 1) else ["kept"])
+def work(request, queue, monkeypatch):
+    """Sends events, and runs the command until the queue is empty."""
+
+    def work(handler, events=1, **options):
+        for _ in range(events):
+            queue.send()
+
+        worker = Worker(postbox.django.database(), queue.name, **options)
+        worker.fallback(handler)
+        monkeypatch.setitem(globals(), "worker", worker)
+        call_command("postbox_worker", f"{__name__}.worker", "--until-empty")
+
+    connection.close()
+    if request.param == "pooled":
+        monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"pool": {"min_size": 1, "max_size": 1}})
+
+    yield work
+    if request.param == "pooled":
+        connection.close_pool()
+
+
+def insert():
+    connection.cursor().execute("INSERT INTO effect SELECT count(*) FROM effect")
+
+
+def test_a_lost_connection_of_another_alias_fails_only_one_event(work, queue):
+    statements = iter(["SELECT pg_terminate_backend(pg_backend_pid())"])
+
+    def handler(tx, event):
+        connections["replica"].cursor().execute(next(statements, "SELECT 1"))
+        insert()
+
+    work(handler, events=8)
+    assert counts(queue.db) == (7, 0)
+
+
+def test_callbacks_use_the_database_after_the_commit(work, queue):
+    work(lambda tx, event: transaction.on_commit(insert))
+    assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
+
+
+def test_a_handler_that_marks_a_rollback_fails(work, queue):
+    work(lambda tx, event: transaction.set_rollback(True))
+    assert "marked for rollback" in queue.is_dead()[0]
+
+
+def test_a_cancelled_handler_does_not_reconnect(work, queue):
+    released = threading.Event()
+    result = Future()
+
+    def handler(tx, event):
+        released.wait()
+        try:
+            result.set_result(insert())
+        except Exception as error:
+            result.set_exception(error)
+
+    work(handler, timeout=timedelta(seconds=1))
+    released.set()
+    assert result.exception(DEADLINE_S)
+    assert ("timeout" in queue.is_dead()[0], counts(queue.db)) == (True, (0, 0))
+
+
+@pytest.mark.parametrize("path", ["absent.worker", f"{__name__}.insert"])
+def test_the_command_needs_a_worker(path):
+    with pytest.raises(CommandError, match="hint"):
+        call_command("postbox_worker", path)

@@ -1,0 +1,154 @@
+"""Each driver's handle: its type, its end, and what its ORM does to the transaction."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+import asyncpg
+import psycopg
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+import postbox.asyncpg
+import postbox.psycopg
+import postbox.sqlalchemy
+from conftest import counts, with_driver
+from postbox import AsyncWorker, Event, NotInTransaction, PostboxError, Worker
+from postbox.testing import handle
+
+INSERT = "INSERT INTO effect VALUES (1)"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Seat(Base):
+    __tablename__ = "seat"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    owner: Mapped[str]
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}
+
+
+@pytest.fixture
+def sessions(url, db):
+    engine = create_engine(with_driver(url, "psycopg"))
+    Base.metadata.create_all(engine)
+    db.execute("DELETE FROM seat; INSERT INTO seat VALUES (1, '', 1)")
+
+    yield sessionmaker(engine)
+    engine.dispose()
+
+
+def drain(queue, database, handler, events=1):
+    for _ in range(events):
+        queue.send()
+
+    cls = AsyncWorker if isinstance(database, postbox.AsyncDatabase) else Worker
+    worker = cls(database, queue.name)
+    worker.fallback(handler)
+    return worker.run(until_empty=True)
+
+
+def test_a_cursor_does_not_reach_a_later_transaction(queue, url):
+    cursors = []
+
+    def handler(tx, event):
+        assert isinstance(tx, psycopg.Connection)
+        for cursor in cursors:
+            with suppress(NotInTransaction):
+                cursor.execute(INSERT)
+        cursors.append(tx.cursor())
+
+    drain(queue, postbox.psycopg.database(url), handler, events=3)
+    assert (len(cursors), counts(queue.db), queue.is_dead()) == (3, (0, 0), None)
+
+
+def test_a_prepared_statement_does_not_reach_a_later_transaction(queue, url):
+    statements = []
+
+    @asynccontextmanager
+    async def connect():
+        connection = await asyncpg.connect(url)
+        yield connection
+        await connection.close()
+
+    async def handler(tx, event):
+        assert isinstance(tx, asyncpg.Connection)
+        for statement in statements:
+            with suppress(asyncpg.InterfaceError):
+                await statement.fetch()
+        statements.append(await tx.prepare(INSERT))
+
+    asyncio.run(drain(queue, postbox.asyncpg.async_database(connect), handler, events=3))
+    assert (len(statements), counts(queue.db), queue.is_dead()) == (3, (0, 0), None)
+
+
+@pytest.mark.parametrize("statement,has_ended", [("SELECT 1", False), ("ROLLBACK", True)])
+def test_the_rollback_of_a_failed_flush_is_told_from_the_handlers(statement, has_ended, queue, sessions):
+    def handler(session, event):
+        session.execute(text(statement))
+        session.add(Seat(id=1, owner="ann"))
+
+    drain(queue, postbox.sqlalchemy.database(sessions), handler)
+    [error] = queue.is_dead()
+    assert ("IntegrityError" in error, "may have stayed" in error) == (True, has_ended)
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_an_optimistic_lock_uses_no_attempt(driver, queue, url, sessions):
+    async def handler(session, event):
+        seat = await session.get(Seat, 1)
+        queue.db.execute("UPDATE seat SET version = 2 WHERE version = 1")
+        seat.owner = "ann"
+
+    drain_async_sessions(queue, create_async_engine(with_driver(url, driver)), handler)
+    assert queue.db.execute("SELECT owner, version FROM seat").fetchall() == [("ann", 3)]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_the_engines_isolation_level_outlasts_the_dispatchers_calls(driver, queue, url):
+    levels = []
+
+    async def handler(session, event):
+        levels.append(await session.scalar(text("SHOW transaction_isolation")))
+
+    engine = create_async_engine(with_driver(url, driver), isolation_level="SERIALIZABLE", pool_size=1, max_overflow=0)
+    drain_async_sessions(queue, engine, handler)
+    assert levels == ["serializable"]
+
+
+def drain_async_sessions(queue, engine, handler):
+    async def main():
+        await drain(queue, postbox.sqlalchemy.async_database(async_sessionmaker(engine)), handler)
+        await engine.dispose()
+
+    asyncio.run(main())
+
+
+def swallows(tx):
+    with suppress(psycopg.Error):
+        tx.execute("SELECT 1 / 0")
+
+
+@pytest.mark.parametrize("misuse", [swallows, lambda tx: tx.commit(), lambda tx: tx.execute("ROLLBACK")])
+def test_the_test_helper_refuses_what_a_worker_refuses(misuse, url):
+    worker = Worker(postbox.psycopg.database(url), "billing")
+    worker.fallback(lambda tx, event: misuse(tx))
+
+    with psycopg.connect(url) as tx, pytest.raises(PostboxError):
+        tx.execute("SELECT 1")
+        handle(worker, tx, Event("order", 1, "raw"))
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_the_test_helper_refuses_to_end_a_session(ending, sessions, db):
+    worker = Worker(postbox.sqlalchemy.database(sessions), "billing")
+    worker.fallback(lambda session, event: getattr(session, ending)())
+
+    with sessions() as session, pytest.raises(PostboxError):
+        session.execute(text(INSERT))
+        handle(worker, session, Event("order", 1, "raw"))
+    assert counts(db) == (0, 0)

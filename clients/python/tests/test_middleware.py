@@ -1,0 +1,102 @@
+"""Middleware around handlers, and the telemetry that is built on it."""
+
+import asyncio
+from contextlib import suppress
+
+import psycopg
+import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind
+
+import postbox.psycopg
+from postbox import AsyncWorker, Event, Worker
+from postbox.opentelemetry import instrument
+from postbox.testing import handle, handle_async
+
+TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
+
+
+def divide(tx, event):
+    divmod(1, event.json())
+
+
+async def divide_async(tx, event):
+    divide(tx, event)
+
+
+def new_worker(url, is_async):
+    if is_async:
+        worker = AsyncWorker(postbox.psycopg.async_database(url), "billing")
+    else:
+        worker = Worker(postbox.psycopg.database(url), "billing")
+
+    worker.fallback(divide_async if is_async else divide)
+    return worker
+
+
+def deliver(url, worker, divisor):
+    event = Event("order", 1, "raw", divisor, headers={"traceparent": f"00-{TRACE_ID}-00f067aa0ba902b7-01"})
+
+    async def main():
+        async with await psycopg.AsyncConnection.connect(url) as tx, tx.transaction():
+            await handle_async(worker, tx, event)
+
+    if isinstance(worker, AsyncWorker):
+        return asyncio.run(main())
+    with psycopg.connect(url) as tx, tx.transaction():
+        handle(worker, tx, event)
+
+
+def test_middleware_cannot_make_a_failed_handler_succeed(url):
+    worker = new_worker(url, is_async=False)
+
+    @worker.middleware
+    def swallow(tx, event, call_next):
+        with suppress(Exception):
+            call_next()
+
+    with pytest.raises(ZeroDivisionError):
+        deliver(url, worker, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*never awaited")
+def test_middleware_that_forgets_to_await_fails(url):
+    worker = new_worker(url, is_async=True)
+
+    @worker.middleware
+    async def forget(tx, event, call_next):
+        call_next()
+
+    with pytest.raises(TypeError, match="await call_next"):
+        deliver(url, worker, 1)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_each_call_has_a_span_and_a_duration(is_async, url):
+    exporter = InMemorySpanExporter()
+    reader = InMemoryMetricReader()
+    tracers = TracerProvider()
+    tracers.add_span_processor(SimpleSpanProcessor(exporter))
+    worker = new_worker(url, is_async)
+    instrument(worker, tracer_provider=tracers, meter_provider=MeterProvider([reader]))
+
+    deliver(url, worker, 1)
+    with pytest.raises(ZeroDivisionError):
+        deliver(url, worker, 0)
+
+    spans = [(span.kind, span.context.trace_id, span.status.is_ok) for span in exporter.get_finished_spans()]
+    assert spans == [(SpanKind.CONSUMER, int(TRACE_ID, 16), is_ok) for is_ok in [True, False]]
+
+    [metric] = reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics
+    expected = {
+        "messaging.system": "postbox",
+        "messaging.operation.name": "process",
+        "messaging.consumer.group.name": "billing",
+    }
+    found = [dict(point.attributes) for point in metric.data.data_points]
+    assert (metric.name, metric.unit) == ("messaging.process.duration", "s")
+    assert found == [expected, expected | {"error.type": "ZeroDivisionError"}]

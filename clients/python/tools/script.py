@@ -1,0 +1,123 @@
+"""The handler of `script`, which misuses its transaction in the ways that each adapter offers."""
+
+import asyncio
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import postbox
+from adapters import Adapter
+from coroutines import entered, finish, result_of
+
+LATE_S = 0.3
+
+
+def log(line: str) -> None:
+    os.write(2, f"{line}\n".encode())
+
+
+class Undo(Exception):
+    """Rolls a nested transaction back."""
+
+
+class Script:
+    def __init__(self, adapter: Adapter) -> None:
+        self.adapter = adapter
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def run(self, tx: Any, event: postbox.ReceivedEvent) -> None:
+        for line in event.json():
+            command, _, sql = line.partition(" ")
+            if command != "first":
+                await self.obey(tx, command, sql)
+            elif event.attempts:
+                return
+
+    async def obey(self, tx: Any, command: str, sql: str) -> None:
+        match command:
+            case "sql":
+                await self.execute(tx, sql)
+            case "swallow":
+                with suppress(Exception):
+                    await self.execute(tx, sql)
+            case "commit" | "rollback":
+                await result_of(getattr(tx, command)() if hasattr(tx, command) else self.execute(tx, command))
+            case "nest" | "undo":
+                with suppress(Undo):
+                    async with entered(self.nested(tx)):
+                        await self.execute(tx, sql)
+                        if command == "undo":
+                            raise Undo
+            case "serializable":
+                await self.serializable(tx, sql)
+            case "late" if self.adapter.is_async:
+                self.tasks.append(asyncio.create_task(self.late(tx, sql)))
+            case "late":
+                threading.Timer(LATE_S, finish, [self.late(tx, sql)]).start()
+            case "hang":
+                while True:
+                    await self.wait(threading.Event())
+            case "wait":
+                await self.wait(postbox.cancellation())
+                log("handler cancelled")
+                raise RuntimeError("it was cancelled")
+            case "fail":
+                raise RuntimeError("it failed")
+            case "permanent":
+                raise postbox.PermanentError("it failed")
+            case _:
+                raise ValueError(f"unknown command {command}")
+
+    async def execute(self, tx: Any, sql: str) -> None:
+        await result_of(self.adapter.execute(tx, sql))
+
+    def nested(self, tx: Any) -> Any:
+        if hasattr(tx, "begin_nested"):
+            return tx.begin_nested()
+        if hasattr(tx, "in_atomic_block"):
+            from django.db.transaction import atomic
+
+            return atomic()
+        return tx.transaction() if hasattr(tx, "transaction") else self.savepoint(tx)
+
+    @contextmanager
+    def savepoint(self, tx: Any) -> Iterator[None]:
+        self.adapter.execute(tx, "SAVEPOINT nested")
+        try:
+            yield
+        except Undo:
+            self.adapter.execute(tx, "ROLLBACK TO SAVEPOINT nested")
+
+    async def serializable(self, tx: Any, sql: str) -> None:
+        if hasattr(tx, "fetchval"):  # asyncpg
+            async with tx.transaction(isolation="serializable"):
+                return await self.execute(tx, sql)
+
+        if hasattr(tx, "flush"):  # a session
+            await result_of(tx.connection(execution_options={"isolation_level": "SERIALIZABLE"}))
+        elif hasattr(tx, "execution_options"):
+            await result_of(tx.execution_options(isolation_level="SERIALIZABLE"))
+        elif hasattr(tx, "set_isolation_level"):
+            from psycopg import IsolationLevel
+
+            await result_of(tx.set_isolation_level(IsolationLevel.SERIALIZABLE))
+        else:
+            await self.execute(tx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        await self.execute(tx, sql)
+
+    async def late(self, tx: Any, sql: str) -> None:
+        if self.adapter.is_async:
+            await asyncio.sleep(LATE_S)
+
+        await self.obey(tx, "swallow", sql)
+        log("late work ended")
+
+    async def wait(self, signal: threading.Event) -> None:
+        """Waits for the signal, or in a task for its cancellation."""
+        if self.adapter.is_async:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Future()
+        else:
+            signal.wait()
