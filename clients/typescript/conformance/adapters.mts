@@ -7,6 +7,11 @@ export interface Connected<Tx> {
   transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T>;
   sql(tx: Tx, text: string): Promise<unknown>;
   effect(tx: Tx, eventId: string, detail: string): Promise<unknown>;
+  /** The adapter's own ways to end and to nest a transaction. Scripts use SQL for those that are missing. */
+  commit?(tx: Tx): Promise<unknown> | undefined;
+  rollback?(tx: Tx): Promise<unknown> | undefined;
+  nest?(tx: Tx, work: (tx: Tx) => Promise<unknown>): Promise<unknown>;
+  serializable?(tx: Tx, work: (tx: Tx) => Promise<unknown>): Promise<unknown>;
   /** Calls `use` with something that is not a transaction. */
   outside(kind: "pool" | "connection", use: (tx: Tx) => Promise<unknown>): Promise<unknown>;
   close(): Promise<unknown>;
@@ -16,6 +21,8 @@ export interface Connected<Tx> {
 export function postboxOf(db: { postbox: unknown }): PostgresPostbox<unknown> {
   return db.postbox as PostgresPostbox<unknown>;
 }
+
+// With HIDDEN_POOL=1, Prisma and Kysely do not get their pool. They then fail the tests that cut connections.
 
 const INSERT = "INSERT INTO effect (event_id, detail) VALUES ($1, $2)";
 
@@ -53,11 +60,14 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     const { createPostbox } = await import("postbox/prisma");
     const { PrismaPg } = await import("@prisma/adapter-pg");
     const { PrismaClient } = await import("./generated/client.js");
-    const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+    const pool = await pgPool(url);
+    const prisma = new PrismaClient({ adapter: new PrismaPg(pool, { disposeExternalPool: true }) });
     return connected({
-      postbox: createPostbox(prisma, { schema }),
+      postbox: createPostbox(prisma, { schema, pool: process.env.HIDDEN_POOL ? undefined : pool }),
       transaction: (work) => prisma.$transaction(work, { maxWait: 60_000, timeout: 60_000 }),
       sql: (tx, text) => tx.$executeRawUnsafe(text),
+      nest: (tx, work) => tx.$transaction(work),
+      serializable: (tx, work) => tx.$transaction(work, { isolationLevel: "Serializable" }),
       effect: (tx, event_id, detail) => tx.effect.create({ data: { event_id, detail } }),
       outside: (_, use) => use(prisma as never),
       close: () => prisma.$disconnect(),
@@ -73,6 +83,9 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
       postbox: createPostbox(db, { schema }),
       transaction: (work) => db.transaction(work),
       sql: (tx, text) => tx.execute(text),
+      rollback: (tx) => tx.rollback(),
+      nest: (tx, work) => tx.transaction(work),
+      serializable: (tx, work) => tx.setTransaction({ isolationLevel: "serializable" }).then(() => work(tx)),
       effect: (tx, id, detail) => tx.execute(sql`INSERT INTO effect (event_id, detail) VALUES (${id}, ${detail})`),
       outside: async (kind, use) =>
         use(kind === "pool" ? (db as never) : await db.transaction((tx) => Promise.resolve(tx))),
@@ -86,7 +99,7 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     const pool = await pgPool(url);
     const db = new Kysely<{ effect: { event_id: string; detail: string } }>({ dialect: new PostgresDialect({ pool }) });
     return connected({
-      postbox: createPostbox(db, { schema, pool }),
+      postbox: createPostbox(db, { schema, pool: process.env.HIDDEN_POOL ? undefined : pool }),
       transaction: (work) => db.transaction().execute(work),
       sql: (tx, text) => sql.raw(text).execute(tx),
       effect: (tx, event_id, detail) => tx.insertInto("effect").values({ event_id, detail }).execute(),
@@ -105,6 +118,10 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
       postbox: createPostbox(knex, { schema }),
       transaction: (work) => knex.transaction(work),
       sql: (tx, text) => tx.raw(text),
+      commit: (tx) => tx.commit(),
+      rollback: (tx) => tx.rollback(),
+      nest: (tx, work) => tx.transaction(work),
+      serializable: (tx, work) => tx.transaction(work, { isolationLevel: "serializable" }),
       effect: (tx, event_id, detail) => tx("effect").insert({ event_id, detail }),
       async outside(kind, use) {
         if (kind === "pool") return use(knex as never);
@@ -123,6 +140,10 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     return connected({
       postbox: createPostbox(source, { schema }),
       transaction: (work) => source.transaction(work),
+      commit: (tx) => tx.queryRunner?.commitTransaction(),
+      rollback: (tx) => tx.queryRunner?.rollbackTransaction(),
+      nest: (tx, work) => tx.transaction(work),
+      serializable: (tx, work) => tx.transaction("SERIALIZABLE", work),
       sql: (tx, text) => tx.query(text),
       effect: (tx, ...values) => tx.query(INSERT, values),
       outside: (kind, use) => use(kind === "pool" ? source.manager : source.createQueryRunner().manager),
@@ -139,6 +160,18 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
       transaction: (work) => transaction(pool, work),
       sql: (tx, text) => tx.query(text),
       effect: (tx, ...values) => tx.execute(INSERT.replace(/\$\d/g, "?"), values),
+      commit: (tx) => tx.commit(),
+      rollback: (tx) => tx.rollback(),
+      async nest(tx, work) {
+        await tx.beginTransaction();
+        try {
+          await work(tx);
+        } catch (error) {
+          await tx.rollback();
+          throw error;
+        }
+        await tx.commit();
+      },
       async outside(kind, use) {
         if (kind === "pool") return use(pool);
         const connection = await pool.getConnection();

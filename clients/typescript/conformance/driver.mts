@@ -8,6 +8,7 @@ import { schemaSql } from "postbox/schema";
 import { handle, published } from "postbox/testing";
 import { ADAPTERS, postboxOf } from "./adapters.mjs";
 import { fromWire, OrderPlaced, toWire, type WireEvent } from "./events.mjs";
+import { runScript } from "./script.mjs";
 import { serve } from "./server.mjs";
 
 type Texts<Name extends string> = Record<Name, string>;
@@ -31,6 +32,12 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   concurrency: number;
   batch: number;
   patience_s: number;
+  timeout_s?: number;
+  statement_timeout_s?: number;
+  warn_after_s?: number;
+  shutdown_timeout_s?: number;
+  until_empty?: boolean;
+  middleware?: boolean;
 }
 
 const KINDS = {
@@ -57,6 +64,7 @@ function createWorker(consumer: string, options?: library.WorkerOptions): librar
   return postbox
     .worker(consumer, { ...options, listen: !process.env.POOLER })
     .on(OrderPlaced, (tx, { eventId, data }) => db.effect(tx, eventId, `${data.total}|${data.note}`))
+    .on("script", 1, (tx, event) => runScript(db, tx, event))
     .on("raw", 1, async (tx, event) => {
       await db.effect(tx, event.eventId, JSON.stringify({ ...toWire(event), attempts: event.attempts }));
       const { sql, act } = event.headers;
@@ -68,6 +76,34 @@ function createWorker(consumer: string, options?: library.WorkerOptions): librar
       if (act === "later") throw new library.TryLater(3_600_000);
       if (act === "crash") process.kill(process.pid, "SIGKILL");
     });
+}
+
+async function work(request: Request): Promise<void> {
+  const toMs = (seconds: number | undefined): number | undefined => seconds && Math.round(seconds * 1000);
+  const worker = createWorker(request.consumer, {
+    concurrency: request.concurrency,
+    batch: request.batch,
+    timeoutMs: toMs(request.timeout_s),
+    statementTimeoutMs: toMs(request.statement_timeout_s),
+    warnAfterMs: toMs(request.warn_after_s),
+    shutdownTimeoutMs: toMs(request.shutdown_timeout_s),
+  });
+
+  for (const name of request.middleware ? ["outer", "inner"] : []) {
+    worker.use(async (_tx, _event, next) => {
+      console.error(`before ${name}`);
+      await next();
+      console.error(`after ${name}`);
+    });
+  }
+
+  const running = request.until_empty ? worker.runUntilEmpty(stop) : worker.run(stop);
+  const ended = running.catch((error: unknown) => {
+    console.error(error);
+    process.exit(1);
+  });
+  workers.push(ended);
+  if (request.until_empty) await ended;
 }
 
 async function runStep(tx: unknown, step: Step): Promise<unknown> {
@@ -137,15 +173,7 @@ async function answer(request: Request): Promise<unknown> {
     case "schema":
       return schemaSql(request.database, request.part);
     case "work":
-      workers.push(
-        createWorker(request.consumer, request)
-          .run({ signal: stop.signal })
-          .catch((error: unknown) => {
-            console.error(error);
-            process.exit(1);
-          }),
-      );
-      return null;
+      return work(request);
     case "serve":
       return serve(db, request.framework, request.patience_s * 1000);
     default:

@@ -3,7 +3,7 @@
 export { decodeMessage } from "./consumer/decode.js";
 export type { MessageHeaders } from "./consumer/headers.js";
 export { verifySignature } from "./consumer/signature.js";
-export { correlationId, withCorrelationId } from "./core/context.js";
+export { cancellationSignal, correlationId, withCorrelationId } from "./core/context.js";
 export {
   BadMessageError,
   BadSignatureError,
@@ -12,6 +12,7 @@ export {
   NotInstalledError,
   NotInTransactionError,
   PayloadTooLargeError,
+  PermanentError,
   PostboxError,
   SequenceConflictError,
   TryLater,
@@ -22,4 +23,6 @@ export { parseJson } from "./core/json.js";
 export type { IdempotencyOptions } from "./http/idempotency.js";
 export type { Postbox, PostboxOptions, PostgresPostbox } from "./postbox.js";
 export type { InOrder, Position, QueuedEvent } from "./sql/store.js";
-export type { Handler, Worker, WorkerOptions } from "./worker/worker.js";
+export type { Middleware } from "./worker/middleware.js";
+export type { WorkerOptions } from "./worker/settings.js";
+export type { Handler, Worker } from "./worker/worker.js";

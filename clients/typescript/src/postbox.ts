@@ -6,7 +6,8 @@ import { type Row, toRow } from "./core/row.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
 import { guardOf, inboxKey, type InOrder, type Position, type Store } from "./sql/store.js";
-import { Worker, type WorkerOptions } from "./worker/worker.js";
+import type { WorkerOptions } from "./worker/settings.js";
+import { Worker } from "./worker/worker.js";
 
 /** The settings of `createPostbox`. */
 export interface PostboxOptions {

@@ -18,12 +18,13 @@ export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Pr
 }
 
 /**
- * Runs the worker's handler for the event in your transaction, as if the event had been published and received. It
- * throws what the handler throws, and fails if the event has no handler.
+ * Runs the worker's middleware and handler in your transaction, as if the event had been published and received. It
+ * throws what the handler throws, and then undoes the handler's writes. It also fails if the event has no handler, or
+ * if the handler ends the transaction or swallows an error that aborts it.
  */
 export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: OutgoingEvent): Promise<void> {
   const row = await toRow(event);
-  await worker.handle(tx, {
+  await worker.rehearse(tx, {
     eventId: row.eventId ?? uuid7(),
     eventType: row.eventType,
     aggregateType: row.aggregateType,

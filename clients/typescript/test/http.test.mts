@@ -1,54 +1,15 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { once } from "node:events";
-import type { AddressInfo } from "node:net";
 import { Readable } from "node:stream";
-import { test, type TestContext } from "node:test";
+import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import express from "express";
 import fastify, { type FastifyInstance, type FastifyRequest } from "fastify";
 import type { ClientBase } from "pg";
 import * as forExpress from "postbox/express";
 import * as forFastify from "postbox/fastify";
-import { committed, event, postbox } from "./support.mjs";
-
-const options = { operation: "test", onError: (): void => undefined };
-
-type Post = (path: string, key: string, init?: RequestInit) => Promise<Response>;
-
-async function listen(t: TestContext, app: express.Express | FastifyInstance): Promise<Post> {
-  const server = typeof app === "function" ? app.set("env", "test").listen(0, "127.0.0.1") : app.server;
-  await (typeof app === "function" ? once(server, "listening") : app.listen({ host: "127.0.0.1", port: 0 }));
-  t.after(() => {
-    server.close().closeAllConnections();
-  });
-  const origin = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  return (path, key, init) => {
-    const headers = { "Idempotency-Key": key, "Content-Type": "application/json" };
-    return fetch(origin + path, { method: "POST", body: "{}", headers, signal: AbortSignal.timeout(60_000), ...init });
-  };
-}
-
-/** Publishes an event whose aggregate is the request's key. */
-function place(tx: ClientBase, request: { headers: Record<string, unknown> }): Promise<string> {
-  return postbox.publish(tx, event({ aggregateId: String(request.headers["idempotency-key"]) }));
-}
-
-/** Sends a request twice, and checks that it has one effect and one answer. */
-async function twice(post: Post, path: string, status: number, text: string): Promise<[Response, Response]> {
-  const key = randomUUID();
-  const responses: [Response, Response] = [await post(path, key), await post(path, key)];
-  for (const response of responses) assert.deepEqual([response.status, await response.text()], [status, text], path);
-  assert.equal(await committed(key), 1, path);
-  return responses;
-}
-
-async function rolledBack(post: Post, path: string, status: number, init?: RequestInit): Promise<void> {
-  const key = randomUUID();
-  const response = await post(path, key, init);
-  assert.deepEqual([response.status, response.headers.get("location"), await committed(key)], [status, null, 0], path);
-  assert.doesNotMatch(await response.text(), /placed/);
-}
+import { listen, options, place, rolledBack, twice } from "./http.mjs";
+import { committed, postbox } from "./support.mjs";
 
 test("Express: every way to respond is held back and replayed", async (t) => {
   const ways: Record<string, (response: express.Response) => unknown> = {
@@ -82,7 +43,7 @@ test("Express: a failure after the response was written replaces it", async (t) 
   });
   const post = await listen(t, express().post("/:way", route));
   await rolledBack(post, "/throws", 500);
-  await rolledBack(post, "/swallows", 503);
+  await rolledBack(post, "/swallows", 500);
   await rolledBack(post, "/large", 500);
 });
 
@@ -161,7 +122,7 @@ test("Fastify: a failure after the response was written replaces it", async (t) 
   });
   const post = await listen(t, fastifyApp().post("/:way", route));
   await rolledBack(post, "/throws", 402);
-  await rolledBack(post, "/swallows", 503);
+  await rolledBack(post, "/swallows", 500);
   await rolledBack(post, "/large", 413, { body: " ".repeat((2 << 20) + 1) });
 });
 

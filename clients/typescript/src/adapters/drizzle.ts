@@ -4,7 +4,7 @@
 import { sql } from "drizzle-orm";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import { notInTransaction } from "../sql/failure.js";
-import { checkPool, isIdle, type PgPool, queryAlone } from "../sql/pg-pool.js";
+import { checkPool, isIdle, type PgPool } from "../sql/pg-pool.js";
 import type { Rows } from "../sql/postgres.js";
 
 interface Transaction {
@@ -30,9 +30,15 @@ export function createPostbox<Tx extends Transaction>(
         const query = sql(parts as TemplateStringsArray, ...values);
         return ((await tx.execute(query as never)) as { rows: Rows }).rows;
       },
-      transaction: (work) => db.transaction(work),
-      // Drizzle keeps its client for ever if BEGIN fails, so polling through it would drain the pool in an outage.
-      queryAlone: (statement) => queryAlone(db.$client, statement),
+      connect: (loan) => loan.borrow(db.$client),
+      transaction(loan, work) {
+        loan.expect(db.$client, "guarded");
+        return db.transaction((tx) => {
+          if (loan.client) return work(tx);
+          throw new TypeError("Drizzle's transaction took no client from its pool; hint: install only one copy of pg");
+        });
+      },
+      nestsWith: ["transaction"],
       pool: () => db.$client,
     },
     options,

@@ -2,6 +2,8 @@
 
 import type { Knex } from "knex";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
+import type { Loan } from "../session/loan.js";
+import { guardClient, type PgClient } from "../session/pg-client.js";
 import { notInTransaction } from "../sql/failure.js";
 import type { Rows } from "../sql/postgres.js";
 
@@ -17,9 +19,34 @@ export function createPostbox(knex: Knex, options: PostboxOptions = {}): Postgre
         const text = parts.map((part) => part.replaceAll("?", "\\?")).join("?");
         return (await tx.raw<{ rows: Rows }>(text, values)).rows;
       },
-      // By default, Knex reports success if the callback rolls back or throws `undefined`.
-      transaction: (work) => knex.transaction(work, { doNotRejectOnRollback: false }),
+      async connect(loan) {
+        await borrow(knex, loan);
+      },
+      async transaction(loan, work) {
+        const connection = guardClient(await borrow(knex, loan), loan);
+        const begun = async (tx: Knex.Transaction): Promise<void> => {
+          // Knex calls this even after BEGIN has failed.
+          if (!tx.isCompleted()) await work(tx);
+        };
+
+        // By default, Knex reports success if the callback rolls back.
+        await knex.transaction(begun, { connection, doNotRejectOnRollback: false });
+      },
+      nestsWith: ["transaction", "savepoint"],
+      poolSize: () => (knex.client as { pool?: { max?: number } }).pool?.max,
     },
     options,
   );
+}
+
+async function borrow(knex: Knex, loan: Loan): Promise<PgClient> {
+  const pool = knex.client as Knex.Client;
+  const client = (await pool.acquireConnection()) as PgClient;
+
+  loan.adopt(client, (isClosed) => {
+    // Knex sets this mark only once the socket has closed, and could lend the client out before that.
+    if (isClosed) Object.assign(client, { __knex__disposed: "closed by postbox" });
+    pool.releaseConnection(client);
+  });
+  return client;
 }

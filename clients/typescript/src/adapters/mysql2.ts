@@ -5,7 +5,7 @@ import { PAYLOAD_BYTES_MAX } from "../core/row.js";
 import { Postbox, type PostboxOptions } from "../postbox.js";
 import { MysqlStore } from "../sql/mysql.js";
 
-export { transaction } from "../sql/mysql.js";
+export { transaction } from "../session/mysql.js";
 
 /**
  * Creates postbox for a pool of `mysql2/promise`. A transaction is any connection after `beginTransaction()`.

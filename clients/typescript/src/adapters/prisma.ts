@@ -1,15 +1,17 @@
 // `postbox/prisma`: interactive transactions of Prisma on PostgreSQL. Prisma's types are generated for each
 // application, so this module describes only what it calls.
 
+import { TIMER_MS_MAX } from "../core/deadline.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
+import type { Lifetime, Method } from "../session/lifetime.js";
+import type { Result } from "../session/session.js";
 import { notInTransaction } from "../sql/failure.js";
 import { checkPool, type PgPool } from "../sql/pg-pool.js";
 import type { Rows } from "../sql/postgres.js";
+import type { Statement } from "../sql/statement.js";
 
-/** The longest time that Node's timers hold, which is 24 days. Prisma cannot turn its timeout off. */
-const TIMEOUT_MS = 2 ** 31 - 1;
-/** Prisma waits 2 seconds for a connection by default, which a busy pool exceeds. */
-const WAIT_MS_MAX = 30_000;
+/** postbox sets its own deadlines, and Prisma's cannot be turned off. */
+const NO_TIMEOUTS = { timeout: TIMER_MS_MAX, maxWait: TIMER_MS_MAX };
 
 interface Queryable {
   $queryRawUnsafe(query: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -27,7 +29,8 @@ type Transaction<Prisma> = Omit<Prisma, "$connect" | "$disconnect" | "$on" | "$u
 /**
  * Creates postbox for a Prisma client. A transaction is the argument of `prisma.$transaction(async (tx) => ..)`.
  *
- * @param options.pool The pool that you gave to `PrismaPg`. With it, workers listen for new events between polls.
+ * @param options.pool The pool that you gave to `PrismaPg`. With it, workers listen for new events between polls,
+ * and can close a connection that hangs.
  */
 export function createPostbox<Prisma extends Queryable & { $connect: unknown; $transaction: unknown }>(
   prisma: Prisma,
@@ -39,11 +42,44 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
     {
       async query(tx, statement) {
         if ((tx as { $connect?: unknown }).$connect) throw notInTransaction("pass the tx of prisma.$transaction(..)");
-        return (await (tx as unknown as Queryable).$queryRawUnsafe(statement.numbered, ...statement.values)) as Rows;
+        return (await send(tx, statement)) as Rows;
       },
-      transaction: (work) => client.$transaction(work, { timeout: TIMEOUT_MS, maxWait: WAIT_MS_MAX }),
+      async connect(loan) {
+        if (options.pool) await loan.borrow(options.pool);
+        else loan.fallback = (statement) => send(prisma, statement);
+      },
+      transaction(loan, work) {
+        if (options.pool) loan.expect(options.pool, "guarded");
+
+        return client.$transaction((tx) => {
+          loan.fallback = (statement) => send(tx, statement);
+          return work(loan.client ? tx : guard(tx, loan.lifetime));
+        }, NO_TIMEOUTS);
+      },
+      guard,
+      nestsWith: ["$transaction"],
       pool: () => options.pool,
     },
     options,
   );
+}
+
+function send(target: unknown, statement: Statement): PromiseLike<Result> {
+  return (target as Queryable).$queryRawUnsafe(statement.numbered, ...statement.values) as PromiseLike<Result>;
+}
+
+/** Makes the methods of a transaction and of its models reject after the lifetime. */
+function guard<T extends object>(target: T, lifetime: Lifetime): T {
+  return new Proxy(target, {
+    get(_, name): unknown {
+      const value: unknown = Reflect.get(target, name);
+      if (typeof value === "object" && value && "findMany" in value) return guard(value, lifetime);
+      if (typeof value !== "function") return value;
+
+      return (...args: unknown[]) => {
+        const refusal = lifetime.refusal();
+        return refusal ? Promise.reject(refusal) : (value as Method).apply(target, args);
+      };
+    },
+  });
 }

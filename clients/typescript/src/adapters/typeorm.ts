@@ -1,10 +1,16 @@
 // `postbox/typeorm`: transactions of TypeORM on PostgreSQL.
 
-import type { DataSource, EntityManager } from "typeorm";
+import type { DataSource, EntityManager, QueryRunner } from "typeorm";
+import { PostboxError } from "../core/errors.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
+import { checkIsolation } from "../session/isolation.js";
+import { overlay } from "../session/lifetime.js";
+import type { Loan } from "../session/loan.js";
+import { guardClient, type PgClient } from "../session/pg-client.js";
 import { notInTransaction } from "../sql/failure.js";
 import type { PgPool } from "../sql/pg-pool.js";
 import type { Rows } from "../sql/postgres.js";
+import type { Statement } from "../sql/statement.js";
 
 /**
  * Creates postbox for a data source of the type `postgres`. A transaction is the argument of
@@ -15,15 +21,62 @@ export function createPostbox(dataSource: DataSource, options: PostboxOptions = 
   if (type !== "postgres") throw new TypeError(`postbox/typeorm needs PostgreSQL, but the type is ${type}`);
   return new PostgresPostbox<EntityManager>(
     {
-      async query(tx, statement) {
-        if (!tx.queryRunner?.isTransactionActive) {
-          throw notInTransaction("pass the manager of dataSource.transaction(..)");
-        }
-        return tx.query<Rows>(statement.numbered, [...statement.values]);
+      query,
+      async connect(loan) {
+        await borrow(dataSource, loan);
       },
-      transaction: (work) => dataSource.transaction(work),
+      async transaction(loan, work) {
+        const runner = await borrow(dataSource, loan);
+        await runner.manager.transaction((tx) => {
+          guardNesting(runner);
+          return work(tx);
+        });
+
+        // TypeORM has then only released a savepoint.
+        if (runner.isTransactionActive) throw new PostboxError("the handler left a nested transaction open");
+      },
+      nestsWith: ["transaction"],
       pool: () => (dataSource.driver as { master?: PgPool }).master,
     },
     options,
   );
+}
+
+async function query(tx: EntityManager, statement: Statement): Promise<Rows> {
+  if (!tx.queryRunner?.isTransactionActive) throw notInTransaction("pass the manager of dataSource.transaction(..)");
+  return tx.query<Rows>(statement.numbered, [...statement.values]);
+}
+
+/** Returns a runner whose connection belongs to the loan. */
+async function borrow(dataSource: DataSource, loan: Loan): Promise<QueryRunner> {
+  const runner = dataSource.createQueryRunner();
+  const client = (await runner.connect()) as PgClient;
+  const release = runner.release.bind(runner);
+  loan.adopt(client, () => void release());
+
+  const guarded = guardClient(checkCommit(client), loan);
+  return Object.assign(runner, { connect: () => Promise.resolve(guarded), release: () => Promise.resolve() });
+}
+
+/** A subscriber runs after postbox's last statement. If it swallows an error, PostgreSQL answers COMMIT with ROLLBACK. */
+function checkCommit(client: PgClient): PgClient {
+  async function commit(): Promise<unknown> {
+    const result = (await client.query("COMMIT")) as { command: string };
+    if (result.command === "COMMIT") return result;
+    throw new PostboxError("the transaction was rolled back after an error; hint: let its errors propagate");
+  }
+
+  return overlay(client, { query: (...args: unknown[]) => (args[0] === "COMMIT" ? commit() : client.query(...args)) });
+}
+
+/** A handler can also nest through a repository's manager, or through the runner itself. */
+function guardNesting(runner: QueryRunner): void {
+  const start = runner.startTransaction.bind(runner);
+
+  runner.startTransaction = async (level) => {
+    const isNested = runner.isTransactionActive;
+    // TypeORM rolls back after a failed start, which must undo only the savepoint.
+    await start(level);
+    if (level && isNested) await checkIsolation({ query }, runner.manager, level);
+  };
 }

@@ -8,12 +8,14 @@ interface Scope {
   correlationId?: string | undefined;
   /** The trace headers of the event that is being handled. They are passed on if no span is active. */
   trace?: Record<string, string>;
+  cancellation?: AbortController;
 }
 
 const TRACEPARENT = /^(?!ff)[\da-f]{2}-(?!0{32})([\da-f]{32})-(?!0{16})([\da-f]{16})-([\da-f]{2})(?:-[!-~]*)?$/;
 
 const scopes = new AsyncLocalStorage<Scope>();
-const otel = loadOpenTelemetry();
+/** @internal */
+export const otel = loadOpenTelemetry();
 
 function loadOpenTelemetry(): typeof OpenTelemetry | undefined {
   try {
@@ -32,6 +34,17 @@ export function withCorrelationId<T>(id: string | undefined, work: () => T): T {
 /** Returns the active correlation id. In a handler, that is the event's. */
 export function correlationId(): string | undefined {
   return scopes.getStore()?.correlationId;
+}
+
+/**
+ * Returns the signal that aborts when the running handler is cancelled: after its timeout, after the loss of its
+ * transaction, or at the shutdown's deadline. Outside a worker's handler, the signal never aborts.
+ *
+ * @example
+ * await fetch(url, { signal: cancellationSignal() });
+ */
+export function cancellationSignal(): AbortSignal {
+  return (scopes.getStore()?.cancellation ?? new AbortController()).signal;
 }
 
 /** Adds the active trace and correlation id to an event's own headers. */
@@ -54,29 +67,30 @@ function activeTrace(): Record<string, string> | undefined {
 }
 
 /** Runs a handler in the event's trace and with its correlation id, whatever is active around the worker. */
-export function continueContext(event: Message, handle: () => Promise<void>): Promise<void> {
+export function continueContext(
+  event: Message,
+  cancellation: AbortController,
+  handle: () => Promise<void>,
+): Promise<void> {
   // Another producer's header may have a line break, which must not make the handler's own events invalid.
   const header = (name: string): string | undefined => event.headers[name]?.replace(/[\r\n\0]/g, " ");
-  const [traceparent, traceId, spanId, flags = ""] = TRACEPARENT.exec(header("traceparent") ?? "") ?? [];
+  const [traceparent] = TRACEPARENT.exec(header("traceparent") ?? "") ?? [];
   const tracestate = header("tracestate");
   const trace = traceparent ? { traceparent, ...(tracestate && { tracestate }) } : {};
-  return scopes.run({ correlationId: header("correlation_id"), trace }, async () => {
-    if (!otel) return handle();
-    let parent = otel.ROOT_CONTEXT;
-    if (traceId && spanId) {
-      const remote = { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true };
-      parent = otel.trace.setSpanContext(parent, { ...remote, traceState: otel.createTraceState(tracestate) });
-    }
-    const attributes = { "messaging.system": "postbox", "messaging.message.id": event.eventId };
-    const options = { kind: otel.SpanKind.CONSUMER, attributes };
-    const span = otel.trace.getTracer("postbox").startSpan(`process ${event.eventType}`, options, parent);
-    try {
-      await otel.context.with(otel.trace.setSpan(parent, span), handle);
-    } catch (error) {
-      span.setStatus({ code: otel.SpanStatusCode.ERROR });
-      throw error;
-    } finally {
-      span.end();
-    }
-  });
+
+  return scopes.run({ correlationId: header("correlation_id"), trace, cancellation }, handle);
+}
+
+/**
+ * Returns the trace of the event that is being handled.
+ *
+ * @internal
+ */
+export function remoteContext(api: typeof OpenTelemetry): OpenTelemetry.Context {
+  const { traceparent = "", tracestate } = scopes.getStore()?.trace ?? {};
+  const [, traceId, spanId, flags = ""] = traceparent.split("-");
+  if (!traceId || !spanId) return api.ROOT_CONTEXT;
+
+  const remote = { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true };
+  return api.trace.setSpanContext(api.ROOT_CONTEXT, { ...remote, traceState: api.createTraceState(tracestate) });
 }

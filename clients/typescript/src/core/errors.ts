@@ -67,3 +67,13 @@ export class TryLater extends Error {
     this.delayMs = delayMs;
   }
 }
+
+/**
+ * Throw this in a handler if no retry can help. The transaction rolls back, and the event is dead at once.
+ *
+ * @example
+ * if (data.total < 0n) throw new PermanentError("the total is negative");
+ */
+export class PermanentError extends Error {
+  override name = "PermanentError";
+}

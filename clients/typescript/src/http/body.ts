@@ -1,7 +1,12 @@
 // Reads the bytes of a request, from which its hash is computed.
 
+import type { IncomingMessage } from "node:http";
 import { finished, type Readable } from "node:stream";
 import { BODY_BYTES_MAX } from "./capture.js";
+
+export function declaresBody(message: IncomingMessage): boolean {
+  return Number(message.headers["content-length"]) > 0;
+}
 
 /** Stops keeping a body once it is over the limit, and returns that much of it. */
 export function readBody(stream: Readable): Promise<Buffer> {

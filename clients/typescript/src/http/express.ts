@@ -4,7 +4,7 @@ import type { IncomingMessage } from "node:http";
 import type { Request, RequestHandler, Response } from "express";
 import { parseJson } from "../core/json.js";
 import type { PostgresPostbox } from "../postbox.js";
-import { readBody } from "./body.js";
+import { declaresBody, readBody } from "./body.js";
 import { checkOptions, type IdempotencyOptions, refuseEarly, respondOnce } from "./idempotency.js";
 
 const rawBodies = new WeakMap<IncomingMessage, Buffer>();
@@ -64,7 +64,9 @@ export function idempotent<Tx, Params = Request["params"]>(
 function keptBody(request: IncomingMessage & { rawBody?: unknown; body?: unknown }): Buffer {
   const kept = [rawBodies.get(request), request.rawBody, request.body].find((body) => Buffer.isBuffer(body));
   if (kept) return kept;
-  if (!request.readableDidRead) return Buffer.alloc(0);
+
+  // A serverless adapter may parse the body without reading Node's stream.
+  if (!request.readableDidRead && !declaresBody(request)) return Buffer.alloc(0);
   throw new TypeError("a body parser has dropped the request's bytes; hint: use express.json({ verify: keepRawBody })");
 }
 

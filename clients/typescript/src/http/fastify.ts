@@ -47,6 +47,12 @@ export function idempotent<Tx, Route extends RouteGenericInterface = RouteGeneri
   const bodies = new WeakMap<object, Buffer>();
 
   async function preParsing(request: object, _reply: unknown, stream: RequestPayload): Promise<RequestPayload> {
+    if (stream.readableDidRead) {
+      throw new TypeError(
+        "an earlier hook has read the request's bytes; hint: parse the body with a content type parser",
+      );
+    }
+
     const body = await readBody(stream);
     bodies.set(request, body);
     // A hook that decompresses has counted the bytes that Content-Length refers to.
@@ -73,6 +79,8 @@ export function idempotent<Tx, Route extends RouteGenericInterface = RouteGeneri
         },
       });
     } catch (error) {
+      if (reply.raw.headersSent) throw error;
+
       // Fastify has its own copy of the headers, which would go out with the error.
       for (const name of Object.keys(reply.getHeaders())) reply.removeHeader(name);
       reply.headers(headers);
@@ -91,9 +99,16 @@ export function idempotent<Tx, Route extends RouteGenericInterface = RouteGeneri
 /** Treats the handler's result as Fastify does. */
 async function run(reply: FastifyReply, responded: Promise<void>, handler: () => unknown): Promise<void> {
   const send = reply.send.bind(reply);
-  const state = { isSent: false };
+  const code = reply.code.bind(reply);
+  const state = { isSent: false, hasFailed: false };
+  // While a timeout's 503 is still in the asynchronous hooks, the handler must not turn it into a success.
+  const setStatus = (status: number): FastifyReply => (state.hasFailed && status < 400 ? reply : code(status));
+
   Object.assign(reply, {
+    code: setStatus,
+    status: setStatus,
     send(payload?: unknown) {
+      state.hasFailed ||= reply.statusCode >= 400;
       state.isSent = true;
       return send(payload);
     },
@@ -110,7 +125,6 @@ async function run(reply: FastifyReply, responded: Promise<void>, handler: () =>
     if (state.isSent) await responded;
     throw error;
   } finally {
-    Reflect.deleteProperty(reply, "send");
-    Reflect.deleteProperty(reply, "then");
+    for (const name of ["code", "status", "send", "then"]) Reflect.deleteProperty(reply, name);
   }
 }

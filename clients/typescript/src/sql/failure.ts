@@ -1,5 +1,6 @@
 // Finds the SQLSTATE in the errors of drivers and ORMs, and turns postbox's own into typed errors.
 
+import { DeadlineError } from "../core/deadline.js";
 import {
   InvalidEventError,
   InvalidIdError,
@@ -24,6 +25,8 @@ const TYPED: Record<string, typeof PostboxError> = {
 };
 /** PostgreSQL's SQLSTATEs and MySQL's error numbers for a missing schema, table or routine. */
 const MISSING = new Set<unknown>(["3F000", "42P01", "42883", 1049, 1146, 1305]);
+/** The same for a server or a session that is read-only, as the old primary is after a switchover. */
+const READ_ONLY = new Set<unknown>(["25006", 1290, 1792, 1836]);
 /** Ends the walk through causes that form a cycle. */
 const CAUSES_MAX = 10;
 
@@ -74,6 +77,28 @@ export function isConflict(error: unknown): boolean {
   return statesOf(error).some((state) => state === "40001" || state === "40P01");
 }
 
+/** MySQL's error number. */
+export function errno(error: unknown): unknown {
+  return chainOf(error).find((link) => link.sqlState !== undefined)?.errno;
+}
+
+/** Whether MySQL has rolled the whole transaction back, for a deadlock or for a row that changed since the snapshot. */
+export function rollsBack(error: unknown): boolean {
+  return errno(error) === 1213 || errno(error) === 1020;
+}
+
+/** Whether the connection may return to its pool, provided that it can still roll back. */
+export function isReusableAfter(error: unknown): boolean {
+  return !(error instanceof DeadlineError || READ_ONLY.has(sqlstate(error)) || READ_ONLY.has(errno(error)));
+}
+
+/** Adds only the stack's frames, because the message before them may hold a payload. */
+export function describeWithStack(error: unknown): string {
+  const stack = error instanceof Error ? (error.stack ?? "").replace(error.message, "") : "";
+  const frames = stack.split("\n").filter((line) => line.startsWith("    at "));
+  return [describe(error), ...frames].join("\n");
+}
+
 /** Describes an error for the queue and for logs. */
 export function describe(error: unknown): string {
   if (error instanceof PostboxError) return error.message;
@@ -109,4 +134,10 @@ export function notInstalled(part: SchemaPart, problem: string, code: string | u
 
 export function notInTransaction(hint: string): Error {
   return new NotInTransactionError(`postbox needs an open transaction, and this is none; hint: ${hint}`);
+}
+
+export function endedEarly(cause: unknown): Error {
+  const detail = cause === undefined ? "" : `: ${describe(cause)}`;
+  const hint = "do not commit or roll back, and let errors propagate";
+  return new PostboxError(`the handler ended or aborted its transaction${detail}; hint: ${hint}`, { cause });
 }

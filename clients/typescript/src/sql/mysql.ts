@@ -1,37 +1,30 @@
 // postbox's statements on MySQL and MariaDB, which have no `publish` function. They are those of the Rust crate.
 
-import type { Connection, Pool, PoolConnection, ResultSetHeader } from "mysql2/promise";
-import { InvalidEventError, PostboxError, SequenceConflictError } from "../core/errors.js";
+import type { Connection, Pool, ResultSetHeader } from "mysql2/promise";
+import { InvalidEventError, SequenceConflictError } from "../core/errors.js";
 import { uuid7 } from "../core/ids.js";
 import { checkSize, contentTypeOf, type Row } from "../core/row.js";
+import { mysqlProtocol } from "../queue/mysql.js";
+import type { Protocol } from "../queue/protocol.js";
+import { MysqlHandle } from "../session/mysql-handle.js";
+import type { Rehearsal } from "../session/rehearsal.js";
 import { notInTransaction, translate, type SchemaPart } from "./failure.js";
+import { AUTOCOMMIT, bytes, execute, IN_TRANSACTION, integer, text } from "./mysql-wire.js";
 import { identifier, sql, type Statement } from "./statement.js";
-import type { Guard, InOrder, Lease, Store } from "./store.js";
+import type { Guard, InOrder, Store } from "./store.js";
 
 /** The width of the outbox's text columns. */
 const TEXT_CHARS_MAX = 1_000;
-/** Bits of the status that the server sends with each reply. */
-const IN_TRANSACTION = 1;
-const AUTOCOMMIT = 2;
-
-/** Every column is read as text or bytes, whatever the options of the pool are. */
-const READ_OPTIONS = { rowsAsArray: false, nestTables: false, supportBigNumbers: true, bigNumberStrings: true };
-
-type Taken = Record<"lease" | "event_id" | "event_type" | "aggregate_type" | "aggregate_id", Buffer | string> &
-  Record<"schema_version" | "content_type" | "headers" | "topic" | "attempts", Buffer | string> & {
-    aggregate_seq: string | null;
-    payload: Buffer | null;
-  };
 
 export class MysqlStore implements Store<Connection> {
-  readonly #pool: Pool;
+  readonly protocol: Protocol<Connection>;
   readonly #schema: Statement;
   readonly #payloadBytesMax: number;
 
   constructor(pool: Pool, schema: string, payloadBytesMax: number) {
-    this.#pool = pool;
     this.#schema = identifier(schema, "`");
     this.#payloadBytesMax = payloadBytesMax;
+    this.protocol = mysqlProtocol(pool, this.#schema);
   }
 
   async publish(tx: Connection, rows: Row[]): Promise<string[]> {
@@ -112,100 +105,26 @@ export class MysqlStore implements Store<Connection> {
     return (await this.#call(tx, "inbox", sql`accept_newer(${guardList(guard)})`)) === "1";
   }
 
-  transaction<T>(work: (tx: Connection) => Promise<T>): Promise<T> {
-    return transaction(this.#pool, work);
-  }
+  rehearsal(tx: Connection): Rehearsal<Connection> {
+    checkTransaction(tx);
+    let handle: MysqlHandle<Connection> | undefined;
 
-  async take(consumer: string, max: number): Promise<Lease | undefined> {
-    const results = await this.#alone(sql`CALL ${this.#schema}.take(${text(consumer)}, ${integer(max)})`);
-    const rows = (Array.isArray(results) ? results[0] : []) as Taken[];
-    const events = rows.map((row) => ({
-      eventId: String(row.event_id),
-      eventType: String(row.event_type),
-      aggregateType: String(row.aggregate_type),
-      aggregateId: String(row.aggregate_id),
-      aggregateSeq: row.aggregate_seq === null ? null : BigInt(row.aggregate_seq),
-      schemaVersion: Number(row.schema_version),
-      contentType: String(row.content_type),
-      headers: JSON.parse(String(row.headers)) as Record<string, string>,
-      payload: row.payload,
-      topic: String(row.topic),
-      attempts: Number(row.attempts),
-    }));
-    return rows[0] && { id: String(rows[0].lease), events };
-  }
-
-  async complete(tx: Connection, lease: string): Promise<void> {
-    await this.#call(tx, "queue", sql`complete(${lease})`);
-  }
-
-  async fail(lease: string, error: string): Promise<void> {
-    await this.#alone(sql`SELECT ${this.#schema}.fail(${lease}, ${text(error)})`);
-  }
-
-  async defer(lease: string, seconds: number, reason: string): Promise<void> {
-    await this.#alone(sql`SELECT ${this.#schema}.defer(${lease}, ${seconds}, ${text(reason)})`);
-  }
-
-  /** MySQL has no notifications, and mysql2's pool drops lost connections by itself. */
-  watch(): Promise<void> {
-    return Promise.resolve();
+    return {
+      handle(lifetime) {
+        handle = new MysqlHandle(tx, lifetime, true);
+        return handle.tx;
+      },
+      async run(statement) {
+        await handle?.idle;
+        return tx.query(statement);
+      },
+      check: (name) => `RELEASE SAVEPOINT ${name}`,
+    };
   }
 
   async #call(tx: Connection, part: SchemaPart, call: Statement): Promise<string> {
     checkTransaction(tx);
     return valueOf(await run(tx, part, sql`SELECT ${this.#schema}.${call} AS value`));
-  }
-
-  async #alone(statement: Statement): Promise<unknown> {
-    const connection = await this.#pool.getConnection();
-    try {
-      const result = await run(connection, "queue", statement);
-      // The server's default may be to leave a transaction open.
-      if (!((statusOf(connection) ?? 0) & AUTOCOMMIT)) await connection.commit();
-      return result;
-    } finally {
-      connection.release();
-    }
-  }
-}
-
-/**
- * Runs `work` in a transaction on a connection of the pool. It commits if `work` returns, and rolls back if it throws.
- * It also fails if the transaction ended early, for example by a deadlock whose error `work` has swallowed.
- */
-export async function transaction<T>(pool: Pool, work: (tx: PoolConnection) => Promise<T>): Promise<T> {
-  const tx = await pool.getConnection();
-  let restore = false;
-  try {
-    const [begun] = await tx.query<ResultSetHeader>("START TRANSACTION");
-    // A deadlock ends the transaction, and each later statement of `work` would then commit on its own.
-    restore = (begun.serverStatus & AUTOCOMMIT) !== 0;
-    if (restore) await tx.query("SET autocommit = 0");
-    await tx.query("SAVEPOINT postbox_transaction");
-    const result = await work(tx);
-    await tx.query("RELEASE SAVEPOINT postbox_transaction").catch((cause: unknown) => {
-      if ((cause as { errno?: number }).errno !== 1305) throw cause;
-      throw new PostboxError("the transaction has ended early; hint: let its errors propagate, and run no DDL", {
-        cause,
-      });
-    });
-    await tx.commit();
-    await giveBack(tx, restore ? ["SET autocommit = 1"] : []);
-    return result;
-  } catch (error) {
-    await giveBack(tx, restore ? ["ROLLBACK", "SET autocommit = 1"] : ["ROLLBACK"]);
-    throw error;
-  }
-}
-
-/** A connection in an unknown state must not return to the pool. */
-async function giveBack(connection: PoolConnection, statements: string[]): Promise<void> {
-  try {
-    for (const statement of statements) await connection.query(statement);
-    connection.release();
-  } catch {
-    connection.destroy();
   }
 }
 
@@ -223,7 +142,7 @@ function checkTransaction(tx: Connection): void {
 
 async function run(connection: Connection, part: SchemaPart, statement: Statement): Promise<unknown> {
   try {
-    return (await connection.execute({ sql: statement.render(() => "?"), ...READ_OPTIONS }, [...statement.values]))[0];
+    return await execute(connection, statement);
   } catch (error) {
     throw translate(error, part);
   }
@@ -233,19 +152,6 @@ async function run(connection: Connection, part: SchemaPart, statement: Statemen
 function valueOf(result: unknown): string {
   const [{ value }] = result as [{ value: Buffer | string | number | boolean }];
   return String(typeof value === "boolean" ? Number(value) : value);
-}
-
-/** Text and bytes travel as base64, because a connection with another character set would corrupt them. */
-function bytes(value: Buffer | undefined): Statement {
-  return sql`from_base64(${value?.toString("base64")})`;
-}
-
-function text(value: string | undefined): Statement {
-  return sql`CONVERT(${bytes(value === undefined ? undefined : Buffer.from(value))} USING utf8mb4)`;
-}
-
-function integer(value: number | bigint | undefined): Statement {
-  return sql`CAST(${value} AS SIGNED)`;
 }
 
 function aggregateKey(aggregateType: string, aggregateId: string): Statement {

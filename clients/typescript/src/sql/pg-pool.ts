@@ -2,7 +2,7 @@
 
 import type { EventEmitter } from "node:events";
 import { setTimeout } from "node:timers/promises";
-import type { Statement } from "./statement.js";
+import { STATEMENT_TIMEOUT_MS, within } from "../core/deadline.js";
 
 const RECONNECT_DELAY_MS = 1_000;
 
@@ -12,10 +12,20 @@ export interface PgPool extends Pick<EventEmitter, "on" | "off"> {
   query(text: string): Promise<unknown>;
 }
 
-interface PgClient extends EventEmitter {
+interface Listener extends Closable, EventEmitter {
   connect(): Promise<unknown>;
   query(text: string): Promise<unknown>;
+}
+
+export interface Closable {
+  readonly connection?: { stream?: { destroy(): void } };
   end(): Promise<void>;
+}
+
+/** Closes the connection without waiting for the server. A pool of pg drops such a client when it is released. */
+export function destroy(client: Closable): void {
+  client.end().catch(ignore);
+  client.connection?.stream?.destroy();
 }
 
 export function ignore(): void {
@@ -32,18 +42,6 @@ export function checkPool(pool: unknown, hint: string): void {
 export function isIdle(client: unknown): boolean {
   const status = (client as { getTransactionStatus?(): string | null } | undefined)?.getTransactionStatus?.();
   return status === "I" || status === null;
-}
-
-/** Takes one round trip, because the statements of one query form a transaction. Such a query has no parameters. */
-export async function queryAlone<Row>(pool: PgPool, statement: Statement): Promise<Row[]> {
-  const text = statement.render((index) => literal(statement.values[index] ?? null));
-  const results = await pool.query(`SET TRANSACTION ISOLATION LEVEL READ COMMITTED; ${text}`);
-  return (results as [unknown, { rows: Row[] }])[1].rows;
-}
-
-/** This form means the same with every setting of the server. */
-function literal(value: string | null): string {
-  return value === null ? "NULL" : `E'${value.replaceAll("\\", "\\\\").replaceAll("'", "''")}'`;
 }
 
 /** Keeps a lost connection from ending the process, as pg's unhandled `error` event would, and listens for events. */
@@ -72,7 +70,7 @@ export async function watchPool(
 
 /** Uses a connection outside the pool, so that the handlers can have all of the pool's. */
 async function listen(pool: PgPool, consumer: string, wake: () => void, stop: AbortSignal): Promise<void> {
-  const { Client, options } = pool as unknown as { Client: new (options: unknown) => PgClient; options: unknown };
+  const { Client, options } = pool as unknown as { Client: new (options: unknown) => Listener; options: unknown };
   const client = new Client(options);
   let end = ignore;
   try {
@@ -83,14 +81,12 @@ async function listen(pool: PgPool, consumer: string, wake: () => void, stop: Ab
       client.on("notification", ({ payload }: { payload?: string }) => {
         if (payload === consumer) wake();
       });
-      client
-        .connect()
-        .then(() => client.query("LISTEN postbox_queue"))
-        .catch(reject);
+
+      const listening = client.connect().then(() => client.query("LISTEN postbox_queue"));
+      within(STATEMENT_TIMEOUT_MS, listening).catch(reject);
     });
   } finally {
     stop.removeEventListener("abort", end);
-    // Without an answer from the server, this would wait for as long as the operating system does.
-    client.end().catch(ignore);
+    destroy(client);
   }
 }

@@ -4,10 +4,17 @@
 import { PostboxError } from "../core/errors.js";
 import type { Message } from "../core/event.js";
 import type { Row } from "../core/row.js";
+import { postgresProtocol } from "../queue/postgres.js";
+import type { Protocol } from "../queue/protocol.js";
+import { guardIsolation } from "../session/isolation.js";
+import { guardCalls, type Lifetime } from "../session/lifetime.js";
+import type { Loan } from "../session/loan.js";
+import type { Rehearsal } from "../session/rehearsal.js";
+import type { Session } from "../session/session.js";
 import { translate, type SchemaPart } from "./failure.js";
-import { type PgPool, watchPool } from "./pg-pool.js";
-import { identifier, sql, type Statement } from "./statement.js";
-import type { Guard, InOrder, Lease, QueuedEvent, Store } from "./store.js";
+import type { PgPool } from "./pg-pool.js";
+import { identifier, sql, Statement } from "./statement.js";
+import type { Guard, InOrder, Store } from "./store.js";
 
 export type Rows = readonly { value: string | null }[];
 
@@ -15,14 +22,21 @@ export type Rows = readonly { value: string | null }[];
 export interface Adapter<Tx> {
   /** Runs the statement, or throws `NotInTransactionError` without a round trip. */
   query(tx: Tx, statement: Statement): Promise<Rows>;
-  /** Runs a transaction without a timeout. It rolls back if `work` throws. */
-  transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T>;
-  /** Whether `transaction` rejects if PostgreSQL answers COMMIT with a rollback. */
-  checksCommit?: boolean;
-  /** Runs the statement in a `READ COMMITTED` transaction of its own, if there is a shorter way than `transaction`. */
-  queryAlone?(statement: Statement): Promise<Rows>;
+  /** Gives the loan a connection in autocommit mode. */
+  connect(loan: Loan): Promise<void>;
+  /**
+   * Runs the ORM's transaction without a timeout, and gives the loan its connection. It rolls back if `work` throws.
+   * `tx` obeys the loan's refusal. Without this function, `tx` is pg's client.
+   */
+  transaction?: (loan: Loan, work: (tx: Tx) => Promise<void>) => Promise<unknown>;
+  /** Limits a transaction that a test has begun to `lifetime`. By default, its methods throw afterwards. */
+  guard?(tx: Tx, lifetime: Lifetime): Tx;
+  /** The methods of `tx` that nest a transaction. */
+  nestsWith?: string[];
   /** The pool underneath, if it can be reached. */
   pool?(): PgPool | undefined;
+  /** Overrides the size of `pool`. */
+  poolSize?(): number | undefined;
 }
 
 /** A `Message` as JSON holds it. */
@@ -33,12 +47,14 @@ const MESSAGE_FIELDS = sql`'eventId', event_id, 'eventType', event_type, 'aggreg
   'contentType', content_type`;
 
 export class PostgresStore<Tx> implements Store<Tx> {
+  readonly protocol: Protocol<Tx>;
   readonly #adapter: Adapter<Tx>;
   readonly #schema: Statement;
 
   constructor(adapter: Adapter<Tx>, schema = "postbox") {
     this.#adapter = adapter;
     this.#schema = identifier(schema, '"');
+    this.protocol = postgresProtocol(adapter, this.#schema);
   }
 
   async publish(tx: Tx, rows: Row[]): Promise<string[]> {
@@ -105,20 +121,23 @@ export class PostgresStore<Tx> implements Store<Tx> {
     await this.#call(tx, "audit", sql`audit(${entity}::text, ${id}::text, ${action}::text, ${data}::json)`);
   }
 
-  /** Returns the stored response if the request is a retry. */
-  async beginRequest(tx: Tx, request: RequestKey, hash: string, patienceMs: number): Promise<string | undefined> {
+  /** Returns the stored response if the request is a retry. It fails with 55P03 while the original is running. */
+  async beginRequest(tx: Tx, request: RequestKey, hash: string): Promise<string | undefined> {
     const statement = sql`
       SELECT json_build_array(replayed, coalesce(response::text, 'null'))::text AS value
       FROM ${this.#schema}.begin_request(${request.operation}::text, ${request.key}::text, ${hash}::text,
-        ${request.tenant}::text, ${patienceMs}::float8 * interval '1 millisecond')`;
+        ${request.tenant}::text, interval '1 millisecond')`;
     const [row] = await this.#query(tx, "requests", statement);
     const [isReplayed, response] = JSON.parse(valueOf(row)) as [boolean, string];
     return isReplayed ? response : undefined;
   }
 
-  async finishRequest(tx: Tx, { operation, key, tenant }: RequestKey, response: string): Promise<void> {
+  /** Stores the response, and commits. */
+  async finishRequest(session: Session<Tx>, { operation, key, tenant }: RequestKey, response: string): Promise<void> {
     const call = sql`finish_request(${operation}::text, ${key}::text, ${response}::json, ${tenant}::text)`;
-    await this.#call(tx, "requests", call);
+    // Sent alone, the response is a parameter, which stays out of the server's log.
+    await session.send([this.#select(call)]);
+    await session.commit([]);
   }
 
   async published(tx: Tx): Promise<(Message & { destination: string | null })[]> {
@@ -131,43 +150,18 @@ export class PostgresStore<Tx> implements Store<Tx> {
     return (await this.#query(tx, "outbox", statement)).map(messageOf<Message & { destination: string | null }>);
   }
 
-  transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T> {
-    return this.#adapter.transaction(async (tx) => {
-      const result = await work(tx);
-      // If `work` swallowed an error, COMMIT would roll back and ORMs would report success. This statement fails.
-      if (!this.#adapter.checksCommit) await this.#adapter.query(tx, sql`SELECT ''::text AS value`);
-      return result;
-    });
-  }
-
-  async take(consumer: string, max: number): Promise<Lease | undefined> {
-    const rows = await this.#queryAlone(sql`
-      SELECT json_build_object(${MESSAGE_FIELDS}, 'headers', headers, 'payload', encode(payload, 'base64'),
-        'topic', topic, 'attempts', attempts, 'lease', lease)::text AS value
-      FROM ${this.#schema}.take(${consumer}::text, ${max}::integer)`);
-    let id: string | undefined;
-    const events = rows.map(messageOf<QueuedEvent & { lease: string }>).map(({ lease, ...event }) => {
-      id = lease;
-      return event;
-    });
-    return id === undefined ? undefined : { id, events };
-  }
-
-  async complete(tx: Tx, lease: string): Promise<void> {
-    await this.#call(tx, "queue", sql`complete(${lease}::uuid)`);
-  }
-
-  async fail(lease: string, error: string): Promise<void> {
-    await this.#queryAlone(this.#select(sql`fail(${lease}::uuid, ${error}::text)`));
-  }
-
-  async defer(lease: string, seconds: number, reason: string): Promise<void> {
-    await this.#queryAlone(this.#select(sql`defer(${lease}::uuid, ${seconds}::float8, ${reason}::text)`));
-  }
-
-  async watch(consumer: string, wake: (() => void) | undefined, stop: AbortSignal): Promise<void> {
-    const pool = this.#adapter.pool?.();
-    if (pool) await watchPool(pool, consumer, wake, stop);
+  rehearsal(tx: Tx): Rehearsal<Tx> {
+    const adapter = this.#adapter;
+    return {
+      handle: (lifetime) =>
+        guardIsolation(adapter, adapter.guard?.(tx, lifetime) ?? guardCalls(tx as Tx & object, lifetime)),
+      run: (text) => adapter.query(tx, new Statement([text])),
+      // A holdable cursor runs its query at the commit. This one fails without needing the queue's functions.
+      guard: (name) => `
+        DECLARE ${name} NO SCROLL CURSOR WITH HOLD FOR
+        SELECT current_setting('a handler must not commit its transaction')`,
+      check: (name) => `CLOSE ${name}`,
+    };
   }
 
   #select(call: Statement): Statement {
@@ -183,19 +177,6 @@ export class PostgresStore<Tx> implements Store<Tx> {
       return await this.#adapter.query(tx, statement);
     } catch (error) {
       throw translate(error, part);
-    }
-  }
-
-  async #queryAlone(statement: Statement): Promise<Rows> {
-    const adapter = this.#adapter;
-    try {
-      if (adapter.queryAlone) return await adapter.queryAlone(statement);
-      return await adapter.transaction(async (tx) => {
-        await adapter.query(tx, sql`SET TRANSACTION ISOLATION LEVEL READ COMMITTED`);
-        return adapter.query(tx, statement);
-      });
-    } catch (error) {
-      throw translate(error, "queue");
     }
   }
 }

@@ -4,6 +4,8 @@ import { InvalidIdError } from "../core/errors.js";
 import type { Id, Message } from "../core/event.js";
 import { idText, seqOf, toEventId } from "../core/ids.js";
 import type { Row } from "../core/row.js";
+import type { Protocol } from "../queue/protocol.js";
+import type { Rehearsal } from "../session/rehearsal.js";
 
 /** What `acceptInOrder` found: the event is next, was already applied, or must wait for an earlier one. */
 export type InOrder = "apply" | "duplicate" | "gap";
@@ -46,12 +48,6 @@ export function inboxKey(consumer: string, eventId: Id): [consumer: string, even
   return [idText("the consumer", consumer, InvalidIdError), toEventId(eventId)];
 }
 
-/** The events of one `take`, of which there is at least one. */
-export interface Lease {
-  id: string;
-  events: QueuedEvent[];
-}
-
 /** Each method that takes a transaction refuses anything else. */
 export interface Store<Tx> {
   publish(tx: Tx, rows: Row[]): Promise<string[]>;
@@ -59,13 +55,7 @@ export interface Store<Tx> {
   accept(tx: Tx, consumer: string, eventId: string): Promise<boolean>;
   acceptInOrder(tx: Tx, guard: Guard, eventId: string): Promise<InOrder>;
   acceptNewer(tx: Tx, guard: Guard): Promise<boolean>;
+  rehearsal(tx: Tx): Rehearsal<Tx>;
 
-  /** Resolves only if the transaction has committed. */
-  transaction<T>(work: (tx: Tx) => Promise<T>): Promise<T>;
-  take(consumer: string, max: number): Promise<Lease | undefined>;
-  complete(tx: Tx, lease: string): Promise<void>;
-  fail(lease: string, error: string): Promise<void>;
-  defer(lease: string, seconds: number, reason: string): Promise<void>;
-  /** Runs beside a worker until `stop`, and never rejects. If `wake` is given, it may call that for new events. */
-  watch(consumer: string, wake: (() => void) | undefined, stop: AbortSignal): Promise<void>;
+  readonly protocol: Protocol<Tx>;
 }

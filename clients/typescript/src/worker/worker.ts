@@ -1,63 +1,53 @@
-// The public face of a worker: its options and its handlers. `loop.ts` runs it.
+// The public face of a worker: its handlers and its middleware. `dispatcher.ts` runs it.
 
 import { continueContext } from "../core/context.js";
-import { PostboxError } from "../core/errors.js";
 import type { EventDefinition } from "../core/event.js";
-import { describe } from "../sql/failure.js";
+import { rehearse } from "../session/rehearsal.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
-import { Loop, type Settings } from "./loop.js";
-
-/** The settings of a worker. Retries, backoff and dead events follow `[receive.NAME]` in the relay's configuration. */
-export interface WorkerOptions {
-  /** How many transactions run at once, each on a connection of the pool. The default is 1. */
-  concurrency?: number | undefined;
-  /**
-   * How many events share a transaction, up to 10,000. The default is 1. A batch is faster, but its slowest event
-   * delays the others. If it fails, its events run alone, and none has used an attempt.
-   */
-  batch?: number | undefined;
-  /** The longest time between two looks at an empty queue, at least 10 ms. The default is 500. */
-  pollIntervalMs?: number | undefined;
-  /** Whether a further connection waits for PostgreSQL's notifications. Set it to false behind a pooler. */
-  listen?: boolean | undefined;
-  /**
-   * Gets each error that the worker survives, with the event if its handler had started. The default writes a line to
-   * `console.error`. If this function throws, the worker ends with that error.
-   */
-  onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
-}
+import { Dispatcher, type Until } from "./dispatcher.js";
+import { type Middleware, runChain } from "./middleware.js";
+import { UnhandledError } from "./outcome.js";
+import { Run } from "./run.js";
+import { type Settings, toSettings, type WorkerOptions } from "./settings.js";
+import { telemetry } from "./telemetry.js";
 
 /**
  * Applies an event in the transaction `tx`, which the worker commits. Returning counts as applied, so await all work.
- * An error rolls back and uses one of the event's attempts, unless it is a `TryLater`.
+ * An error rolls back and uses one of the event's attempts, unless it is a `TryLater`. Once the handler has ended, `tx`
+ * refuses all statements.
  */
 export type Handler<Tx, Event = QueuedEvent> = (tx: Tx, event: Event) => PromiseLike<unknown>;
 
 /** Applies the events in one consumer's receive queue. Run any number of workers, in any number of processes. */
 export class Worker<Tx> {
-  readonly #settings: Settings<Tx>;
+  readonly #store: Store<Tx>;
+  readonly #settings: Settings;
+  readonly #middleware: Middleware<Tx>[] = [];
   readonly #handlers = new Map<string, Handler<Tx>>();
   readonly #eventTypes = new Set<string>();
   #fallback: Handler<Tx> | undefined;
 
   /** @internal */
   constructor(store: Store<Tx>, consumer: string, options: WorkerOptions) {
-    this.#settings = {
-      store,
-      consumer,
-      concurrency: inRange("concurrency", options.concurrency ?? 1, 1, 10_000),
-      batch: inRange("batch", options.batch ?? 1, 1, 10_000),
-      // Node's timers end at 2^31 - 1.
-      pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10, 2 ** 31 - 1),
-      listen: options.listen ?? true,
-      handle: (tx, event) => this.handle(tx, event),
-      report:
-        options.onError ??
-        ((error, event) => {
-          const subject = event ? `event ${event.eventId} failed` : "the worker keeps trying";
-          console.error(`postbox: consumer ${consumer}: ${subject}: ${describe(error)}`);
-        }),
-    };
+    this.#store = store;
+    this.#settings = toSettings(consumer, options);
+
+    const builtIn = telemetry(consumer);
+    if (builtIn) this.use(builtIn);
+  }
+
+  /**
+   * Adds middleware around all handlers. The first one added is the outermost.
+   *
+   * @example
+   * worker.use(async (tx, event, next) => {
+   *   await tx.query("SELECT set_config('app.tenant', $1, true)", [event.headers.tenant]);
+   *   await next();
+   * });
+   */
+  use(middleware: Middleware<Tx>): this {
+    this.#middleware.push(middleware);
+    return this;
   }
 
   /** Registers the handler of a defined event. `event.data` is validated, and an event that does not fit fails. */
@@ -93,32 +83,74 @@ export class Worker<Tx> {
   }
 
   /**
-   * Applies events until `signal` aborts, and then lets the running handlers finish. It waits out a database outage.
+   * Applies events until `signal` aborts, and then gives the running handlers `shutdownTimeoutMs` to finish. It waits
+   * out a database outage.
    *
    * @throws If the queue, the consumer or a privilege is missing.
    */
-  async run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
-    if (this.#handlers.size === 0 && !this.#fallback) {
-      throw new TypeError("the worker has no handler, so every event would become dead; hint: call on() before run()");
-    }
-    await new Loop(this.#settings).run(options.signal);
+  run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
+    return this.#run("stopped", options.signal);
+  }
+
+  /**
+   * Applies events until none is due, for tests and cron jobs. It leaves those that wait for a later retry.
+   *
+   * @throws As `run` does, and after a database outage of `statementTimeoutMs`.
+   */
+  runUntilEmpty(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
+    return this.#run("empty", options.signal);
   }
 
   /** @internal */
-  handle(tx: Tx, event: QueuedEvent): Promise<void> {
-    return continueContext(event, async () => {
-      const handler = this.#eventTypes.has(event.eventType) ? this.#handlers.get(keyOf(event)) : this.#fallback;
-      if (!handler) throw new PostboxError(`${keyOf(event)} has no handler; hint: add one, and retry the event`);
-      await handler(tx, event);
-    });
+  rehearse(tx: Tx, event: QueuedEvent): Promise<void> {
+    return rehearse(this.#store.rehearsal(tx), (handle) => this.#handle(handle, event, new AbortController()));
   }
+
+  async #run(until: Until, signal: AbortSignal | undefined): Promise<void> {
+    if (this.#handlers.size === 0 && !this.#fallback) {
+      throw new TypeError("the worker has no handler, so every event would become dead; hint: call on() before run()");
+    }
+    if (signal?.aborted) return;
+
+    const { protocol } = this.#store;
+    const { consumer, listen } = this.#settings;
+    const run = new Run(protocol, this.#settings, this.#handle);
+    const dispatcher = new Dispatcher(run, until);
+    signal?.addEventListener("abort", run.stop);
+    this.#checkPool(run);
+
+    const ended = new AbortController();
+    const watching = protocol.watch?.(consumer, listen ? dispatcher.wake : undefined, ended.signal);
+    await Promise.race([dispatcher.work(), run.overdue.promise]);
+
+    signal?.removeEventListener("abort", run.stop);
+    run.end();
+    ended.abort();
+    await watching;
+    if (run.failure) throw run.failure.error;
+  }
+
+  #checkPool(run: Run<Tx>): void {
+    const size = this.#store.protocol.poolSize();
+    const needed = this.#settings.concurrency + 1;
+
+    if (size === "hidden") {
+      run.warn("the worker cannot close a connection that hangs; hint: pass the option `pool` to createPostbox");
+    } else if (size !== undefined && size < needed) {
+      run.warn(`the pool's size is ${size}, so heartbeats wait for handlers; hint: allow ${needed} connections`);
+    }
+  }
+
+  readonly #handle = (tx: Tx, event: QueuedEvent, cancellation: AbortController): Promise<void> => {
+    const handler = this.#eventTypes.has(event.eventType) ? this.#handlers.get(keyOf(event)) : this.#fallback;
+    if (!handler) {
+      return Promise.reject(new UnhandledError(`${keyOf(event)} has no handler; hint: add one, and retry the event`));
+    }
+
+    return continueContext(event, cancellation, () => runChain(this.#middleware, tx, event, () => handler(tx, event)));
+  };
 }
 
 function keyOf(event: { eventType: string; schemaVersion: number }): string {
   return `event type ${JSON.stringify(event.eventType)}, version ${event.schemaVersion},`;
-}
-
-function inRange(name: string, value: number, min: number, max: number): number {
-  if (Number.isInteger(value) && value >= min && value <= max) return value;
-  throw new RangeError(`${name} is ${value}, but must be an integer from ${min} to ${max}`);
 }

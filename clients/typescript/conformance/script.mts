@@ -1,0 +1,74 @@
+// The handler of `script` events, whose payload lists what it does with its transaction.
+
+import { once } from "node:events";
+import { setTimeout as delay } from "node:timers/promises";
+import { cancellationSignal, parseJson, PermanentError, type QueuedEvent } from "postbox";
+import type { Connected } from "./adapters.mjs";
+
+const LATE_MS = 300;
+
+export async function runScript<Tx>(db: Connected<Tx>, tx: Tx, event: QueuedEvent): Promise<void> {
+  for (const command of parseJson(event.payload) as string[]) {
+    const [verb = "", ...words] = command.split(" ");
+
+    if (verb !== "first") await runCommand(db, tx, verb, async (handle) => await db.sql(handle, words.join(" ")));
+    else if (event.attempts > 0) return;
+  }
+}
+
+async function runCommand<Tx>(
+  db: Connected<Tx>,
+  tx: Tx,
+  verb: string,
+  run: (tx: Tx) => Promise<unknown>,
+): Promise<unknown> {
+  switch (verb) {
+    case "sql":
+      return run(tx);
+    case "swallow":
+      return run(tx).catch(() => undefined);
+    case "commit":
+      return db.commit?.(tx) ?? db.sql(tx, "COMMIT");
+    case "rollback":
+      return db.rollback?.(tx) ?? db.sql(tx, "ROLLBACK");
+    case "nest":
+      return nest(db, tx, run);
+    case "undo":
+      return nest(db, tx, (nested) => run(nested).then(() => Promise.reject(new Error("undo")))).catch(() => undefined);
+    case "serializable":
+      return (
+        db.serializable?.(tx, run) ?? db.sql(tx, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").then(() => run(tx))
+      );
+    case "late":
+      void delay(LATE_MS).then(async () => {
+        await run(tx).catch(() => undefined);
+        console.error("late work ended");
+      });
+      return undefined;
+    case "hang":
+      return new Promise(() => undefined);
+    case "wait":
+      if (!cancellationSignal().aborted) await once(cancellationSignal(), "abort");
+      console.error("handler cancelled");
+      throw new Error("it was cancelled");
+    case "fail":
+      throw new Error("it failed");
+    case "permanent":
+      throw new PermanentError("it failed");
+    default:
+      throw new Error(`there is no command ${verb}`);
+  }
+}
+
+async function nest<Tx>(db: Connected<Tx>, tx: Tx, work: (tx: Tx) => Promise<unknown>): Promise<unknown> {
+  if (db.nest) return db.nest(tx, work);
+
+  await db.sql(tx, "SAVEPOINT nested");
+  try {
+    await work(tx);
+  } catch (error) {
+    await db.sql(tx, "ROLLBACK TO SAVEPOINT nested");
+    throw error;
+  }
+  return db.sql(tx, "RELEASE SAVEPOINT nested");
+}

@@ -1,0 +1,55 @@
+// The queue's protocol on PostgreSQL.
+
+import { PostgresSession } from "../session/postgres.js";
+import { SAVEPOINT } from "../session/session.js";
+import { watchPool } from "../sql/pg-pool.js";
+import type { Adapter } from "../sql/postgres.js";
+import { sql, type Statement } from "../sql/statement.js";
+import type { LeasedRow, Protocol } from "./protocol.js";
+
+const READ_COMMITTED = sql`SET TRANSACTION ISOLATION LEVEL READ COMMITTED`;
+/** A handler may have changed to a role that cannot finish the lease. */
+const RESTORE_ROLE = sql`
+  SELECT set_config('role', current_setting('postbox.role'), true)
+  WHERE current_setting('postbox.role', true) <> ''`;
+
+export function postgresProtocol<Tx>(adapter: Adapter<Tx>, schema: Statement): Protocol<Tx, PostgresSession<Tx>> {
+  return {
+    schema,
+    text: (value) => sql`${value}::text`,
+    integer: (value) => sql`${value}::integer`,
+    uuid: (value) => sql`${value}::uuid`,
+    float: (value) => sql`${value}::float8`,
+
+    session: () => new PostgresSession(adapter),
+    begin: (lease) => [sql`SELECT ${schema}.begin_lease(${lease})`, SAVEPOINT],
+    finish: (lease) => [RESTORE_ROLE, sql`SELECT ${schema}.finish_lease(${lease}) AS is_intact`],
+    isDrained: (consumer) => sql`SELECT ${schema}.is_drained(${consumer}::text) AS is_drained`,
+    take: (consumer, batch) => sql`
+      SELECT coalesce(json_agg(taken), '[]')::text AS events
+      FROM (
+        SELECT lease, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq::text, schema_version,
+          content_type, headers::text, encode(payload, 'hex') AS payload, topic, attempts
+        FROM ${schema}.take(${consumer}::text, ${batch}::integer)) taken`,
+    leasedRows: ([row]) => JSON.parse(String(row?.events)) as LeasedRow[],
+
+    async sendAlone(session, statement) {
+      if (session.sendsTogether) return session.send([READ_COMMITTED, statement]);
+
+      await session.begin([READ_COMMITTED]);
+      return session.commit([statement]);
+    },
+
+    poolSize() {
+      if (adapter.poolSize) return adapter.poolSize();
+
+      const pool = adapter.pool?.() as { options?: { max?: number } } | undefined;
+      return pool ? pool.options?.max : "hidden";
+    },
+
+    async watch(consumer, wake, stop) {
+      const pool = adapter.pool?.();
+      if (pool) await watchPool(pool, consumer, wake, stop);
+    },
+  };
+}

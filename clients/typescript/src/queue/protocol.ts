@@ -1,0 +1,76 @@
+// What differs between the databases in the queue's protocol, and the values that it exchanges.
+
+import { isTrue, type Result, type Session } from "../session/session.js";
+import type { Statement } from "../sql/statement.js";
+import type { QueuedEvent } from "../sql/store.js";
+
+/** The events of one transaction. */
+export interface Lease {
+  id: string;
+  /** A lease of the `first` version comes from `take`, on a queue that has not been migrated. */
+  version: "first" | "guarded";
+  refusesCommit: boolean;
+  events: [QueuedEvent, ...QueuedEvent[]];
+}
+
+/** How a lease ends after a rollback. The comment of `end_lease` explains each outcome. */
+export interface Ending {
+  outcome: "failed" | "deferred" | "dead" | "unhandled" | "ended";
+  reason: string;
+  delayMs: number;
+}
+
+/** A row of `take` or `dispatch`. PostgreSQL sends the payload as hexadecimal text. */
+export type LeasedRow = Record<string, unknown> & { aggregate_seq: string | null; payload: Buffer | string | null };
+
+export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
+  readonly schema: Statement;
+  readonly text: (value: string) => Statement;
+  readonly integer: (value: number) => Statement;
+  readonly uuid: (value: string) => Statement;
+  readonly float: (value: number) => Statement;
+
+  session(): Own;
+  begin(lease: string): Statement[];
+  /** The last statement returns `is_intact`. */
+  finish(lease: string): Statement[];
+  isDrained(consumer: string): Statement;
+  take(consumer: string, batch: number): Statement;
+  /** Runs a routine of the first version in a transaction of its own. */
+  sendAlone(session: Own, statement: Statement): Promise<Result>;
+  leasedRows(result: Result): readonly LeasedRow[];
+
+  /** The pool's size, if it is limited and known. `hidden` means that its connections cannot be closed either. */
+  poolSize(): number | "hidden" | undefined;
+  /** Runs beside a worker until `stop`, and never rejects. If `wake` is given, it may call that for new events. */
+  watch?(consumer: string, wake: (() => void) | undefined, stop: AbortSignal): Promise<void>;
+}
+
+/** Groups adjacent rows by their lease. */
+export function toLeases(rows: readonly LeasedRow[], version: Lease["version"]): Lease[] {
+  const leases: Lease[] = [];
+  for (const row of rows) {
+    const id = String(row.lease);
+    const last = leases.at(-1);
+
+    if (last?.id === id) last.events.push(toEvent(row));
+    else leases.push({ id, version, refusesCommit: isTrue(row.refuses_commit), events: [toEvent(row)] });
+  }
+  return leases;
+}
+
+function toEvent(row: LeasedRow): QueuedEvent {
+  return {
+    eventId: String(row.event_id),
+    eventType: String(row.event_type),
+    aggregateType: String(row.aggregate_type),
+    aggregateId: String(row.aggregate_id),
+    aggregateSeq: row.aggregate_seq === null ? null : BigInt(row.aggregate_seq),
+    schemaVersion: Number(row.schema_version),
+    contentType: String(row.content_type),
+    headers: JSON.parse(String(row.headers)) as Record<string, string>,
+    payload: typeof row.payload === "string" ? Buffer.from(row.payload, "hex") : row.payload,
+    topic: String(row.topic),
+    attempts: Number(row.attempts),
+  };
+}

@@ -1,0 +1,112 @@
+// The PostgreSQL connection underneath a session. ORMs cannot close a connection that has gone silent, and some lose one
+// whose BEGIN fails, so the session takes their pg client over and releases it itself.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { PostboxError } from "../core/errors.js";
+import { destroy, ignore, type PgPool } from "../sql/pg-pool.js";
+import type { Statement } from "../sql/statement.js";
+import { Lifetime, type Method } from "./lifetime.js";
+import { guardClient, type PgClient, sendAll } from "./pg-client.js";
+import type { Result } from "./session.js";
+
+/** Marks the ORM's own code, which connects before the handler and commits after it. Handlers run outside. */
+const ormScope = new AsyncLocalStorage<Loan>();
+const observedPools = new WeakSet<PgPool>();
+
+export class Loan {
+  readonly lifetime = new Lifetime();
+  /** Runs a statement through the ORM. It is used if the ORM hides its client. */
+  fallback: ((statement: Statement) => PromiseLike<Result>) | undefined;
+
+  #client: PgClient | undefined;
+  #giveBack: (isClosed: boolean) => void = ignore;
+  #expected: { pool: PgPool; handOver: "guarded" | "plain" } | undefined;
+  #state: "open" | "released" | "closed" = "open";
+
+  get client(): PgClient | undefined {
+    return this.#client;
+  }
+
+  /** Takes over a borrowed client. One that arrives after the caller's deadline goes straight back. */
+  adopt(client: PgClient, giveBack: (isClosed: boolean) => void): void {
+    if (this.#state !== "open") {
+      giveBack(false);
+      throw new PostboxError("the connection arrived after its deadline");
+    }
+
+    client.on("error", ignore);
+    this.#client = client;
+    this.#giveBack = giveBack;
+  }
+
+  async borrow(pool: PgPool): Promise<void> {
+    this.#adoptPooled(await (pool as unknown as { connect(): Promise<PgClient> }).connect());
+  }
+
+  /** Adopts the next client that the ORM borrows from the pool inside `asOrm`. Other borrowers notice nothing. */
+  expect(pool: PgPool, handOver: "guarded" | "plain"): void {
+    this.#expected = { pool, handOver };
+    if (observedPools.has(pool)) return;
+    observedPools.add(pool);
+
+    const observed = pool as unknown as { connect: Method };
+    const connect = observed.connect.bind(pool);
+    observed.connect = (...args) => {
+      const loan = ormScope.getStore();
+      const connecting = connect(...args);
+      return loan && args.length === 0 ? loan.#intercept(pool, connecting as Promise<PgClient>) : connecting;
+    };
+  }
+
+  async #intercept(pool: PgPool, connecting: Promise<PgClient>): Promise<PgClient> {
+    const expected = this.#expected;
+    if (expected?.pool !== pool) return connecting;
+    this.#expected = undefined;
+
+    const client = await connecting;
+    this.#adoptPooled(client);
+    return expected.handOver === "guarded" ? guardClient(client, this) : client;
+  }
+
+  #adoptPooled(client: PgClient): void {
+    // The pool assigns a new `release` for each borrower.
+    const { release } = client;
+    client.release = ignore;
+    this.adopt(client, () => {
+      release();
+    });
+  }
+
+  asOrm<T>(work: () => T): T {
+    return ormScope.run(this, work);
+  }
+
+  /** Returns the error for a statement that begins now, unless it is the running handler's or the ORM's own. */
+  refusal(): Error | undefined {
+    return ormScope.getStore() === this && this.#state !== "released" ? undefined : this.lifetime.refusal();
+  }
+
+  /** Returns the rows of each statement. */
+  async send(statements: Statement[]): Promise<Result[]> {
+    this.#expected = undefined;
+    if (this.#client && this.#state === "open") return sendAll(this.#client, statements);
+
+    const results: Result[] = [];
+    for (const statement of statements) {
+      if (!this.fallback || this.#state !== "open") throw new PostboxError("the connection is closed");
+      results.push(await this.fallback(statement));
+    }
+    return results;
+  }
+
+  end(state: "released" | "closed"): void {
+    if (this.#state !== "open") return;
+    this.#state = state;
+    this.lifetime.end();
+    if (!this.#client) return;
+
+    if (state === "closed") destroy(this.#client);
+    else this.#client.off("error", ignore);
+    this.#giveBack(state === "closed");
+  }
+}

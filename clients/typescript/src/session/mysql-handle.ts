@@ -1,0 +1,88 @@
+// A handler's connection on MySQL, where the database cannot refuse a commit and a deadlock ends the transaction.
+
+import type { Connection } from "mysql2/promise";
+import { PostboxError } from "../core/errors.js";
+import { rollsBack } from "../sql/failure.js";
+import { guardCalls, type Lifetime, type Method, overlay } from "./lifetime.js";
+
+export class MysqlHandle<Tx extends Connection> {
+  readonly tx: Tx;
+  /** The error with which the server has rolled the transaction back. All later statements fail with it. */
+  rolledBackBy: Error | undefined;
+  /** Resolves when the statements so far have ended. */
+  idle: Promise<unknown> = Promise.resolve();
+
+  readonly #connection: Tx;
+  readonly #lifetime: Lifetime;
+  readonly #refusesCommit: boolean;
+  /** The number of open nested transactions. */
+  #depth = 0;
+
+  constructor(connection: Tx, lifetime: Lifetime, refusesCommit: boolean) {
+    this.#connection = connection;
+    this.#lifetime = lifetime;
+    this.#refusesCommit = refusesCommit;
+
+    const prepare = this.#queued(connection, "prepare");
+    const members = {
+      query: this.#queued(connection, "query"),
+      execute: this.#queued(connection, "execute"),
+      prepare: async (...args: unknown[]) => {
+        const statement = (await prepare(...args)) as object;
+        return overlay(statement, { execute: this.#queued(statement, "execute") });
+      },
+      beginTransaction: () => this.#enqueue(() => this.#nest()),
+      commit: () => this.#enqueue(() => this.#commit()),
+      rollback: () => this.#enqueue(() => this.#rollBack()),
+      // The pool must not lend the connection out before its transaction has ended.
+      release: () => undefined,
+      end: () => Promise.resolve(),
+      connection: guardCalls((connection as unknown as { connection: object }).connection, lifetime),
+    };
+    this.tx = overlay(connection, members, () => {
+      lifetime.check();
+    });
+  }
+
+  #queued(target: object, name: string): Method {
+    return (...args) => this.#enqueue(() => (Reflect.get(target, name) as Method).apply(target, args));
+  }
+
+  /** Statements go one by one, because the driver's own queue would send the next one after a deadlock. */
+  async #enqueue(send: () => unknown): Promise<unknown> {
+    this.#lifetime.check();
+
+    const result = this.idle.then(() => {
+      if (this.rolledBackBy) throw this.rolledBackBy;
+      return send();
+    });
+    this.idle = result.catch((error: unknown) => {
+      if (rollsBack(error)) this.rolledBackBy = error as Error;
+    });
+    return result;
+  }
+
+  /** A second BEGIN would commit the transaction. */
+  async #nest(): Promise<void> {
+    await this.#connection.query(`SAVEPOINT postbox_nested_${this.#depth + 1}`);
+    this.#depth += 1;
+  }
+
+  async #commit(): Promise<void> {
+    if (this.#depth > 0) return this.#unnest("RELEASE");
+    if (!this.#refusesCommit) return this.#connection.commit();
+
+    throw new PostboxError("a handler must not commit its transaction; hint: return, and the worker commits", {
+      code: "PB013",
+    });
+  }
+
+  #rollBack(): Promise<void> {
+    return this.#depth > 0 ? this.#unnest("ROLLBACK TO") : this.#connection.rollback();
+  }
+
+  async #unnest(verb: string): Promise<void> {
+    this.#depth -= 1;
+    await this.#connection.query(`${verb} SAVEPOINT postbox_nested_${this.#depth + 1}`);
+  }
+}

@@ -1,0 +1,103 @@
+// Sessions on PostgreSQL. With pg, beginning and committing take one round trip each. An ORM sends its own BEGIN and
+// COMMIT, so that its settings and hooks apply.
+
+import { Deferred } from "../core/deferred.js";
+import { PostboxError } from "../core/errors.js";
+import { ignore, isIdle } from "../sql/pg-pool.js";
+import type { Adapter } from "../sql/postgres.js";
+import { sql, type Statement } from "../sql/statement.js";
+import { guardIsolation } from "./isolation.js";
+import { Loan } from "./loan.js";
+import { guardClient } from "./pg-client.js";
+import { isTrue, type Result, type Session } from "./session.js";
+
+const BEGIN = sql`BEGIN`;
+const COMMIT = sql`COMMIT`;
+const ROLLBACK = sql`ROLLBACK`;
+
+export class PostgresSession<Tx> implements Session<Tx> {
+  readonly #adapter: Adapter<Tx>;
+  readonly #loan = new Loan();
+  readonly lifetime = this.#loan.lifetime;
+  /** The ORM's transaction, whose callback waits for the verdict. */
+  #orm: { verdict: Deferred<"commit" | "rollback">; ended: Promise<unknown> } | undefined;
+
+  constructor(adapter: Adapter<Tx>) {
+    this.#adapter = adapter;
+  }
+
+  get isIdle(): boolean {
+    return isIdle(this.#loan.client);
+  }
+
+  /** Whether the statements of one `send` share a round trip, and so a transaction. */
+  get sendsTogether(): boolean {
+    return this.#loan.client !== undefined;
+  }
+
+  connect(): Promise<void> {
+    return this.#adapter.connect(this.#loan);
+  }
+
+  async begin(statements: Statement[]): Promise<Tx> {
+    const { transaction } = this.#adapter;
+    if (!transaction) {
+      await this.connect();
+      await this.#loan.send([BEGIN, ...statements]);
+      return guardClient(this.#loan.client as object, this.lifetime) as Tx;
+    }
+
+    const begun = new Deferred<Tx>();
+    const verdict = new Deferred<"commit" | "rollback">();
+    const hold = async (tx: Tx): Promise<void> => {
+      begun.resolve(tx);
+      if ((await verdict.promise) === "rollback") throw new PostboxError("the transaction is rolled back");
+    };
+    const ended = this.#loan.asOrm(() => transaction(this.#loan, hold));
+    ended.catch(begun.reject);
+    this.#orm = { verdict, ended };
+
+    const tx = await begun.promise;
+    await this.send(statements);
+    return guardIsolation(this.#adapter, tx);
+  }
+
+  async send(statements: Statement[]): Promise<Result> {
+    if (statements.length === 0) return [];
+    return (await this.#loan.send(statements)).at(-1) ?? [];
+  }
+
+  async commit(statements: Statement[]): Promise<Result> {
+    if (!this.#orm) return (await this.#loan.send([...statements, COMMIT])).at(-2) ?? [];
+
+    const result = await this.send(statements);
+    if (isTrue(result[0]?.is_intact ?? true)) {
+      this.#orm.verdict.resolve("commit");
+      await this.#orm.ended;
+    } else {
+      // After a handler's commit, the ORM's idea of the transaction may be wrong.
+      await this.send([COMMIT]);
+      this.close();
+    }
+    return result;
+  }
+
+  async rollBack(): Promise<void> {
+    if (this.#orm) {
+      this.#orm.verdict.resolve("rollback");
+      await this.#orm.ended.catch(ignore);
+      // ORMs do not tell whether their rollback has worked.
+      if (!this.#loan.client || this.isIdle) return;
+    }
+    await this.send([ROLLBACK]);
+  }
+
+  release(): void {
+    this.#loan.end("released");
+  }
+
+  close(): void {
+    this.#loan.end("closed");
+    this.#orm?.verdict.resolve("rollback");
+  }
+}

@@ -1,0 +1,69 @@
+// The leases that a worker holds, and how many more it wants. This module has no clock and no I/O.
+
+import type { Lease } from "../queue/protocol.js";
+
+/** A worker takes as many leases ahead as it has finished in this time, so slow handlers get none. */
+const AHEAD_WINDOW_MS = 100;
+const AHEAD_MAX = 64;
+/** A lease that has waited this long for a slot goes back to the queue, where other workers can take it. */
+const WAIT_MS_MAX = 500;
+
+export class Held {
+  readonly #concurrency: number;
+  readonly #running = new Map<string, number>();
+  readonly #finishedAt: number[] = [];
+  #waiting: { lease: Lease; since: number }[] = [];
+
+  constructor(concurrency: number) {
+    this.#concurrency = concurrency;
+  }
+
+  get size(): number {
+    return this.#waiting.length + this.#running.size;
+  }
+
+  /** When the oldest waiting lease must be dropped. */
+  get dropAt(): number {
+    return (this.#waiting[0]?.since ?? Infinity) + WAIT_MS_MAX;
+  }
+
+  add(leases: Lease[], now: number): void {
+    for (const lease of leases) this.#waiting.push({ lease, since: now });
+  }
+
+  /** Returns the next lease if a slot is free. A stopping worker starts only those that it cannot return. */
+  start(isStopping: boolean, now: number): Lease | undefined {
+    const lease = this.#waiting[0]?.lease;
+    if (!lease || this.#running.size >= this.#concurrency) return undefined;
+    if (isStopping && lease.version === "guarded") return undefined;
+
+    this.#waiting.shift();
+    this.#running.set(lease.id, now);
+    return lease;
+  }
+
+  finish(lease: Lease, now: number): void {
+    this.#running.delete(lease.id);
+    if (this.#finishedAt.push(now) > AHEAD_MAX) this.#finishedAt.shift();
+  }
+
+  /** Drops the leases that must not wait any longer, and returns whether there were any. */
+  dropWaiting(isStopping: boolean, now: number): boolean {
+    const before = this.#waiting.length;
+    this.#waiting = this.#waiting.filter(({ since }) => !isStopping && now - since < WAIT_MS_MAX);
+    return this.#waiting.length < before;
+  }
+
+  wanted(now: number): number {
+    const allowance = this.#finishedAt.filter((at) => now - at < AHEAD_WINDOW_MS).length;
+    return this.#waiting.length > allowance / 2 ? 0 : this.#concurrency + allowance - this.size;
+  }
+
+  /** The argument `held` of `dispatch`. */
+  toJson(now: number): string {
+    const held: Record<string, number | null> = {};
+    for (const { lease } of this.#waiting) held[lease.id] = null;
+    for (const [id, since] of this.#running) held[id] = Math.round(now - since);
+    return JSON.stringify(held);
+  }
+}

@@ -1,0 +1,73 @@
+// A worker's options, and their defaults.
+
+import { hostname } from "node:os";
+import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
+import { describe, describeWithStack } from "../sql/failure.js";
+import type { QueuedEvent } from "../sql/store.js";
+
+/** The settings of a worker. Retries, backoff and dead events follow `[receive.NAME]` in the relay's configuration. */
+export interface WorkerOptions {
+  /** How many transactions run at once. The default is 1. The pool needs a connection for each, and a spare one. */
+  concurrency?: number | undefined;
+  /**
+   * How many events share a transaction, up to 10,000. The default is 1. A batch is faster, but its slowest event
+   * delays the others. If it fails, its events run alone, and none has used an attempt.
+   */
+  batch?: number | undefined;
+  /** The longest time between two looks at an empty queue, at least 10 ms. The default is 500. */
+  pollIntervalMs?: number | undefined;
+  /** Whether a further connection waits for PostgreSQL's notifications. Set it to false behind a pooler. */
+  listen?: boolean | undefined;
+  /** The name that operators see. The default is `HOST:PID`. */
+  name?: string | undefined;
+  /** Cancels the handlers of a transaction after this time, which uses an attempt. By default there is no limit. */
+  timeoutMs?: number | undefined;
+  /** Warns about a handler that is still running after this time. The default is 60,000. */
+  warnAfterMs?: number | undefined;
+  /** Limits each of the worker's own statements, and its wait for a connection. The default is 30,000. */
+  statementTimeoutMs?: number | undefined;
+  /** How long a stopping worker waits before it cancels its handlers, which uses no attempt. The default is 20,000. */
+  shutdownTimeoutMs?: number | undefined;
+  /**
+   * Gets each error that the worker survives, with the event if its handler had started. The default writes to
+   * `console.error`. If this function throws, the worker ends with that error.
+   */
+  onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
+  /** Gets each warning, such as that about a slow handler. The default writes a line to `console.warn`. */
+  onWarning?: ((message: string, event?: QueuedEvent) => void) | undefined;
+}
+
+export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & { consumer: string };
+
+export function toSettings(consumer: string, options: WorkerOptions): Settings {
+  const prefix = `postbox: consumer ${consumer}:`;
+
+  function logError(error: unknown, event?: QueuedEvent): void {
+    if (event) console.error(`${prefix} event ${event.eventId} failed: ${describeWithStack(error)}`);
+    else console.error(`${prefix} the worker keeps trying: ${describe(error)}`);
+  }
+
+  function logWarning(message: string, event?: QueuedEvent): void {
+    console.warn(event ? `${prefix} event ${event.eventId}: ${message}` : `${prefix} ${message}`);
+  }
+
+  return {
+    consumer,
+    concurrency: inRange("concurrency", options.concurrency ?? 1, 1, 10_000),
+    batch: inRange("batch", options.batch ?? 1, 1, 10_000),
+    pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),
+    listen: options.listen ?? true,
+    name: options.name ?? `${hostname()}:${process.pid}`,
+    timeoutMs: options.timeoutMs === undefined ? Infinity : inRange("timeoutMs", options.timeoutMs, 1),
+    warnAfterMs: inRange("warnAfterMs", options.warnAfterMs ?? 60_000, 1),
+    statementTimeoutMs: inRange("statementTimeoutMs", options.statementTimeoutMs ?? STATEMENT_TIMEOUT_MS, 1),
+    shutdownTimeoutMs: inRange("shutdownTimeoutMs", options.shutdownTimeoutMs ?? 20_000, 0),
+    onError: options.onError ?? logError,
+    onWarning: options.onWarning ?? logWarning,
+  };
+}
+
+function inRange(name: string, value: number, min: number, max = TIMER_MS_MAX): number {
+  if (Number.isInteger(value) && value >= min && value <= max) return value;
+  throw new RangeError(`${name} is ${value}, but must be an integer from ${min} to ${max}`);
+}

@@ -1,0 +1,129 @@
+// What a handler's `tx` refuses with each adapter, in a worker and in the test helper.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { PrismaPg } from "@prisma/adapter-pg";
+import { Kysely, PostgresDialect, sql } from "kysely";
+import { NotInTransactionError } from "postbox";
+import * as forKysely from "postbox/kysely";
+import { transaction } from "postbox/pg";
+import * as forPrisma from "postbox/prisma";
+import { handle } from "postbox/testing";
+import * as forTypeorm from "postbox/typeorm";
+import { DataSource, type EntityManager, OptimisticLockVersionMismatchError } from "typeorm";
+import { ADAPTERS, type Connected } from "../conformance/adapters.mjs";
+import { PrismaClient } from "../conformance/generated/client.js";
+import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
+import { committed, event, pool, url } from "./support.mjs";
+
+const source = await new DataSource({ type: "postgres", url }).initialize();
+after(() => source.destroy());
+
+const write = (id: string): string => `SELECT postbox.publish('order', '${id}', 'order.billed', '{}')`;
+
+/** The first two attempts fail while a sibling task is running, which writes just after the handler has ended. */
+async function checkSiblings<Tx>(db: Pick<Connected<Tx>, "postbox" | "sql">): Promise<void> {
+  const id = await consumerWithEvent();
+  const invoices: Promise<unknown>[] = [];
+  const worker = db.postbox.worker(id, QUIET).fallback((tx, { attempts }) => {
+    const invoice = setImmediate().then(() => db.sql(tx, write(id)));
+    const tax = attempts < 2 ? Promise.reject(new Error("no tax rate")) : Promise.resolve();
+    invoices.push(invoice);
+    return Promise.all([invoice, tax]);
+  });
+  await worker.runUntilEmpty();
+
+  const results = (await Promise.allSettled(invoices)).map(({ status }) => status);
+  assert.deepEqual(results, ["rejected", "rejected", "fulfilled"]);
+  assert.deepEqual([await outcome(id), await committed(id)], ["applied", 1]);
+}
+
+for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
+  const connect = ADAPTERS[name] ?? assert.fail(name);
+
+  test(`${name}: a failed Promise.all leaves no effect`, async (t) => {
+    const db = await connect(url, "postbox");
+    t.after(() => db.close());
+    await checkSiblings(db);
+  });
+
+  test(`${name}: the test helper refuses what a worker refuses`, async (t) => {
+    const db = await connect(url, "postbox");
+    t.after(() => db.close());
+    const id = randomUUID();
+
+    for (const statement of ["COMMIT", "ROLLBACK", "SELECT 1 / 0"]) {
+      const worker = db.postbox.worker("billing").fallback(async (tx) => {
+        await db.sql(tx, write(id));
+        await db.sql(tx, statement).catch(() => undefined);
+      });
+      await assert.rejects(
+        db.transaction((tx) => handle(worker, tx, event())),
+        /ended or aborted/,
+      );
+    }
+
+    let kept: unknown;
+    const keeper = db.postbox.worker("billing").fallback((tx) => Promise.resolve((kept = tx)));
+    await db.transaction(async (tx) => {
+      await handle(keeper, tx, event());
+      await assert.rejects(async () => db.sql(kept, write(id)), NotInTransactionError);
+    });
+    assert.equal(await committed(id), 0);
+  });
+}
+
+test("Prisma and Kysely guard their handles without the option `pool` too", async (t) => {
+  const prisma = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+  t.after(() => prisma.$disconnect());
+  await checkSiblings({ postbox: forPrisma.createPostbox(prisma), sql: (tx, text) => tx.$executeRawUnsafe(text) });
+
+  const kysely = new Kysely<object>({ dialect: new PostgresDialect({ pool }) });
+  await checkSiblings({ postbox: forKysely.createPostbox(kysely), sql: (tx, text) => sql.raw(text).execute(tx) });
+});
+
+test("the client of transaction() dies with its callback, for promises and callbacks", async () => {
+  const kept = await transaction(pool, (tx) => Promise.resolve(tx));
+  await assert.rejects(kept.query("SELECT"), NotInTransactionError);
+
+  const error = await new Promise((resolve) => {
+    kept.query("SELECT", resolve);
+  });
+  assert.ok(error instanceof NotInTransactionError);
+});
+
+async function withTypeorm(handler: (tx: EntityManager) => Promise<unknown>): Promise<string> {
+  const id = await consumerWithEvent();
+  await forTypeorm.createPostbox(source).worker(id, QUIET).fallback(handler).runUntilEmpty();
+  return outcome(id);
+}
+
+test("TypeORM: a subscriber can write before the commit, but cannot swallow an error", async (t) => {
+  const id = randomUUID();
+  let statement = write(id);
+  source.subscribers.push({
+    beforeTransactionCommit: ({ manager }) => manager.query(statement).catch(() => undefined),
+  });
+  t.after(() => source.subscribers.pop());
+
+  assert.deepEqual([await withTypeorm(() => Promise.resolve()), await committed(id)], ["applied", 1]);
+  statement = "SELECT 1 / 0";
+  assert.match(await withTypeorm(() => Promise.resolve()), /^dead: .*rolled back/);
+});
+
+test("TypeORM: a nested transaction must end, and keeps the isolation level", async () => {
+  assert.equal(await withTypeorm((tx) => tx.transaction("READ COMMITTED", () => Promise.resolve())), "applied");
+  assert.match(await withTypeorm(async (tx) => tx.queryRunner?.startTransaction()), /^dead: .*left a nested/);
+  assert.match(await withTypeorm(async (tx) => tx.queryRunner?.startTransaction("SERIALIZABLE")), /^dead: .*isolation/);
+});
+
+test("TypeORM: an optimistic lock uses no attempt", async () => {
+  const conflicts = [1, 2, 3].map((version) => new OptimisticLockVersionMismatchError("order", 0, version));
+  const result = await withTypeorm(() => {
+    const conflict = conflicts.pop();
+    return conflict ? Promise.reject(conflict) : Promise.resolve();
+  });
+  assert.equal(result, "applied");
+});

@@ -1,0 +1,184 @@
+// Idempotent routes inside each framework's usual stack of middleware, in both orders.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { EventEmitter, once } from "node:events";
+import type { IncomingHttpHeaders } from "node:http";
+import { text } from "node:stream/consumers";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import compress from "@fastify/compress";
+import compression from "compression";
+import timeout from "connect-timeout";
+import express, { type RequestHandler } from "express";
+import fastify, { type FastifyReply, type FastifyRequest } from "fastify";
+import { NotInTransactionError } from "postbox";
+import * as forExpress from "postbox/express";
+import * as forFastify from "postbox/fastify";
+import { listen, options, place, type Post, rolledBack } from "./http.mjs";
+import { committed, postbox } from "./support.mjs";
+
+const users = new WeakMap<object, string>();
+const scoped = { ...options, tenant: (request: object): string => String(users.get(request)) };
+
+/** Each check returns the status with which it refuses a request. */
+const CHECKS: ((request: { headers: IncomingHttpHeaders }) => number | undefined)[] = [
+  (request) => (request.headers.authorization ? void users.set(request, request.headers.authorization) : 401),
+  (request) => (request.headers["csrf-token"] === "valid" ? undefined : 403),
+];
+
+const expressChecks = CHECKS.map((check): RequestHandler => (request, response, next) => {
+  const status = check(request);
+  if (status) response.sendStatus(status);
+  else next();
+});
+
+const expressRoute = forExpress.idempotent(postbox, scoped, async (tx, request, response) => {
+  await place(tx, request);
+  response.status(201).json({ user: users.get(request), ...(request.body as object) });
+});
+
+const fastifyRoute = forFastify.idempotent(postbox, scoped, async (tx, request, reply) => {
+  await place(tx, request);
+  return reply.code(201).send({ user: users.get(request), ...(request.body as object) });
+});
+
+async function checkStack(post: Post, type: string, bodyOf: (amount: string) => string): Promise<void> {
+  const key = randomUUID();
+  const usual = { "idempotency-key": key, "content-type": type, authorization: "ann", "csrf-token": "valid" };
+  const send = (headers: object, amount = "10"): Promise<Response> =>
+    post("/", key, { headers: { ...usual, ...headers }, body: bodyOf(amount) });
+
+  for (const coding of ["gzip", "gzip", "identity"]) {
+    const response = await send({ "accept-encoding": coding });
+    assert.equal(response.headers.get("content-encoding") ?? "identity", coding);
+    assert.deepEqual([response.status, await response.json()], [201, { user: "ann", amount: "10" }]);
+  }
+
+  assert.equal((await send({ authorization: "" })).status, 401);
+  assert.equal((await send({ "csrf-token": "stale" })).status, 403);
+  assert.equal((await send({}, "999")).status, 422);
+  assert.equal(await committed(key), 1);
+  assert.deepEqual(await (await send({ authorization: "bob" })).json(), { user: "bob", amount: "10" });
+}
+
+test("Express: authentication, CSRF, parsers, compression and a timeout work in both orders", async (t) => {
+  const verify = forExpress.keepRawBody;
+  const parsers = [express.json({ verify }), express.urlencoded({ verify, extended: false })];
+  const stack = [timeout("60s"), compression({ threshold: 0 }), ...parsers, ...expressChecks];
+
+  for (const order of [stack, stack.toReversed()]) {
+    const post = await listen(t, express().use(order).post("/", expressRoute));
+    await checkStack(post, "application/json", (amount) => JSON.stringify({ amount }));
+    await checkStack(post, "application/x-www-form-urlencoded", (amount) => `amount=${amount}`);
+  }
+});
+
+test("Fastify: authentication and CSRF work before and after the parser, with compression", async (t) => {
+  const hooks = CHECKS.map((check) => async (request: FastifyRequest, reply: FastifyReply) => {
+    const status = check(request);
+    if (status) await reply.code(status).send();
+  });
+
+  for (const stage of ["onRequest", "preHandler"]) {
+    const app = fastify();
+    await app.register(compress, { threshold: 0 });
+    const post = await listen(t, app.post("/", { ...fastifyRoute, [stage]: hooks }));
+    await checkStack(post, "application/json", (amount) => JSON.stringify({ amount }));
+  }
+});
+
+test("a route that runs before authentication is refused", async (t) => {
+  await rolledBack(await listen(t, express().post("/", expressRoute).use(expressChecks)), "/", 500);
+  await rolledBack(await listen(t, fastify().post("/", fastifyRoute)), "/", 500);
+});
+
+test("a body that earlier middleware has consumed is refused", async (t) => {
+  const inExpress = express().use((request, _response, next) => request.resume().on("end", next));
+  inExpress.post("/", forExpress.idempotent(postbox, options, place));
+  await rolledBack(await listen(t, inExpress), "/", 500);
+
+  const inFastify = fastify().addHook("onRequest", (request) => text(request.raw));
+  inFastify.post("/", forFastify.idempotent(postbox, options, place));
+  await rolledBack(await listen(t, inFastify), "/", 500);
+});
+
+test("Express: a timeout's response wins over the handler's", async (t) => {
+  const timeOut = (response: express.Response): unknown => response.status(503).json({ error: "timed out" });
+  const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
+    await place(tx, request);
+    if (request.path === "/midway") response.write("placed");
+    timeOut(response);
+    response.status(201).location("/1").json("placed");
+  });
+  const post = await listen(t, express().post("/:way", route));
+
+  await rolledBack(post, "/first", 503);
+  await rolledBack(post, "/midway", 500);
+  assert.deepEqual(await (await post("/first", randomUUID())).json(), { error: "timed out" });
+});
+
+test("Express: a timeout does not wait for the handler, and ends its tx", async (t) => {
+  let placeLate = (): Promise<unknown> => Promise.resolve();
+  const route = forExpress.idempotent(postbox, options, async (tx, request) => {
+    await place(tx, request);
+    placeLate = () => place(tx, request);
+    request.emit("timeout", 60_000); // as the middleware's timer does
+    await new Promise(() => undefined);
+  });
+
+  await rolledBack(await listen(t, express().use(timeout("60s")).post("/", route)), "/", 503);
+  await assert.rejects(placeLate(), NotInTransactionError);
+});
+
+test("Express: a timeout after the handler's response changes nothing", async (t) => {
+  const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
+    response.status(201).json("placed");
+    response.status(503).json({ error: "timed out" });
+    await place(tx, request);
+  });
+  const post = await listen(t, express().post("/", route));
+
+  const key = randomUUID();
+  for (const response of [await post("/", key), await post("/", key)]) {
+    assert.deepEqual([response.status, await response.json()], [201, "placed"]);
+  }
+});
+
+test("Fastify: a timeout's response wins while it is still in the hooks", async (t) => {
+  const route = forFastify.idempotent(postbox, options, async (tx, request, reply) => {
+    await place(tx, request);
+    reply.code(503).send("timed out");
+    return reply.code(201).send("placed");
+  });
+  const app = fastify().addHook("onSend", (_request, _reply, payload) => setImmediate(payload));
+  await rolledBack(await listen(t, app.post("/", route)), "/", 503);
+});
+
+test("Express: a stream that ends because its client has left is not stored", async (t) => {
+  const leave = new AbortController();
+  const errors = new EventEmitter();
+  const reported = once(errors, "reported");
+  const onError = (error: unknown): boolean => errors.emit("reported", error);
+  const route = forExpress.idempotent(postbox, { ...options, onError }, async (tx, request, response) => {
+    await place(tx, request);
+    response.write("the first row");
+    leave.abort();
+    await once(response, "close");
+    response.end();
+  });
+  const post = await listen(t, express().post("/", route));
+
+  const key = randomUUID();
+  await assert.rejects(post("/", key, { signal: leave.signal }));
+  assert.match(String(await reported), /incomplete/);
+  assert.equal(await committed(key), 0);
+});
+
+test("Express: a handler that ends the transaction cannot ask for a retry", async (t) => {
+  const route = forExpress.idempotent(postbox, options, async (tx, _request, response) => {
+    await tx.query("ROLLBACK");
+    response.sendStatus(503);
+  });
+  await rolledBack(await listen(t, express().post("/", route)), "/", 500);
+});

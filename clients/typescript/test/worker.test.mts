@@ -1,0 +1,119 @@
+// A worker's logs, middleware and telemetry. The conformance suite covers its protocol.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { type Attributes, INVALID_SPAN_CONTEXT, metrics, SpanKind, type SpanOptions, trace } from "@opentelemetry/api";
+import { Client, Pool } from "pg";
+import { cancellationSignal, type Middleware } from "postbox";
+import { createPostbox, transaction } from "postbox/pg";
+import { handle } from "postbox/testing";
+import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
+import { event, pool, postbox, url } from "./support.mjs";
+
+const succeed = (): Promise<void> => Promise.resolve();
+
+function chargeCard(): Promise<void> {
+  throw new RangeError("the card has expired");
+}
+
+test("a handler's error is logged with the event id and its stack", async (t) => {
+  const log = t.mock.method(console, "error", () => undefined);
+  const id = await consumerWithEvent();
+  await postbox.worker(id).fallback(chargeCard).runUntilEmpty();
+
+  const expected = new RegExp(`event ${id} failed: the card has expired\n +at chargeCard`);
+  assert.match(String(log.mock.calls[0]?.arguments[0]), expected);
+});
+
+test("a worker logs the error with which it ends", async (t) => {
+  const log = t.mock.method(console, "error", () => undefined);
+  await assert.rejects(postbox.worker("biling").fallback(succeed).run(), { code: "PB011" });
+  assert.match(String(log.mock.calls[0]?.arguments[0]), /the worker stops: there is no consumer 'biling'/);
+});
+
+test("a driver that does not fit ends the worker, and so does an outage when running until empty", async (t) => {
+  t.mock.method(console, "error", () => undefined);
+  const broken = new Pool({ connectionString: url });
+  const worker = createPostbox(broken).worker("billing", { listen: false, statementTimeoutMs: 50 }).fallback(succeed);
+
+  Object.assign(broken, { connect: undefined });
+  await assert.rejects(worker.run(), TypeError);
+
+  Object.assign(broken, { connect: () => Promise.reject(new Error("connection refused")) });
+  await assert.rejects(worker.runUntilEmpty(), /connection refused/);
+});
+
+test("a pool without a spare connection works, with a warning", async (t) => {
+  const small = new Pool({ connectionString: url, max: 1 });
+  t.after(() => small.end());
+  const id = await consumerWithEvent();
+  const warnings: string[] = [];
+
+  const worker = createPostbox(small).worker(id, { onWarning: (message) => warnings.push(message) });
+  await worker.fallback(succeed).runUntilEmpty();
+  assert.equal(await outcome(id), "applied");
+  assert.match(warnings.join(), /allow 2 connections/);
+});
+
+test("with pg, an event takes one round trip to begin and one to finish", async (t) => {
+  const id = await consumerWithEvent();
+  const query = t.mock.method(Client.prototype, "query");
+  await postbox.worker(id, { listen: false }).fallback(succeed).runUntilEmpty();
+
+  const texts = query.mock.calls.map((call) => call.arguments[0]);
+  assert.equal(texts.filter((text) => !/dispatch|is_drained|leave_queue/.test(text)).length, 2);
+});
+
+test("middleware can neither hide a handler's failure nor run the handler twice", async () => {
+  const cases: [Middleware<unknown>, RegExp][] = [
+    [(_tx, _event, next) => next().catch(succeed), /has expired/],
+    [(_tx, _event, next) => Promise.resolve(void next()), /has expired/],
+    [(_tx, _event, next) => next().catch(next), /twice/],
+  ];
+
+  for (const [middleware, expected] of cases) {
+    const worker = postbox.worker("billing").use(middleware).fallback(chargeCard);
+    await transaction(pool, (tx) => assert.rejects(handle(worker, tx, event()), expected));
+  }
+});
+
+test("each attempt has a span and a duration, even if its handler never returns", async (t) => {
+  const spans: unknown[] = [];
+  const durations: unknown[] = [];
+  const startSpan = (name: string, { kind }: SpanOptions): object =>
+    Object.assign(trace.wrapSpanContext(INVALID_SPAN_CONTEXT), { end: () => spans.push([name, kind]) });
+  const createHistogram = (name: string, { unit }: { unit: string }): object => ({
+    record: (_: number, attributes: Attributes) => durations.push({ name, unit, ...attributes }),
+  });
+
+  trace.setGlobalTracerProvider({ getTracer: () => ({ startSpan }) as never });
+  metrics.setGlobalMeterProvider({ getMeter: () => ({ createHistogram }) as never });
+  t.after(() => {
+    trace.disable();
+    metrics.disable();
+  });
+
+  const id = await consumerWithEvent();
+  const signals: AbortSignal[] = [];
+  const handlers = [chargeCard, () => new Promise(() => undefined), succeed];
+  const worker = postbox.worker(id, { ...QUIET, timeoutMs: 20 }).fallback(async (_tx, { attempts }) => {
+    signals.push(cancellationSignal());
+    await handlers[attempts]?.();
+  });
+  await worker.runUntilEmpty();
+
+  const success = {
+    name: "messaging.process.duration",
+    unit: "s",
+    "messaging.system": "postbox",
+    "messaging.operation.name": "process",
+    "messaging.consumer.group.name": id,
+  };
+  const failures = ["RangeError", "PostboxError"].map((type) => ({ ...success, "error.type": type }));
+  assert.deepEqual(durations, [...failures, success]);
+  assert.deepEqual(spans, Array(3).fill(["process order.placed", SpanKind.CONSUMER]));
+  assert.deepEqual(
+    signals.map((signal) => signal.aborted),
+    [false, true, false],
+  );
+});
