@@ -70,6 +70,10 @@ final class SpringAdapter implements Adapter {
         persistence = usesJpa ? Jpa.class : Jdbc.class;
         settings.putAll(Map.of("postbox.schema", schema, "postbox.worker.listen", !isPooler, "consumer", "billing"));
         settings.putAll(Map.of("postbox.worker.enabled", false, "spring.main.banner-mode", "off"));
+
+        // Hibernate would ask for SQL's keywords at startup. That query contains "dispatch", a cue of the test proxy.
+        settings.put("spring.jpa.properties.hibernate.boot.allow_jdbc_metadata_access", "false");
+        settings.put("spring.jpa.database-platform", "org.hibernate.dialect.PostgreSQLDialect");
     }
 
     @Override

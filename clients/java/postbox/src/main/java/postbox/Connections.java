@@ -11,6 +11,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 
 /**
@@ -18,6 +19,9 @@ import javax.sql.DataSource;
  * interrupted, so each runs on another thread, and its socket is closed after the deadline.
  */
 record Connections(DataSource dataSource, Duration timeout, ExecutorService threads) {
+    /** An abort that takes longer is taken to be blocked. */
+    private static final long ABORT_MILLIS = 500;
+
     /** Runs statements in autocommit mode. They may take {@code extra} longer than the timeout. */
     <T> T call(Duration extra, Call<T> call) throws SQLException, InterruptedException {
         CompletableFuture<Connection> borrowed = new CompletableFuture<>();
@@ -65,19 +69,30 @@ record Connections(DataSource dataSource, Duration timeout, ExecutorService thre
     static void discard(Connection connection) {
         try (connection) {
             connection.abort(Runnable::run);
-            Sql.execute(connection, "SELECT 1"); // a pool evicts a connection once it has seen it fail
+            Sql.text(connection, "SELECT 1"); // a pool evicts a connection once it has seen it fail
         } catch (SQLException | RuntimeException expected) {
             Worker.LOG.log(Level.TRACE, "discarded a connection", expected);
         }
     }
 
-    /** Some drivers first connect to the server to stop a running statement, which can outlast the worker. */
+    /**
+     * Discards a connection on which another thread may be reading. MariaDB's driver marks it as closed, but then waits
+     * for that read. A second call does not wait there, and so frees the connection's place in the pool.
+     */
     static CompletableFuture<Void> discardLater(Connection connection) {
-        return CompletableFuture.runAsync(() -> discard(connection), task -> {
-            Thread thread = new Thread(task, "postbox-discard");
-            thread.setDaemon(true);
-            thread.start();
-        });
+        return CompletableFuture.runAsync(() -> discard(connection), Connections::detach)
+            .orTimeout(ABORT_MILLIS, TimeUnit.MILLISECONDS)
+            .exceptionallyAsync(blocked -> {
+                discard(connection);
+                return null;
+            }, Connections::detach);
+    }
+
+    /** Runs a task that may outlast the worker. */
+    private static void detach(Runnable task) {
+        Thread thread = new Thread(task, "postbox-discard");
+        thread.setDaemon(true);
+        thread.start();
     }
 
     private static <T> T inAutoCommit(Connection connection, Call<T> call) throws SQLException {
