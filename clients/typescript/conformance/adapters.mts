@@ -27,7 +27,7 @@ export function postboxOf(db: { postbox: unknown }): PostgresPostbox<unknown> {
 const INSERT = "INSERT INTO effect (event_id, detail) VALUES ($1, $2)";
 
 async function pgPool(connectionString: string): Promise<import("pg").Pool> {
-  const { Pool } = await import("pg");
+  const { Pool } = (await import("pg")).default; // older releases have no named exports
   return new Pool({ connectionString });
 }
 

@@ -5,6 +5,7 @@ import { test } from "node:test";
 import { type Attributes, INVALID_SPAN_CONTEXT, metrics, SpanKind, type SpanOptions, trace } from "@opentelemetry/api";
 import { Client, Pool } from "pg";
 import { cancellationSignal, type Middleware } from "postbox";
+import * as forDrizzle from "postbox/drizzle";
 import { createPostbox, transaction } from "postbox/pg";
 import { handle } from "postbox/testing";
 import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
@@ -41,6 +42,15 @@ test("a driver that does not fit ends the worker, and so does an outage when run
 
   Object.assign(broken, { connect: () => Promise.reject(new Error("connection refused")) });
   await assert.rejects(worker.runUntilEmpty(), /connection refused/);
+});
+
+test("running until empty ends if no transaction can begin", async (t) => {
+  t.mock.method(console, "error", () => undefined);
+  const db = { $client: pool, transaction: () => Promise.reject(new Error("cannot begin")) };
+  const id = await consumerWithEvent();
+
+  const worker = forDrizzle.createPostbox(db).worker(id, { statementTimeoutMs: 3_000 });
+  await assert.rejects(worker.fallback(succeed).runUntilEmpty(), /cannot begin/);
 });
 
 test("a pool without a spare connection works, with a warning", async (t) => {

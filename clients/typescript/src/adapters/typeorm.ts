@@ -58,7 +58,7 @@ async function borrow(dataSource: DataSource, loan: Loan): Promise<QueryRunner> 
   return Object.assign(runner, { connect: () => Promise.resolve(guarded), release: () => Promise.resolve() });
 }
 
-/** A subscriber runs after postbox's last statement. If it swallows an error, PostgreSQL answers COMMIT with ROLLBACK. */
+/** A subscriber runs after postbox's last statement. If it swallows an error, COMMIT silently rolls back. */
 function checkCommit(client: PgClient): PgClient {
   async function commit(): Promise<unknown> {
     const result = (await client.query("COMMIT")) as { command: string };

@@ -1,4 +1,4 @@
-// ORMs turn a nested transaction into a savepoint, and silently drop its isolation level. A handler's `tx` refuses that.
+// ORMs turn a nested transaction into a savepoint, and silently drop its isolation level. A guarded `tx` refuses that.
 
 import { PostboxError } from "../core/errors.js";
 import type { Adapter } from "../sql/postgres.js";

@@ -23,7 +23,7 @@ export class Lifetime {
   }
 }
 
-/** Returns a view of `target` with some members replaced. Other methods run on `target`, which has the private fields. */
+/** Returns a view of `target` with some members replaced. Other methods run on `target`, for its private fields. */
 export function overlay<T extends object>(target: T, members: object, beforeCall?: () => void): T {
   return new Proxy(target, {
     get(_, name): unknown {

@@ -1,4 +1,4 @@
-// The PostgreSQL connection underneath a session. ORMs cannot close a connection that has gone silent, and some lose one
+// The PostgreSQL connection underneath a session. ORMs cannot close a silent connection, and some lose one
 // whose BEGIN fails, so the session takes their pg client over and releases it itself.
 
 import { AsyncLocalStorage } from "node:async_hooks";

@@ -26,9 +26,10 @@ export class Attempt<Tx> {
   }
 
   /** Resolves when the lease has an outcome, whether or not its handler ever returns. */
-  async settle(): Promise<void> {
+  async settle(): Promise<Failure | undefined> {
     const failure = await this.#run.queue.withSession((session) => this.#apply(session));
     if (failure) await this.#record(failure);
+    return failure;
   }
 
   async #apply(session: Session<Tx>): Promise<Failure | undefined> {

@@ -5,7 +5,7 @@ import type { Lease } from "../queue/protocol.js";
 import { describe, errno, sqlstate } from "../sql/failure.js";
 import { Attempt } from "./attempt.js";
 import { Held } from "./held.js";
-import { isFatal } from "./outcome.js";
+import { type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
 
 const HEARTBEAT_MS = 1_000;
@@ -25,6 +25,8 @@ export class Dispatcher<Tx> {
   #missingAt: number | undefined;
   /** Whether the database may count leases as this worker's that it has dropped, or whose reply was lost. */
   #mustReturn = false;
+  /** Since when every attempt has failed to begin its transaction. */
+  #stalledAt: number | undefined;
   #isWoken = false;
   #endSleep: (() => void) | undefined;
 
@@ -142,7 +144,7 @@ export class Dispatcher<Tx> {
 
   async #occupySlot(lease: Lease): Promise<void> {
     try {
-      await new Attempt(this.#run, lease).settle();
+      this.#checkProgress(await new Attempt(this.#run, lease).settle());
     } catch (error) {
       this.#run.fail(error);
     }
@@ -152,14 +154,27 @@ export class Dispatcher<Tx> {
     this.wake();
   }
 
+  /** A lease that cannot begin uses no attempt, so the queue would never become empty. */
+  #checkProgress(failure: Failure | undefined): void {
+    if (failure?.transaction !== "not begun") {
+      this.#stalledAt = undefined;
+      return;
+    }
+
+    this.#stalledAt ??= performance.now();
+    if (this.#isOverdue(this.#stalledAt)) this.#run.fail(failure.error);
+  }
+
+  #isOverdue(outageAt: number): boolean {
+    return this.#until === "empty" && performance.now() - outageAt >= this.#run.settings.statementTimeoutMs;
+  }
+
   #report(error: unknown): void {
     const run = this.#run;
     const isPoolBusy = error instanceof DeadlineError && error.awaited === "connection" && this.#held.size > 0;
-    const isOverdue =
-      this.#until === "empty" && performance.now() - this.#answeredAt >= run.settings.statementTimeoutMs;
 
     if (isPoolBusy) run.warn("no connection is free for the worker's heartbeat");
-    else if (isFatal(error) || isOverdue) run.fail(error);
+    else if (isFatal(error) || this.#isOverdue(this.#answeredAt)) run.fail(error);
     else run.report(error);
   }
 }

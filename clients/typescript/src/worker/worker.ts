@@ -73,8 +73,8 @@ export class Worker<Tx> {
   }
 
   /**
-   * Registers the handler of all other event types. Without one, they fail and become dead. An unknown version of a type
-   * that has a handler always fails.
+   * Registers the handler of all other event types. Without one, they fail and become dead. An unknown version of a
+   * type that has a handler always fails.
    */
   fallback(handler: Handler<Tx>): this {
     if (this.#fallback) throw new TypeError("the worker already has a fallback handler");
