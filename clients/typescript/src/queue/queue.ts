@@ -48,10 +48,11 @@ export class Queue<Tx> {
 
   begin(session: Session<Tx>, lease: Lease): Promise<Tx> {
     const { schema, uuid } = this.#protocol;
+    // Prisma cannot read the type `void`, which `complete` returns.
     const statements =
       lease.version === "guarded"
         ? this.#protocol.begin(lease.id)
-        : [sql`SELECT ${schema}.complete(${uuid(lease.id)})`, SAVEPOINT];
+        : [sql`SELECT ${schema}.complete(${uuid(lease.id)}) IS NULL`, SAVEPOINT];
 
     return within(this.#settings.statementTimeoutMs, session.begin(statements, lease));
   }
