@@ -1,5 +1,5 @@
 //! Lists the objects that a part's migrations create and that the database no longer has. `migrate` and `check` report
-//! them, and `repair` runs their statements again. In a migration, each `CREATE` and `DO` starts in the first column.
+//! them, and `repair` runs their statements again. In a migration, each statement starts in the first column.
 
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox::schema::{Migration, Part, quote};
@@ -8,6 +8,8 @@ use std::collections::HashSet;
 use std::fmt;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
+
+const ALTER_TABLE: &str = "ALTER TABLE {schema}.";
 
 /// One statement of a migration, and the object that it belongs to.
 #[derive(Clone)]
@@ -23,7 +25,7 @@ impl Object {
         self.template.replace("{schema}", &quote(schema))
     }
 
-    /// False for a `DO` block, which completes the table before it, and for a new version of an earlier function.
+    /// False for a `DO` block or an `ALTER TABLE`, which complete a table, and for a new version of an earlier function.
     pub(crate) fn is_definition(&self) -> bool {
         self.template.starts_with("CREATE ") && !self.template.starts_with("CREATE OR REPLACE ")
     }
@@ -37,13 +39,13 @@ impl Object {
         self.is_definition() && !matches!(self.kind, "INDEX" | "TRIGGER")
     }
 
-    /// The catalog, the name, and the number of a function's parameters whose type is one of postbox's domains. That
+    /// The catalog, the name, and the number of a function's parameters whose type is one of postbox's own. That
     /// number ranks the overloads of a function, so each overload has another.
     fn key(&self) -> (&'static str, &'static str, i64) {
         match self.kind {
-            "FUNCTION" => {
+            "FUNCTION" | "PROCEDURE" => {
                 let parameters = self.template.split(['(', ')']).nth(1).unwrap_or_default();
-                (self.kind, self.name, parameters.matches("{schema}.").count() as i64)
+                ("FUNCTION", self.name, parameters.matches("{schema}.").count() as i64)
             }
             "DOMAIN" | "TRIGGER" => (self.kind, self.name, 0),
             _ => ("RELATION", self.name, 0),
@@ -61,7 +63,7 @@ impl fmt::Display for Object {
 pub(crate) fn of(step: &Migration) -> Vec<Object> {
     let text = step.template;
     let line_starts = text.match_indices('\n').map(|(at, _)| at + 1);
-    let is_statement = |at: &usize| ["CREATE ", "DO "].iter().any(|word| text[*at..].starts_with(word));
+    let is_statement = |at: &usize| ["CREATE ", "DO ", ALTER_TABLE].iter().any(|word| text[*at..].starts_with(word));
     let bounds: Vec<usize> = line_starts.filter(is_statement).chain([text.len()]).collect();
     let mut objects: Vec<Object> = Vec::new();
     for template in bounds.windows(2).map(|pair| &text[pair[0]..pair[1]]) {
@@ -73,6 +75,8 @@ pub(crate) fn of(step: &Migration) -> Vec<Object> {
                 name: name.trim_start_matches("{schema}.").split(';').next().unwrap_or(name),
                 template,
             });
+        } else if let Some(name) = template.strip_prefix(ALTER_TABLE).and_then(|rest| rest.split_whitespace().next()) {
+            objects.push(Object { kind: "TABLE", name, template });
         } else {
             let table =
                 objects.iter().rfind(|object| object.kind == "TABLE" && !object.template.contains(" PARTITION OF "));
@@ -91,7 +95,8 @@ pub(crate) async fn missing(
 ) -> Result<Vec<Object>, SourceError> {
     let sql = "SELECT 'RELATION', relname::text, 0 FROM pg_class WHERE relnamespace = $1::regnamespace \
                UNION ALL SELECT 'FUNCTION', proname::text, (SELECT count(*) FROM unnest(proargtypes::oid[]) parameter \
-               JOIN pg_type t ON t.oid = parameter WHERE t.typtype = 'd') FROM pg_proc WHERE pronamespace = $1::regnamespace \
+               JOIN pg_type t ON t.oid = parameter WHERE t.typnamespace = pronamespace) \
+               FROM pg_proc WHERE pronamespace = $1::regnamespace \
                UNION ALL SELECT 'DOMAIN', typname::text, 0 FROM pg_type WHERE typnamespace = $1::regnamespace AND typtype = 'd' \
                UNION ALL SELECT 'TRIGGER', tgname::text, 0 FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid \
                WHERE c.relnamespace = $1::regnamespace";
