@@ -8,7 +8,7 @@ pytestmark = [pytest.mark.worker, pytest.mark.scripts]
 
 ERROR = "INSERT INTO absent VALUES (1)"
 
-# Each handler writes `a`, runs these commands, and writes `z`. An applied event also has the effect `m` where {kept} is used.
+# Each handler writes `a`, runs these commands, and writes `z`. The statement {kept} writes `m`.
 MISUSES = {
     "nothing": [],
     "commit": ["commit"],

@@ -173,6 +173,14 @@ groups:
           summary: "Consumer {{ $labels.consumer }} has not applied an event that arrived {{ $value | humanizeDuration }} ago"
           runbook: docs/guide/runbook.md#consumer-lag
 
+      - alert: PostboxNoWorker
+        expr: max by (job, consumer) (postbox_unattended_consumers) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} has events that are due, but no worker"
+          runbook: docs/guide/runbook.md#consumer-lag
+
       - alert: PostboxConsumerEventDead
         expr: max by (job, consumer) (postbox_consumer_dead_events) > 0
         labels: { severity: warning }

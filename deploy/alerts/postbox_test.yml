@@ -377,6 +377,20 @@ tests:
               runbook: docs/guide/runbook.md#dead-events-of-a-consumer
       - { eval_time: 20m, alertname: PostboxConsumerEventsEarly, exp_alerts: [] }
 
+  - name: a consumer without a worker fires, but not during a restart
+    interval: 30s
+    input_series:
+      - { series: 'postbox_unattended_consumers{job="shop",instance="a",consumer="billing"}', values: "1x2 0x6 1x20" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PostboxNoWorker, exp_alerts: [] }
+      - eval_time: 10m
+        alertname: PostboxNoWorker
+        exp_alerts:
+          - exp_labels: { severity: critical, job: shop, consumer: billing }
+            exp_annotations:
+              summary: Consumer billing has events that are due, but no worker
+              runbook: docs/guide/runbook.md#consumer-lag
+
   - name: an event that stays early fires
     interval: 30s
     input_series:

@@ -1,6 +1,7 @@
 // Starts the dashboard: signs in, routes by the URL's fragment, and handles the theme and the keyboard.
 
 import { asFailure, get, poll } from "./api.js";
+import { showConsumer } from "./consumer.js";
 import { showDeadLetters } from "./dead-letters.js";
 import { badge, empty, errorBox, field, find, h, heading, hint, openDialog, update } from "./dom.js";
 import { showEvent } from "./event.js";
@@ -50,7 +51,9 @@ function route() {
     link.ariaCurrent = link.getAttribute("href") === `#/${name}` ? "page" : null;
   }
   const show = PAGES.get(name);
+  const consumer = session.consumers.find((each) => encodeURIComponent(each) === id);
   if (name === "events" && id) showEvent(page, id);
+  else if (name === "consumers" && consumer) showConsumer(page, consumer);
   else if (show) show(page);
   else update(page.root, heading("Not found"), empty("This page does not exist", "choose a page above."));
   (find(`main [name="${focused}"]`) ?? main).focus({ preventScroll: true });

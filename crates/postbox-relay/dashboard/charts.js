@@ -1,9 +1,11 @@
-// The overview's charts. Each shows one measure, combined over the selected streams.
+// The charts. Each shows one measure, combined over the selected streams or consumers.
 
+import { get } from "./api.js";
 import { h, update } from "./dom.js";
 import { duration, number } from "./format.js";
 
 const HEIGHT = 130;
+const RANGES = { 300: "Last 5 minutes", 900: "Last 15 minutes", 3600: "Last hour" };
 /** The server samples at least every 15 seconds, so a longer distance between points is an outage. */
 const GAP_MS = 45_000;
 
@@ -17,6 +19,7 @@ const max = (values) => Math.max(...values);
  * @property {string} title
  * @property {string} note
  * @property {string} color A CSS variable.
+ * @property {("streams" | "consumers")[]} of
  * @property {(stream: Measures) => number | null} read
  * @property {(values: number[]) => number} combine
  * @property {(value: number) => string} show
@@ -29,6 +32,7 @@ export const MEASURES = [
     title: "Rate",
     note: "events per second",
     color: "--accent",
+    of: ["streams"],
     read: (s) => s.rate,
     combine: sum,
     show: number,
@@ -38,6 +42,7 @@ export const MEASURES = [
     title: "Lag",
     note: "oldest unpublished",
     color: "--amber",
+    of: ["streams"],
     read: (s) => s.lag_s,
     combine: max,
     show: duration,
@@ -47,6 +52,7 @@ export const MEASURES = [
     title: "Latency",
     note: "write to publish",
     color: "--green",
+    of: ["streams"],
     read: (s) => s.latency_s,
     combine: max,
     show: duration,
@@ -56,11 +62,21 @@ export const MEASURES = [
     title: "Failures",
     note: "failing and dead",
     color: "--red",
+    of: ["streams", "consumers"],
     read: (s) => s.retry + s.dead,
     combine: sum,
     show: number,
     top: 4,
   },
+];
+
+const [RATE, LAG, , FAILURES] = MEASURES;
+
+/** @type {Measure[]} */
+export const CONSUMER_MEASURES = [
+  { ...RATE, note: "applied per second", of: ["consumers"] },
+  { ...LAG, note: "oldest not applied", of: ["consumers"] },
+  FAILURES,
 ];
 
 /**
@@ -79,7 +95,7 @@ function colorOf(element, variable, alpha = 1) {
  * @param {Measure} measure
  * @param {AbortSignal} signal
  */
-export function chart({ title, note, color, read, combine, show, top }, signal) {
+function chart({ title, note, color, of, read, combine, show, top }, signal) {
   const [current, canvas] = [h("strong", "", "–"), h("div", { role: "img", ariaLabel: `${title} over time` })];
   const head = h("header", "", h("div", "", h("h2", "", title), h("span", "muted", note)), current);
   /** @param {number | null | undefined} value */
@@ -126,8 +142,8 @@ export function chart({ title, note, color, read, combine, show, top }, signal) 
    * @param {number} seconds The width of the time axis.
    */
   function draw(points, stream, seconds) {
-    const values = points.map(({ at_ms, streams }, n) => {
-      const selected = Object.entries(streams).filter(([name]) => !stream || name === stream);
+    const values = points.map(({ at_ms, ...point }, n) => {
+      const selected = of.flatMap((kind) => Object.entries(point[kind])).filter(([name]) => !stream || name === stream);
       const known = selected.flatMap(([, measures]) => read(measures) ?? []);
       return known.length && !(n > 0 && at_ms - points[n - 1].at_ms > GAP_MS) ? combine(known) : null;
     });
@@ -138,4 +154,27 @@ export function chart({ title, note, color, read, combine, show, top }, signal) 
     showValue(values[plot.cursor.idx ?? values.length - 1]);
   }
   return { element: h("section", "card chart", head, canvas), draw };
+}
+
+/**
+ * A row of charts, with their samples and the menu of their time range.
+ * @param {Measure[]} measures
+ * @param {() => string} selected A stream's or a consumer's name, or nothing for all.
+ * @param {AbortSignal} signal
+ */
+export function timeline(measures, selected, signal) {
+  /** @type {Point[]} */
+  let points = [];
+  const charts = measures.map((measure) => chart(measure, signal));
+  const draw = () => charts.forEach((each) => each.draw(points, selected(), Number(range.value)));
+  const ranges = Object.entries(RANGES).map(([seconds, label]) => new Option(label, seconds));
+  const range = h("select", { ariaLabel: "Time range", onchange: draw }, ...ranges);
+
+  async function load() {
+    const after = points.at(-1)?.at_ms ?? 0;
+    const series = await get("series", new URLSearchParams({ after: String(after) }));
+    points = [...points.filter((point) => point.at_ms > after - 3_600_000), ...series.points];
+    if (!signal.aborted) draw();
+  }
+  return { grid: h("div", "charts", ...charts.map((each) => each.element)), range, draw, load };
 }

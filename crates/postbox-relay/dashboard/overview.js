@@ -2,17 +2,16 @@
 
 import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
-import { MEASURES, chart } from "./charts.js";
+import { CONSUMER_MEASURES, MEASURES, timeline } from "./charts.js";
 import { badge, card, empty, errorBox, h, heading, hint, searchLink, table, update } from "./dom.js";
 import { ago, duration, number } from "./format.js";
 
 export const HEALTH = { ok: "Healthy", warning: "Needs attention", failing: "Failing" };
-const RANGES = { 300: "Last 5 minutes", 900: "Last 15 minutes", 3600: "Last hour" };
 const HELD_STATES = /** @type {const} */ (["retry", "waiting", "delayed", "replay", "dead"]);
-const QUEUE_STATES = /** @type {const} */ (["pending", "retry", "waiting", "early", "dead"]);
+export const QUEUE_STATES = /** @type {const} */ (["pending", "retry", "waiting", "early", "dead"]);
 
 /** @param {Problem} problem */
-function problemRow({ severity, stream, code, message, hint: advice }) {
+export function problemRow({ severity, stream, code, message, hint: advice }) {
   const link =
     (code === "dead" && h("a", { href: "#/dead-letters" }, "Show dead letters")) ||
     (code === "retry" && searchLink({ state: "retry", stream: stream ?? "" }, "Show failing events")) ||
@@ -51,7 +50,7 @@ function healthCard({ health, problems, streams, consumers }) {
  * @param {string} state
  * @param {number} count
  */
-function countLink(stream, state, count) {
+export function countLink(stream, state, count) {
   return count ? searchLink({ stream, state }, number(count)) : "0";
 }
 
@@ -96,14 +95,17 @@ function consumersCard(session, consumers) {
   const row = (consumer) => {
     const { consumer: name, source, from, receiver, backlog, paused } = consumer;
     const route = h("span", "muted", `from ${from}${source ? ` into ${source}` : ""}`);
+    const link = h("a", { href: `#/consumers/${encodeURIComponent(name)}` }, name);
+    const alive = consumer.workers?.filter((worker) => worker.is_alive).length;
     return [
-      h("div", "consumer", searchLink({ stream: name }, name), route, paused && badge("warning", "paused")),
+      h("div", "consumer", link, route, paused && badge("warning", "paused")),
       receiver ?? (needsReceiver(consumer) ? badge("failing", "no receiver") : "–"),
       backlog === null ? "–" : number(backlog),
       duration(consumer.lag_s),
       ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
       number(consumer.duplicates),
       ago(consumer.last_applied_s),
+      consumer.lacks_worker ? badge("failing", "none") : String(alive ?? "–"),
       pauseButton(session, "consumer", name, paused),
     ];
   };
@@ -120,30 +122,26 @@ function consumersCard(session, consumers) {
     "#Duplicates",
     "#Last applied",
     "#Workers",
+    "#Action",
   ];
   return card("Consumers", table(columns, consumers.map(row)));
 }
 
 /** @param {Page} page */
 export function showOverview({ root, session, signal }) {
-  /** @type {Point[]} */
-  let points = [];
-  // Only streams have samples.
   const hasStreams = session.streams.length > 0;
-  const charts = hasStreams ? MEASURES.map((measure) => chart(measure, signal)) : [];
-  const draw = () => charts.forEach((each) => each.draw(points, stream.value, Number(range.value)));
+  /** @returns {string} */
+  const selected = () => stream.value;
+  const charts = timeline(hasStreams ? MEASURES : CONSUMER_MEASURES, selected, signal);
   const options = session.streams.map((name) => new Option(name));
   const stream = h(
     "select",
-    { ariaLabel: "Stream in the charts", onchange: draw },
+    { ariaLabel: "Stream in the charts", onchange: charts.draw },
     new Option("All streams", ""),
     ...options,
   );
-  const ranges = Object.entries(RANGES).map(([seconds, label]) => new Option(label, seconds));
-  const range = h("select", { ariaLabel: "Time range", onchange: draw }, ...ranges);
   const [problem, health, cards] = [h("div", ""), h("div", "", h("p", "muted", "Loading…")), h("div", "stack")];
-  const grid = h("div", "charts", ...charts.map((each) => each.element));
-  update(root, heading("Overview", options.length > 1 && stream, hasStreams && range), problem, health, grid, cards);
+  update(root, heading("Overview", options.length > 1 && stream, charts.range), problem, health, charts.grid, cards);
 
   async function load() {
     const overview = await get("overview");
@@ -159,11 +157,7 @@ export function showOverview({ root, session, signal }) {
       hasStreams && overview.streams.length === 0 && none,
       overview.consumers.length > 0 && consumersCard(session, overview.consumers),
     );
-    if (!hasStreams) return;
-    const after = points.at(-1)?.at_ms ?? 0;
-    const series = await get("series", new URLSearchParams({ after: String(after) }));
-    points = [...points.filter((point) => point.at_ms > after - 3_600_000), ...series.points];
-    if (!signal.aborted) draw();
+    await charts.load();
   }
   void poll(signal, load, (error) => {
     update(problem, error && errorBox(error));

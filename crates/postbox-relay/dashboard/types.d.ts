@@ -78,6 +78,27 @@ interface Consumer {
   duplicates: number;
   last_applied_s: number | null;
   paused: Pause | null;
+  lacks_worker: boolean;
+  workers: WorkerStatus[] | null;
+  running: Running[] | null;
+  unhandled: number | null;
+  failures: number | null;
+  ignored: number | null;
+}
+
+interface WorkerStatus {
+  name: string;
+  is_alive: boolean;
+  concurrency: number;
+  uptime_s: number;
+  last_seen_s: number;
+}
+
+interface Running {
+  worker: string | null;
+  event_id: string;
+  event_type: string;
+  duration_s: number;
 }
 
 interface Overview {
@@ -98,6 +119,7 @@ interface Measures {
 interface Point {
   at_ms: number;
   streams: Record<string, Measures>;
+  consumers: Record<string, Measures>;
 }
 
 interface EventSummary {

@@ -580,3 +580,486 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('queue', 1, 'ce69b7da3d11856d', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
+-- compatible-from: 1
+-- The protocol of the libraries' workers. The PostgreSQL migration with this name explains the routines and the outcomes.
+--
+--   dispatcher:  CALL dispatch(..)                                          at least once a second
+--   handler:     BEGIN; CALL begin_lease(lease); handler; CALL finish_lease(lease); COMMIT
+--                CALL end_lease(lease, outcome, ..)                         after a rollback
+--   shutdown:    CALL leave_queue(..)
+--
+-- MySQL cannot replace a routine atomically, so queue_settle() stays as it is. A lease that it would misread stays open and never
+-- expires, until queue_sweep() closes it.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- The server cannot refuse a handler's commit. A library does that where it sees the call.
+ALTER TABLE `postbox`.queue_consumer
+  ADD COLUMN refuses_commit boolean NOT NULL DEFAULT FALSE,
+  ADD COLUMN event_types    mediumtext CHARACTER SET utf8mb4;     -- a JSON array, or null for all types
+ALTER TABLE `postbox`.queue_consumer
+  ALTER COLUMN refuses_commit SET DEFAULT TRUE;
+
+-- If another transaction can see `started_by` in an open lease, the handler has committed by itself.
+ALTER TABLE `postbox`.queue_lease
+  ADD COLUMN worker     binary(16),                               -- null for a lease from take()
+  ADD COLUMN taken_at   datetime(6),
+  ADD COLUMN is_trial   boolean NOT NULL DEFAULT FALSE,           -- its event was abandoned before
+  ADD COLUMN started_by bigint unsigned,                          -- the handler's connection id
+  ADD COLUMN outcome    varbinary(9);                             -- from end_lease()
+
+ALTER TABLE `postbox`.queue
+  ADD COLUMN last_outcome varbinary(9);                           -- `abandoned`, `unhandled`, or null for any other
+
+-- Each worker's last heartbeat.
+CREATE TABLE `postbox`.queue_worker (
+  consumer    varbinary(255) NOT NULL,
+  id          binary(16)     NOT NULL,
+  name        varchar(200)   NOT NULL,
+  concurrency int            NOT NULL,
+  held        mediumtext     NOT NULL,
+  started_at  datetime(6)    NOT NULL,
+  seen_at     datetime(6)    NOT NULL,
+  PRIMARY KEY (consumer, id)
+) ENGINE = InnoDB CHARACTER SET utf8mb4;
+
+-- Totals for operators. The failures of workers that call take() are not counted.
+CREATE TABLE `postbox`.queue_counter (
+  consumer varbinary(255) NOT NULL PRIMARY KEY,
+  failures bigint NOT NULL DEFAULT 0,
+  ignored  bigint NOT NULL DEFAULT 0                              -- events whose type the consumer does not list
+) ENGINE = InnoDB;
+
+DELIMITER ;;
+
+CREATE PROCEDURE `postbox`.queue_count(name varbinary(255), more_failures bigint, more_ignored bigint) MODIFIES SQL DATA
+INSERT INTO `postbox`.queue_counter (consumer, failures, ignored)
+VALUES (name, more_failures, more_ignored)
+ON DUPLICATE KEY UPDATE failures = failures + more_failures, ignored = ignored + more_ignored;;
+
+CREATE PROCEDURE `postbox`.queue_begin() MODIFIES SQL DATA
+BEGIN
+  DECLARE EXIT HANDLER FOR 1568                                   -- START TRANSACTION would commit the caller's work
+    SIGNAL SQLSTATE 'PB010' SET MYSQL_ERRNO = 30010,
+      MESSAGE_TEXT = 'this procedure needs a transaction of its own; hint: commit or roll back first';
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  START TRANSACTION;
+END;;
+
+-- Takes the lock that guards a consumer's events and lanes.
+CREATE PROCEDURE `postbox`.queue_lock(name varbinary(1024)) MODIFIES SQL DATA
+BEGIN
+  DECLARE locked int;
+
+  SELECT count(*) INTO locked
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = name
+  FOR UPDATE;
+
+  IF locked = 0 THEN
+    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
+      MESSAGE_TEXT = 'there is no such consumer; hint: use the name of a table [receive.NAME], and run `postbox migrate`';
+  END IF;
+END;;
+
+-- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it.
+CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9)) MODIFIES SQL DATA
+BEGIN
+  DECLARE this binary(16);
+  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
+  DECLARE trial boolean;
+  DECLARE dead varbinary(9);
+  DECLARE due datetime(6);
+  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
+  INTO tries, backoff, backoff_max, dead, listed
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id;
+
+  lanes: LOOP
+    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id
+    LIMIT 1;
+
+    IF this IS NULL THEN
+      LEAVE lanes;
+    ELSEIF verdict = 'released' THEN
+      BEGIN END;
+    ELSEIF verdict = 'deferred' THEN
+      UPDATE `postbox`.queue
+      SET retry_at = due, error = reason, last_outcome = NULL
+      WHERE consumer = name AND lane = this AND id = first_id;
+    ELSEIF verdict = 'ended' THEN
+      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
+      SET state = dead, attempts = attempts + 1, last_outcome = NULL,
+        error = concat('the handler ended its own transaction, so some of its writes may have stayed: ',
+          coalesce(reason, 'the worker stopped before the handler returned'),
+          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event')
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN   -- the culprit is unknown: no attempt is used
+      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
+      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
+      DELETE FROM `postbox`.queue
+      WHERE consumer = name AND lane = this AND id = first_id
+        AND length(event_type) > 0 AND NOT json_contains(listed, json_quote(event_type));
+      CALL `postbox`.queue_count(name, 0, row_count());
+
+      UPDATE `postbox`.queue
+      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
+      WHERE consumer = name AND lane = this AND id = first_id;
+    ELSE
+      UPDATE `postbox`.queue
+      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
+        retry_at = utc_timestamp(6)
+          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
+        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
+        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
+        attempts = attempts + 1
+      WHERE consumer = name AND lane = this AND id = first_id;
+      CALL `postbox`.queue_count(name, 1, 0);
+    END IF;
+
+    CALL `postbox`.queue_advance(name, this);
+  END LOOP;
+
+  IF verdict = 'ended' THEN
+    CALL `postbox`.queue_count(name, 1, 0);
+  END IF;
+
+  DELETE FROM `postbox`.queue_lease
+  WHERE id = lease_id;
+END;;
+
+-- Closes all leases that have ended or expired, and those that the calling worker no longer holds. It extends the leases of live
+-- workers, before queue_settle() would count them as failures.
+CREATE PROCEDURE `postbox`.queue_sweep(name varbinary(255), caller binary(16), holding mediumtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id, taker binary(16);
+  DECLARE verdict varbinary(9);
+  DECLARE has_committed, overdue, is_dropped, is_alive boolean;
+  DECLARE term_ms bigint;
+  DECLARE candidates CURSOR FOR
+    SELECT c.id, c.dropped
+    FROM (
+      SELECT s.id, s.outcome, s.started_by, s.expires_at,
+        s.worker <=> caller AND NOT json_contains_path(holding, 'one', concat('$."', `postbox`.queue_uuid(s.id), '"')) AS dropped
+      FROM `postbox`.queue_lease s
+      WHERE s.consumer = name AND s.state = 'open' AND s.worker IS NOT NULL
+    ) c
+    WHERE c.dropped OR c.outcome IS NOT NULL OR c.started_by IS NOT NULL
+      OR c.expires_at <= utc_timestamp(6) + INTERVAL 1 SECOND;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET lease_id = NULL;
+
+  SELECT c.lease_ms INTO term_ms
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  OPEN candidates;
+  leases: LOOP
+    FETCH candidates INTO lease_id, is_dropped;
+    IF lease_id IS NULL THEN
+      LEAVE leases;
+    END IF;
+
+    SELECT s.worker, s.outcome, s.started_by IS NOT NULL, s.is_overdue INTO taker, verdict, has_committed, overdue
+    FROM `postbox`.queue_lease s
+    WHERE s.id = lease_id AND s.state = 'open'
+    FOR UPDATE SKIP LOCKED;
+    IF lease_id IS NULL THEN
+      ITERATE leases;
+    END IF;
+
+    SELECT count(*) INTO is_alive
+    FROM `postbox`.queue_worker w
+    WHERE w.consumer = name AND w.id = taker
+      AND w.seen_at > utc_timestamp(6) - INTERVAL greatest(term_ms * IF(has_committed, 10, 1), 3000) * 1000 MICROSECOND;
+
+    IF verdict IS NOT NULL OR is_dropped OR NOT is_alive AND (overdue OR has_committed) THEN
+      CALL `postbox`.queue_close(name, lease_id,
+        IF(has_committed, 'ended', coalesce(verdict, IF(is_dropped, 'released', 'abandoned'))));
+    ELSEIF NOT has_committed THEN
+      -- Even a silent worker gets another second, because its slow handler may have rolled back just now.
+      UPDATE `postbox`.queue_lease
+      SET is_overdue = NOT is_alive, expires_at = utc_timestamp(6) + INTERVAL 2 SECOND
+      WHERE id = lease_id;
+    END IF;
+  END LOOP;
+  CLOSE candidates;
+
+  CALL `postbox`.queue_settle(name);
+END;;
+
+-- Leases up to `max` batches. `picked` collects the events' keys, as in take(). An abandoned event gets a trial: it starts in one
+-- of the `slots` that are free, and beside no other trial of the last minute.
+CREATE PROCEDURE `postbox`.queue_lease_due(name varbinary(255), taker binary(16), slots int, max int, batch int, term_ms bigint,
+  INOUT picked longtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id, this binary(16);
+  DECLARE taken, room, size int DEFAULT 0;
+  DECLARE start, bytes bigint DEFAULT 0;
+  DECLARE has_trial, trial, is_abandoned, is_last boolean DEFAULT FALSE;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  SELECT count(*) > 0 INTO has_trial
+  FROM `postbox`.queue_lease s
+  WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE;
+
+  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
+    SET lease_id = unhex(replace(uuid(), '-', '')), room = batch, size = 0, trial = FALSE;
+
+    WHILE room > 0 AND NOT is_last DO
+      SELECT l.lane, l.head, e.last_outcome <=> 'abandoned' INTO this, start, is_abandoned
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+      WHERE l.consumer = name AND l.due_at <= utc_timestamp(6) AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
+      ORDER BY l.due_at
+      LIMIT 1;
+
+      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
+      IF NOT is_last THEN
+        SET trial = is_abandoned AND size = 0;
+        CALL `postbox`.queue_lease_run(name, this, start, lease_id, room, size, bytes, picked);
+      END IF;
+    END WHILE;
+
+    IF size > 0 THEN
+      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
+      VALUES (lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND);
+      SET taken = taken + 1, has_trial = has_trial OR trial;
+    END IF;
+  END WHILE;
+
+  IF rand() * 500 < taken * batch + 1 THEN
+    CALL `postbox`.queue_expire(name);
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_heartbeat(who varbinary(255), caller binary(16), label text CHARACTER SET utf8mb4, slots int,
+  holding mediumtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
+BEGIN
+  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at)
+  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6))
+  ON DUPLICATE KEY UPDATE held = holding, seen_at = utc_timestamp(6);
+
+  DELETE FROM `postbox`.queue_worker
+  WHERE consumer = who AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR;
+END;;
+
+-- Selects the columns of take() and `refuses_commit`. The rows of each lease are adjacent.
+CREATE PROCEDURE `postbox`.dispatch(consumer varchar(256) CHARACTER SET utf8mb4, worker varchar(37) CHARACTER SET utf8mb4,
+  name text CHARACTER SET utf8mb4, concurrency int, held mediumtext CHARACTER SET utf8mb4, max int, batch int) MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT consumer;
+  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
+  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
+  DECLARE term_ms bigint;
+  DECLARE paused, refuses, is_fresh boolean;
+
+  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND json_valid(held)) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object';
+  END IF;
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+    CALL `postbox`.queue_lock(who);
+
+    SELECT c.lease_ms, c.is_paused, c.refuses_commit, w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
+    INTO term_ms, paused, refuses, is_fresh
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+    WHERE c.consumer = who;
+
+    IF max > 0 AND is_fresh THEN
+      CALL `postbox`.queue_sweep(who, NULL, '{}');
+    ELSE
+      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
+      CALL `postbox`.queue_sweep(who, caller, held);
+    END IF;
+
+    IF NOT paused THEN
+      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
+    END IF;
+    COMMIT;
+
+    -- A slow client must not hold the lock, and a session without autocommit must not be left in a transaction.
+    CALL `postbox`.queue_begin();
+    SELECT `postbox`.queue_uuid(s.id) AS lease, `postbox`.queue_uuid(e.event_id) AS event_id, e.event_type, e.aggregate_type,
+      e.aggregate_id, e.aggregate_seq, e.schema_version, e.content_type, e.headers, e.payload, e.topic, e.attempts,
+      e.received_at, refuses AS refuses_commit
+    FROM JSON_TABLE(concat('[', substr(picked, 2), ']'), '$[*]'
+      COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')) p
+    STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
+    STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
+    STRAIGHT_JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
+    ORDER BY p.n;
+    COMMIT;
+  END;
+END;;
+
+CREATE PROCEDURE `postbox`.leave_queue(name varchar(256) CHARACTER SET utf8mb4, worker varchar(37) CHARACTER SET utf8mb4,
+  held mediumtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT name;
+  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+    CALL `postbox`.queue_lock(who);
+    CALL `postbox`.queue_sweep(who, caller, held);
+
+    DELETE FROM `postbox`.queue_worker
+    WHERE consumer = who AND id = caller;
+    COMMIT;
+  END;
+END;;
+
+-- Also sets the savepoint `postbox_handler`, which lasts for as long as the transaction does.
+CREATE PROCEDURE `postbox`.begin_lease(lease varchar(37) CHARACTER SET utf8mb4) MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+
+  UPDATE `postbox`.queue_lease
+  SET started_by = connection_id(), expires_at = '9999-12-31'
+  WHERE id = lease_id AND state = 'open' AND started_by IS NULL AND outcome IS NULL;
+  IF row_count() <> 1 THEN
+    SIGNAL SQLSTATE 'PB009' SET MYSQL_ERRNO = 30009,
+      MESSAGE_TEXT = 'the lease has ended; hint: roll back, and do not run the handler';
+  END IF;
+
+  SAVEPOINT postbox_handler;
+END;;
+
+-- Selects `is_intact`, which is 0 if the handler has committed by itself.
+CREATE PROCEDURE `postbox`.finish_lease(lease varchar(37) CHARACTER SET utf8mb4) MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+  DECLARE is_intact int DEFAULT 1;
+  DECLARE CONTINUE HANDLER FOR 1305 SET is_intact = 0;
+
+  RELEASE SAVEPOINT postbox_handler;
+
+  UPDATE `postbox`.queue_lease
+  SET state = 'done', ended_at = utc_timestamp(6)
+  WHERE id = lease_id AND state = 'open' AND started_by IS NOT NULL AND outcome IS NULL;
+  IF row_count() <> 1 THEN
+    SIGNAL SQLSTATE 'PB014' SET MYSQL_ERRNO = 30014,
+      MESSAGE_TEXT = 'the transaction ended before the handler returned; hint: do not roll back, and do not catch a deadlock';
+  END IF;
+
+  SELECT is_intact;
+END;;
+
+-- Stores an outcome. If another transaction holds the lease, `holder` is its connection id, or 0 if that is unknown.
+CREATE PROCEDURE `postbox`.queue_try_end(lease_id binary(16), verdict varbinary(9), reason longtext CHARACTER SET utf8mb4,
+  seconds double, OUT holder bigint unsigned) MODIFIES SQL DATA
+BEGIN
+  DECLARE locked int;
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+    SELECT count(*) INTO locked
+    FROM `postbox`.queue_lease s
+    WHERE s.id = lease_id
+    FOR UPDATE SKIP LOCKED;
+
+    IF locked THEN
+      UPDATE `postbox`.queue_lease
+      SET outcome = verdict, error = left(coalesce(reason, 'the handler gave no reason'), 4000), expires_at = '9999-12-31',
+        retry_at = utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND
+      WHERE id = lease_id AND state = 'open' AND outcome IS NULL;
+    ELSE
+      COMMIT;
+      SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+      START TRANSACTION;
+      SELECT max(coalesce(s.started_by, 0)) INTO holder
+      FROM `postbox`.queue_lease s
+      WHERE s.id = lease_id;
+    END IF;
+    COMMIT;
+  END;
+END;;
+
+-- A transaction that holds the lease for another second has lost its client, so its connection is killed. That needs the caller's
+-- privileges: every user may kill their own connections.
+CREATE PROCEDURE `postbox`.end_lease(lease varchar(37) CHARACTER SET utf8mb4, outcome varbinary(10),
+  reason longtext CHARACTER SET utf8mb4, seconds double) MODIFIES SQL DATA SQL SECURITY INVOKER
+ending: BEGIN
+  DECLARE holder bigint unsigned;
+  DECLARE tries int DEFAULT 0;
+  DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;                    -- the connection has just ended
+
+  IF (outcome IN ('failed', 'deferred', 'dead', 'unhandled', 'ended') AND seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the outcome is unknown, or seconds is not 0 to 2592000 (30 days)';
+  END IF;
+
+  WHILE tries < 60 DO
+    CALL `postbox`.queue_try_end(`postbox`.id_of(lease), outcome, reason, seconds, holder);
+    IF holder IS NULL THEN
+      LEAVE ending;
+    ELSEIF tries = 20 AND holder NOT IN (0, connection_id()) THEN
+      KILL holder;
+    END IF;
+    DO sleep(0.05);
+    SET tries = tries + 1;
+  END WHILE;
+
+  SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205, MESSAGE_TEXT = 'another transaction still holds the lease';
+END;;
+
+-- Selects `is_lost`. An uncommitted read shows what begin_lease() wrote, until that is rolled back.
+CREATE PROCEDURE `postbox`.check_lease(lease varchar(37) CHARACTER SET utf8mb4) READS SQL DATA
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+
+  SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+  START TRANSACTION;
+  SELECT count(*) = 0 AS is_lost
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id AND s.started_by IS NOT NULL;
+  COMMIT;
+END;;
+
+-- Selects `is_drained`. It is a procedure, because a function would lock what it reads at some isolation levels.
+CREATE PROCEDURE `postbox`.is_drained(name varchar(256) CHARACTER SET utf8mb4) READS SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT name;
+
+  CALL `postbox`.queue_begin();
+  SELECT c.is_paused
+    OR NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lane l
+      WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND)
+    AND NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.consumer = who
+        AND (s.state <> 'open' OR s.outcome IS NOT NULL OR s.is_overdue AND s.started_by IS NULL
+          AND s.expires_at > utc_timestamp(6)))
+    AS is_drained
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+  COMMIT;
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('queue', 2, '55bc411ae84245ff', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;

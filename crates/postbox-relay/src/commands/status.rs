@@ -6,6 +6,7 @@ use crate::failure::Failure;
 use crate::service::{Consumer, Partial, Service, ShardStatus};
 use crate::{console, escape};
 use postbox_sources::admin::{Pause, SlotStatus, StreamStatus};
+use postbox_sources::internal::queue::WorkerStatus;
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
@@ -30,6 +31,10 @@ Consumers have a second table. In the JSON, their objects follow those of the sh
   LAG            Time since the oldest event arrived that is neither applied nor dead
   EARLY          Events that wait for a lower aggregate_seq
   DUPLICATES     Messages that were dropped because the consumer had their event already
+  IGNORED        Events that were dropped because `event_types` does not list them
+
+Workers have a third table. One that uses plain SQL sends no heartbeats, and is not listed.
+  LONGEST        How long the worker's oldest handler has been running; EVENT is its event
 
 Examples:
   postbox status
@@ -70,10 +75,15 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         let remarks = String::from_iter(consumers.iter().flat_map(consumer_remarks));
         print(&format!("{}{table}{remarks}", if has_table { "\n" } else { "" }))?;
     }
+
+    let workers = Vec::from_iter(consumers.iter().flat_map(worker_rows));
+    if !workers.is_empty() {
+        print(&format!("\n{}", table(&WORKER_NAMES, &workers)))?;
+    }
     report_errors(errors)
 }
 
-const CONSUMER_NAMES: [&str; 12] = [
+const CONSUMER_NAMES: [&str; 13] = [
     "CONSUMER",
     "RECEIVER",
     "IN BROKER",
@@ -86,7 +96,27 @@ const CONSUMER_NAMES: [&str; 12] = [
     "RECEIVED",
     "DUPLICATES",
     "LAST APPLIED",
+    "IGNORED",
 ];
+
+const WORKER_NAMES: [&str; 7] = ["WORKER", "CONSUMER", "STATE", "HEARTBEAT", "RUNNING", "LONGEST", "EVENT"];
+
+fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
+    let Some(work) = &consumer.status.work else { return Vec::new() };
+    let row = |worker: &WorkerStatus| {
+        let running = Vec::from_iter(work.running.iter().filter(|one| one.worker.as_ref() == Some(&worker.name)));
+        vec![
+            worker.name.clone(),
+            consumer.status.consumer.clone(),
+            if worker.is_alive() { "alive" } else { "silent" }.into(),
+            age(Some(worker.last_seen)),
+            format!("{} of {}", running.len(), worker.concurrency),
+            age(running.first().map(|one| one.duration)),
+            running.first().map_or("-".into(), |one| format!("{} {}", one.event_id, one.event_type)),
+        ]
+    };
+    work.workers.iter().map(row).collect()
+}
 
 fn consumer_row(consumer: &Consumer<'_>) -> Vec<String> {
     let status = &consumer.status;
@@ -95,7 +125,8 @@ fn consumer_row(consumer: &Consumer<'_>) -> Vec<String> {
     let counts =
         [status.pending, status.retry, status.waiting, status.early, status.dead, status.received, status.duplicates];
     let first = [status.consumer.clone(), receiver.into(), backlog, age(status.lag)];
-    first.into_iter().chain(counts.map(|count| count.to_string())).chain([age(status.last_applied)]).collect()
+    let ignored = status.work.as_ref().map_or("-".into(), |work| work.ignored.to_string());
+    first.into_iter().chain(counts.map(|count| count.to_string())).chain([age(status.last_applied), ignored]).collect()
 }
 
 fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
@@ -108,7 +139,9 @@ fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
     ];
-    remarks.into_iter().flatten().map(|remark| format!("{name}: {remark}\n")).collect()
+    let of_workers =
+        consumer.worker_problems().map(|one| format!("{}; hint: {}", one.message.to_lowercase(), one.hint));
+    remarks.into_iter().flatten().chain(of_workers).map(|remark| format!("{name}: {remark}\n")).collect()
 }
 
 fn describe_pause(name: &str, pause: &Pause) -> String {

@@ -22,8 +22,11 @@ const NAME_BYTES_MAX: usize = 100;
 #[serde(remote = "Self", default)]
 pub(crate) struct ReceiveSettings {
     from: Option<SinkType>,
-    #[serde(deserialize_with = "topics")]
+    #[serde(deserialize_with = "names")]
     pub(crate) topics: Vec<String>,
+    #[serde(deserialize_with = "event_types")]
+    event_types: Option<Vec<String>>,
+    handler_commit: Option<HandlerCommit>,
     pub(crate) source: Option<String>,
     pub(crate) group: Option<String>,
     pub(crate) begin: Begin,
@@ -47,6 +50,8 @@ impl Default for ReceiveSettings {
         ReceiveSettings {
             from: None,
             topics: Vec::new(),
+            event_types: None,
+            handler_commit: None,
             source: None,
             group: None,
             begin: Begin::Oldest,
@@ -83,6 +88,13 @@ enum Order {
 enum Dead {
     Block,
     Skip,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum HandlerCommit {
+    Refuse,
+    Allow,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -141,13 +153,22 @@ impl<'de> Deserialize<'de> for Field {
 }
 
 /// A list, or one text with commas, which suits an environment variable.
-fn topics<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     let all = postbox_input::de::comma_separated(from)?;
-    let mut topics = Vec::new();
-    for topic in all.split(',').map(|topic| topic.trim().to_owned()).filter(|topic| !topic.is_empty()) {
-        topics.extend((!topics.contains(&topic)).then_some(topic));
+    let mut names = Vec::new();
+    for name in all.split(',').map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()) {
+        names.extend((!names.contains(&name)).then_some(name));
     }
-    Ok(topics)
+    Ok(names)
+}
+
+/// An empty list or a pattern would match no event, and so drop them all.
+fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    let types = names(from)?;
+    if types.is_empty() || types.iter().any(|name| name.contains('*') || name.ends_with(['>', '#'])) {
+        return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
+    }
+    Ok(Some(types))
 }
 
 impl<'de> Deserialize<'de> for ReceiveSettings {
@@ -199,6 +220,8 @@ impl ReceiveSettings {
             lease: self.lease,
             dead_blocks: self.dead == Dead::Block,
             requires_sequence: self.order == Order::Sequence,
+            refuses_commit: self.handler_commit.map(|commit| commit == HandlerCommit::Refuse),
+            event_types: self.event_types.clone(),
         }
     }
 

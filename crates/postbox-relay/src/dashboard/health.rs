@@ -131,7 +131,10 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
             hint: Some(hint.into()),
         })
     };
-    all.into_iter().filter_map(problem).collect()
+    let of_workers = consumer
+        .worker_problems()
+        .map(|one| (if one.stops_all { Failing } else { Warning }, one.code, Some(one.message), one.hint));
+    all.into_iter().chain(of_workers).filter_map(problem).collect()
 }
 
 /// Adds the cause for which a relay makes no progress. It replaces the same error as a mere warning.

@@ -1,4 +1,4 @@
-//! Samples the status of all streams, for the overview and the charts. All viewers share one sample, so their number
+//! Samples the status of streams and consumers, for the overview and the charts. All viewers share one sample, so their number
 //! does not change the load on the database.
 
 use super::App;
@@ -41,6 +41,7 @@ struct Last {
 pub(super) struct Point {
     at_ms: i64,
     streams: BTreeMap<String, Measures>,
+    consumers: BTreeMap<String, Measures>,
 }
 
 /// `None` means unknown.
@@ -141,8 +142,23 @@ async fn sample(app: &App, last: &mut Last) -> Value {
         });
         problems.push(problem);
     }
-    app.sampler.add(Point { at_ms: jiff::Timestamp::now().as_millisecond(), streams: measures });
+    app.sampler.add(Point {
+        at_ms: jiff::Timestamp::now().as_millisecond(),
+        streams: measures,
+        consumers: consumers.value.iter().map(measure_consumer).collect(),
+    });
     render(problems, &streams, &Vec::from_iter(consumers.value.iter().map(Consumer::to_json)))
+}
+
+fn measure_consumer(Consumer { status, .. }: &Consumer<'_>) -> (String, Measures) {
+    let measures = Measures {
+        rate: status.work.as_ref().map(|work| work.rate),
+        lag_s: status.lag.unwrap_or_default().as_secs_f64(),
+        latency_s: None,
+        retry: status.retry,
+        dead: status.dead,
+    };
+    (status.consumer.clone(), measures)
 }
 
 /// The rate and latency of each stream since the last sample. They cover all relays if the database records their

@@ -5,6 +5,7 @@
 //! so an unresponsive database does not delay the others.
 
 mod consumer_lag;
+mod consumer_notifications;
 mod consumers;
 mod diagnosis;
 mod heartbeat;
@@ -26,14 +27,15 @@ pub(crate) fn spawn(monitors: &Arc<[Monitor]>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     for n in 0..monitors.len() {
         let monitors = monitors.clone();
-        tasks.spawn(async move { run(&monitors[n]).await });
+        tasks.spawn(async move { run(&monitors[n], &monitors).await });
     }
     tasks
 }
 
-async fn run(monitor: &Monitor) {
+async fn run(monitor: &Monitor, all: &[Monitor]) {
     if let Some(queue) = &monitor.queue {
-        tokio::join!(readiness::run(monitor), consumers::poll(monitor, queue));
+        let notifications = Box::pin(consumer_notifications::run(monitor, all));
+        tokio::join!(readiness::run(monitor), consumers::poll(monitor, queue), notifications);
         return;
     }
     let Some(admin) = monitor.admin.as_deref() else {

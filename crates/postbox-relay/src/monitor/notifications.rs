@@ -62,7 +62,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
 }
 
 /// The relay that holds shard 0 sends the notifications. A halted stream has no lease holder, so every relay does.
-fn is_responsible(served: &MonitoredStream) -> bool {
+pub(super) fn is_responsible(served: &MonitoredStream) -> bool {
     let leads = served.counters.shards().into_iter().any(|(shard, own)| shard == 0 && own.snapshot().leading);
     leads || served.counters.closed() == Some(Closed::Halted)
 }

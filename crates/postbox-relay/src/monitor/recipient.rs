@@ -1,6 +1,6 @@
-//! The services that are notified of a stream's problems, and the requests that each of them expects.
+//! The services that are notified of a stream's or a consumer's problems, and the requests that each of them expects.
 
-use crate::config::{Database, NotifySection, Secret, StreamSettings};
+use crate::config::{Database, NotifySection, Secret};
 use crate::escape;
 use postbox_sinks::notify;
 use serde_json::json;
@@ -27,7 +27,7 @@ enum Service {
 
 /// A problem of a stream, or the end of one.
 pub(super) struct Notice {
-    /// `dead` or `lag`. A stream has at most one incident of each kind.
+    /// `dead`, `lag` or `worker`. A stream or a consumer has at most one incident of each kind.
     pub(super) kind: &'static str,
     pub(super) is_resolved: bool,
     pub(super) summary: String,
@@ -40,11 +40,9 @@ impl Recipient {
     pub(super) fn all(
         notify: Option<&NotifySection>,
         database: Database<'_>,
-        stream: &StreamSettings,
+        dead_webhook: Option<Secret>,
     ) -> Vec<Recipient> {
-        let mut all = Vec::from_iter(
-            stream.dead_webhook.clone().map(|url| Recipient { service: Service::Chat(url), lag_max: None }),
-        );
+        let mut all = Vec::from_iter(dead_webhook.map(|url| Recipient { service: Service::Chat(url), lag_max: None }));
         if let Some(NotifySection { slack_webhook, pagerduty_key, pagerduty_url, lag_max, .. }) = notify.cloned() {
             let outbox = format!("{} ({})", database.section.url(), database.section.schema);
             let pager = pagerduty_key.map(|key| Service::PagerDuty { url: pagerduty_url, key, outbox });

@@ -46,6 +46,7 @@ pub(crate) struct Monitor {
     pub(crate) served: Vec<MonitoredStream>,
     pub(crate) queue: Option<Arc<Queue>>,
     pub(crate) receivers: Vec<Arc<Receiver>>,
+    pub(super) consumer_recipients: Vec<Recipient>,
     pub(crate) retention: Duration,
     /// `None` disables heartbeats.
     pub(super) heartbeat_interval: Option<Duration>,
@@ -114,7 +115,7 @@ impl Monitor {
                 tally: tally.clone(),
                 consumer_lag: Mutex::default(),
                 settings: settings.clone(),
-                recipients: Recipient::all(service.settings.notify.as_ref(), database, settings),
+                recipients: Recipient::all(service.settings.notify.as_ref(), database, settings.dead_webhook.clone()),
             })
         });
         let served: Vec<MonitoredStream> = served.collect();
@@ -132,6 +133,7 @@ impl Monitor {
             served,
             queue: database.is_queue.then(|| service.queue(database).ok()).flatten(),
             receivers: receivers.cloned().collect(),
+            consumer_recipients: Recipient::all(service.settings.notify.as_ref(), database, None),
             retention: database.section.retention,
             heartbeat_interval: service.settings.heartbeat.every,
             observations: Mutex::new(Observations { polled_at, reasons, ..Observations::default() }),

@@ -32,7 +32,7 @@ pub(crate) struct Receiver {
     pub(super) broker: Box<dyn broker::Receiver>,
     registry: Option<Box<dyn Decoder>>,
     pub(super) store: Store,
-    owner: String,
+    pub(crate) owner: String,
     lease: Duration,
     drain_timeout: Duration,
     health: Mutex<Health>,

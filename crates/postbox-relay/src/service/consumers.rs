@@ -2,12 +2,12 @@
 
 use super::error::Error;
 use super::sources::{Partial, Service};
-use crate::config::Database;
+use crate::config::{Database, show_duration};
 use crate::failure::Failure;
 use crate::receive::Receiver;
 use postbox_sinks::connector::Diagnosis;
 use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::{ConsumerStatus, Inlet};
+use postbox_sources::internal::queue::{ConsumerStatus, Inlet, Running, WorkerStatus};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -28,14 +28,15 @@ impl Consumer<'_> {
 
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
-        let (status, seconds) = (&self.status, |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0));
+        let status = &self.status;
+        let work = status.work.as_ref();
         json!({
             "source": self.database.name,
             "consumer": status.consumer,
             "from": self.from,
             "receiver": status.receiver,
             "backlog": status.backlog,
-            "lag_s": seconds(status.lag),
+            "lag_s": status.lag.map(seconds),
             "pending": status.pending,
             "waiting": status.waiting,
             "retry": status.retry,
@@ -43,11 +44,71 @@ impl Consumer<'_> {
             "dead": status.dead,
             "received": status.received,
             "duplicates": status.duplicates,
-            "last_applied_s": seconds(status.last_applied),
+            "last_applied_s": status.last_applied.map(seconds),
             "stall": status.stall,
             "paused": status.pause,
+            "lacks_worker": status.lacks_worker(),
+            "workers": work.map(|work| Vec::from_iter(work.workers.iter().map(worker_json))),
+            "running": work.map(|work| Vec::from_iter(work.running.iter().map(running_json))),
+            "rate": work.map(|work| work.rate),
+            "unhandled": work.map(|work| work.unhandled),
+            "failures": work.map(|work| work.failures),
+            "ignored": work.map(|work| work.ignored),
         })
     }
+
+    /// `postbox status`, `postbox check` and the dashboard all report these.
+    pub(crate) fn worker_problems(&self) -> impl Iterator<Item = WorkerProblem> + use<> {
+        let absent = self.status.lacks_worker().then(|| WorkerProblem {
+            code: "no_worker",
+            stops_all: true,
+            message: "Events are due, but no worker is alive".into(),
+            hint: "start a worker",
+        });
+        let slow = self.status.slow_handler().map(|Running { event_id, duration, .. }| WorkerProblem {
+            code: "slow_handler",
+            stops_all: false,
+            message: format!(
+                "Event {event_id} has been running for {}",
+                show_duration(Duration::from_secs(duration.as_secs()))
+            ),
+            hint: "if its handler hangs, restart that worker and give it a timeout",
+        });
+        let unhandled = self.status.work.as_ref().filter(|work| work.unhandled > 0).map(|work| WorkerProblem {
+            code: "unhandled",
+            stops_all: false,
+            message: format!("Events that wait for a handler: {}", work.unhandled),
+            hint: "deploy a worker that handles their type and version",
+        });
+        [absent, slow, unhandled].into_iter().flatten()
+    }
+}
+
+pub(crate) struct WorkerProblem {
+    /// Stable, for programs.
+    pub(crate) code: &'static str,
+    /// Whether no event is applied at all.
+    pub(crate) stops_all: bool,
+    pub(crate) message: String,
+    pub(crate) hint: &'static str,
+}
+
+fn seconds(duration: Duration) -> f64 {
+    duration.as_millis() as f64 / 1_000.0
+}
+
+fn worker_json(worker: &WorkerStatus) -> Value {
+    json!({
+        "name": worker.name,
+        "is_alive": worker.is_alive(),
+        "concurrency": worker.concurrency,
+        "uptime_s": seconds(worker.uptime),
+        "last_seen_s": seconds(worker.last_seen),
+    })
+}
+
+fn running_json(Running { worker, event_id, event_type, duration }: &Running) -> Value {
+    json!({ "worker": worker, "event_id": event_id, "event_type": event_type, "duration_s": seconds(*duration) })
 }
 
 impl Service {
@@ -88,7 +149,7 @@ impl Service {
         let mut findings = self.admin(database)?.check().await;
         findings.iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
         if findings.iter().all(|finding| finding.ok) {
-            findings.extend(self.consumers_in(database).await?.iter().flat_map(|consumer| progress(&consumer.status)));
+            findings.extend(self.consumers_in(database).await?.iter().flat_map(progress));
         }
         Ok(findings)
     }
@@ -106,7 +167,8 @@ impl Service {
     }
 }
 
-fn progress(ConsumerStatus { consumer, receiver, stall, dead, early, .. }: &ConsumerStatus) -> Vec<Finding> {
+fn progress(checked: &Consumer<'_>) -> Vec<Finding> {
+    let ConsumerStatus { consumer, receiver, stall, dead, early, .. } = &checked.status;
     let stall = receiver.as_ref().zip(stall.as_ref()).map(|(receiver, cause)| Finding {
         ok: false,
         what: format!("consumer {consumer}: receiver {receiver} makes no progress: {cause}"),
@@ -118,5 +180,10 @@ fn progress(ConsumerStatus { consumer, receiver, stall, dead, early, .. }: &Cons
         what: format!("warning: consumer {consumer}: {state} events: {count}"),
         remedy: Some(format!("run `postbox events list --consumer {consumer} --state {state}`")),
     });
-    stall.into_iter().chain(warnings).collect()
+    let of_workers = checked.worker_problems().map(|problem| Finding {
+        ok: true,
+        what: format!("warning: consumer {consumer}: {}", problem.message.to_lowercase()),
+        remedy: Some(problem.hint.into()),
+    });
+    stall.into_iter().chain(warnings).chain(of_workers).collect()
 }

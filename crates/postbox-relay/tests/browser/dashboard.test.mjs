@@ -3,43 +3,10 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { after, test } from "node:test";
-import { chromium } from "playwright-core";
+import { button, scenario, see, signIn } from "./scenario.mjs";
 
-const { DASHBOARD, RECEIVER, POSTBOX, TOKEN, READ_TOKEN, MARKUP, CHROMIUM = "/usr/bin/chromium" } = process.env;
-const browser = await chromium.launch({ executablePath: CHROMIUM, timeout: 180_000 });
-after(() => browser.close());
-
-const button = (scope, name) => scope.getByRole("button", { name, exact: true });
-const see = (scope, text) => scope.getByText(text).first().waitFor();
+const { DASHBOARD, RECEIVER, POSTBOX, READ_TOKEN, MARKUP } = process.env;
 const publish = (type) => execFileSync(POSTBOX, ["publish", "order", "7", type, "{}"]);
-
-async function signIn(page, token) {
-  await page.getByLabel("Token").fill(token);
-  await page.keyboard.press("Enter");
-}
-
-/** Defines a test that starts signed in, and fails on a script error, a policy violation or a request to elsewhere. */
-function scenario(name, { path = "", token = TOKEN, ...options }, steps) {
-  test(name, async () => {
-    const context = await browser.newContext({ viewport: { width: 1280, height: 800 }, ...options });
-    const [page, problems] = [await context.newPage(), []];
-    page.setDefaultTimeout(120_000);
-    page.on("pageerror", (error) => problems.push(error.message));
-    page.on("dialog", (dialog) => problems.push(dialog.message()));
-    page.on("console", (message) => /Content Security|Trusted/.test(message.text()) && problems.push(message.text()));
-    page.on("request", (request) => request.url().startsWith(DASHBOARD) || problems.push(request.url()));
-    try {
-      await page.goto(DASHBOARD + path);
-      await signIn(page, token);
-      await steps(page);
-    } finally {
-      await page.screenshot({ path: `${name.replaceAll(/\W+/g, "-")}.png` });
-      await context.close();
-      assert.deepEqual(problems, []);
-    }
-  });
-}
 
 scenario("a wrong token is refused, and the read-only token changes nothing", { token: "wrong" }, async (page) => {
   await see(page, "The token is wrong");

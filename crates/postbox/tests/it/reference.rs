@@ -84,8 +84,8 @@ async fn postgres_functions_match_the_catalog() {
     let db = Db::fresh(PgVersion::installed()).await;
     // The page omits the casts that PostgreSQL adds to defaults. It describes overloads by a rule, not by signatures.
     let sql = r"SELECT regexp_replace(replace(
-            format('%s(%s) RETURNS %s', proname, pg_get_function_arguments(oid), pg_get_function_result(oid)),
-            'timestamp with time zone', 'timestamptz'), '::\w+', '', 'g')
+            format('%s(%s)%s', proname, pg_get_function_arguments(oid), ' RETURNS ' || pg_get_function_result(oid)),
+            'timestamp with time zone', 'timestamptz'), '::\w+|\mIN ', '', 'g')
         FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace
           AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')";
     let internal = cells(section(postbox_testkit::page(SQL), "Internal functions"), &[0]);
@@ -153,7 +153,7 @@ fn sqlite_tables_match_the_catalog() {
 
 #[test]
 fn mysql_routines_and_tables_match_the_migrations() {
-    let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "");
+    let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "").replace(" READS ", " MODIFIES ");
     let functions = between(&sql, "CREATE FUNCTION {schema}.", " DETERMINISTIC");
     let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
     let routines = functions.iter().chain(&procedures).map(|text| text.trim_end_matches(" NOT").to_owned());
@@ -177,6 +177,7 @@ fn error_codes_match_the_migrations() {
         "unique_violation" => "23505",
         "check_violation" => "23514",
         "insufficient_privilege" => "42501",
+        "lock_not_available" => "55P03",
         code => code,
     });
     assert_same(&documented("### Raised by postbox on PostgreSQL", &[0]), &codes.map(String::from).collect());

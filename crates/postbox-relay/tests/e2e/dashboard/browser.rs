@@ -1,28 +1,39 @@
 //! Runs `tests/browser` in Chromium, against a relay on PostgreSQL whose webhook fails.
 
 use super::{Client, READ_TOKEN, TOKEN, tokens};
+use crate::harness::Running;
 use crate::on_call::Receiver;
 use crate::outbox::Outbox;
 use std::path::Path;
 use std::process::Command;
 
-const MARKUP: &str = "<img src=x onerror=alert(1)>";
+pub(crate) const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
-fn run(command: &mut Command) {
+pub(crate) fn run(command: &mut Command) {
     let output = command.output().expect("cannot run Node; hint: run `cargo x test --servers --install`");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 
-#[test]
-fn the_on_call_story_in_chromium() {
+/// The command that runs `tests/browser/NAME.test.mjs` against a process's dashboard.
+pub(crate) fn tests_of(name: &str, dashboard: &Running) -> Command {
     // The screenshots stay in this folder, for a look after a change.
-    let work = Path::new(env!("CARGO_TARGET_TMPDIR")).join("browser");
+    let work = Path::new(env!("CARGO_TARGET_TMPDIR")).join("browser").join(name);
+    let tests = format!("{name}.test.mjs");
     std::fs::create_dir_all(&work).unwrap();
-    for file in ["package.json", "dashboard.test.mjs"] {
+    for file in ["package.json", "scenario.mjs", &tests] {
         std::fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/browser").join(file), work.join(file)).unwrap();
     }
     run(Command::new("npm").args(["install", "--no-audit", "--no-fund"]).current_dir(&work));
 
+    let mut node = Command::new("node");
+    node.args(["--test", &tests]).current_dir(&work);
+    node.env("DASHBOARD", format!("http://{}/", Client::of(dashboard).address));
+    node.envs([("TOKEN", TOKEN), ("READ_TOKEN", READ_TOKEN), ("MARKUP", MARKUP)]);
+    node
+}
+
+#[test]
+fn the_on_call_story_in_chromium() {
     // The relay notices each operation at its next renewal.
     let (outbox, receiver) = (Outbox::postgres().with_short_lease(), Receiver::start());
     outbox.configure(&format!(
@@ -48,11 +59,9 @@ fn the_on_call_story_in_chromium() {
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("dead", 3);
 
-    let mut node = Command::new("node");
-    node.args(["--test", "dashboard.test.mjs"]).current_dir(&work);
-    node.env("DASHBOARD", format!("http://{}/", Client::of(&relay).address)).env("RECEIVER", &receiver.url);
+    let mut node = tests_of("dashboard", &relay);
     node.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")).env("DATABASE_URL", database_url(&outbox));
-    run(node.envs([("TOKEN", TOKEN), ("READ_TOKEN", READ_TOKEN), ("MARKUP", MARKUP)]));
+    run(node.env("RECEIVER", &receiver.url));
 
     let accepted = receiver.accepted();
     assert_eq!(accepted.iter().filter(|body| body.contains("9007199254740993")).count(), 1, "{accepted:?}");

@@ -1,7 +1,7 @@
 //! The dashboard: its API, its guards, and its pages in Chromium.
 
 mod api;
-mod browser;
+pub(crate) mod browser;
 mod guards;
 
 use crate::harness::{DEADLINE, Running};
@@ -13,7 +13,7 @@ const OPENAPI: &str = include_str!("../../../dashboard/openapi.json");
 const TOKEN: &str = "token-for-changes";
 const READ_TOKEN: &str = "token-for-reading";
 
-fn tokens() -> String {
+pub(crate) fn tokens() -> String {
     format!("token = '{TOKEN}'\nread_token = '{READ_TOKEN}'")
 }
 
@@ -67,7 +67,7 @@ impl Client {
     }
 }
 
-fn assert_documented(method: &str, path: &str, status: u16, body: &Value) {
+pub(crate) fn assert_documented(method: &str, path: &str, status: u16, body: &Value) {
     let mut document: Value = OPENAPI.parse().unwrap();
     let segments = Vec::from_iter(path.split('?').next().unwrap().split('/'));
     let matches = |template: &str| {

@@ -1,6 +1,7 @@
 //! Consumers: the queue's rules on both databases, the Rust worker, the conformance suite of all receivers, and the
 //! commands for operators.
 
+mod dispatch;
 mod erase;
 #[cfg(feature = "server-tests")]
 mod operations;

@@ -1,10 +1,12 @@
 //! What operators see of consumers, and the configurations and privileges that a consumer needs.
 
 use super::{Server, Shop};
+use crate::dashboard::{assert_documented, browser, tokens};
 use crate::harness::{Folder, until};
 use crate::monitoring::{address, get, metrics, not_ready};
 use crate::postgres::{execute, fresh};
-use serde_json::Value;
+use serde_json::{Value, json};
+use std::sync::{Arc, Mutex};
 
 super::on_both! {
     trace_shows_one_timeline
@@ -80,6 +82,55 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
     assert_eq!((&overview["consumers"][0]["dead"], &overview["problems"][0]["code"]), (&1.into(), &"dead".into()));
     assert_eq!(api("dead-letters")["groups"][0]["error"], "no such customer");
     assert_eq!(api("operations/retry?stream=billing")["total"], 1);
+    assert_documented("get", "overview", 200, &overview);
+    assert_documented("get", "series", 200, &api("series"));
+}
+
+#[test]
+fn a_consumers_page_in_chromium_full_tier() {
+    let shop =
+        Shop::direct(Server::Postgres, &format!("lease = '1h'\n[dashboard]\nlisten = '127.0.0.1:0'\n{}", tokens()));
+    let relay = shop.folder.leading_relay();
+    for dead in ["a1", "b1"] {
+        shop.deliver(dead);
+        shop.end_next(browser::MARKUP, "dead");
+    }
+
+    shop.deliver("c1");
+    let lease = shop.dispatch(browser::MARKUP, &json!({}), 1).remove(0);
+    shop.dispatch(browser::MARKUP, &json!({ lease: 120_000 }), 0);
+    shop.sql("UPDATE postbox.queue_worker SET seen_at = now() + interval '1 hour'"); // stands in for further heartbeats
+
+    browser::run(&mut browser::tests_of("consumer", &relay));
+}
+
+#[test]
+fn pagerduty_hears_of_dead_events_and_of_a_missing_worker_full_tier() {
+    let requests = Arc::<Mutex<Vec<Value>>>::default();
+    let seen = requests.clone();
+    let url = crate::webhook::serve(move |_, body| {
+        seen.lock().unwrap().push(body.parse().unwrap());
+        (202, "")
+    });
+    let all_are = |action: &str| {
+        let requests = requests.lock().unwrap();
+        ["dead", "lag", "worker"].iter().all(|kind| {
+            let is_about = |one: &&Value| one["payload"]["component"] == "billing" && one["payload"]["class"] == *kind;
+            requests.iter().rfind(is_about).is_some_and(|last| last["event_action"] == action)
+        })
+    };
+
+    let notify = format!("[notify]\npagerduty_url = '{url}'\npagerduty_key = 'key'\nlag_max = '1s'");
+    let shop = Shop::direct(Server::Postgres, &format!("lease = '1h'\n{notify}"));
+    let _relay = shop.folder.leading_relay();
+    shop.deliver("a1 b1");
+    shop.end_next("worker", "dead");
+    shop.pass_a_minute();
+    until("three incidents are open", || all_are("trigger"));
+
+    shop.apply(1);
+    shop.events("discard", &["--state", "dead"]);
+    until("all are resolved", || all_are("resolve"));
 }
 
 #[test]
@@ -112,6 +163,10 @@ fn an_outbox_and_two_consumers_share_one_postgres_database_with_least_privileges
     let lease = take("audit").remove(0).remove(0).unwrap();
     execute(&database, &format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
     assert!(take("audit").is_empty());
+    execute(
+        &database,
+        &format!("SET ROLE {role}; SELECT postbox.queue_dispatch('audit', '{lease}', 'a', 1, '{{}}', 1, 1)"),
+    );
     folder.ok(&["check"]);
 }
 
@@ -149,6 +204,8 @@ fn mistakes_in_the_configuration_are_explained() {
         (&format!("{with_url}nats.url = 'x'"), "is not used"),
         (&format!("{with_url}topic = 'x'"), "did you mean `topics`"),
         (&format!("{with_url}fields.event_id = 'id'"), "header:NAME"),
+        (&format!("{with_url}event_types = []"), "by its full name"),
+        (&format!("{with_url}event_types = ['order.*']"), "by its full name"),
         (&format!("{with_url}source = 'other'"), "no table [sources.other]"),
         (&format!("{with_url}fields.event_id = 'topic'"), "every message would be a duplicate"),
         (&format!("{with_url}{}group = 'billing'", with_url.replace("billing", "audit")), "only a part of order"),

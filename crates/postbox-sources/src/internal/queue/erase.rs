@@ -44,8 +44,9 @@ impl Queue {
     async fn erase_queued(&self, consumer: &str, condition: &str, discards: bool) -> Result<(), SourceError> {
         let (schema, name) = (&self.schema, self.dialect.literal(consumer));
         let call = if self.dialect == Dialect::Postgres { "SELECT" } else { "CALL" };
+        let settle = self.settle_sql(&name).await?;
         let lock = format!("SELECT last_id FROM {schema}.queue_receiver WHERE consumer = {name} FOR UPDATE");
-        self.query(ACTION, format!("BEGIN; {lock}; {call} {schema}.queue_settle({name}); COMMIT")).await?;
+        self.query(ACTION, format!("BEGIN; {lock}; {settle}; COMMIT")).await?;
         let rows = format!("{schema}.queue WHERE consumer = {name} AND {condition}");
         let mut statements = String::new();
         if discards {

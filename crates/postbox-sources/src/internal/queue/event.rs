@@ -44,11 +44,19 @@ impl QueueEvent {
         Uuid::from_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
     }
 
+    /// Whether the event is dropped because the consumer does not list its type. An event without a type is kept, because
+    /// `fields` may be wrong. Sequence order needs every number, so there the workers drop such events.
+    pub(super) fn is_unlisted(&self, policy: &super::Policy) -> bool {
+        let is_unlisted = policy.event_types.as_ref().is_some_and(|types| !types.contains(&self.event_type));
+        is_unlisted && self.fate == Fate::Apply && !self.event_type.is_empty() && !policy.requires_sequence
+    }
+
     /// The state that the event is stored in, and its error. `raw` and `ignored` are only instructions for storing it.
     pub(super) fn state(&self, policy: &super::Policy) -> (&'static str, Option<&str>) {
         let is_numbered = self.aggregate_id.is_some() && self.aggregate_seq.is_some_and(|seq| seq >= 1);
         match &self.fate {
             Fate::Ignore => ("ignored", None),
+            _ if self.is_unlisted(policy) => ("ignored", None),
             Fate::Undecodable(error) => ("raw", Some(error)),
             _ if policy.requires_sequence && !is_numbered => (
                 "skipped",

@@ -1,6 +1,6 @@
 //! The connection through which events enter one consumer's queue, and the lease that keeps a single receiver active.
 
-use super::{Queue, QueueEvent, postgres, with_grant_hint};
+use super::{MIGRATE_HINT, Queue, QueueEvent, postgres, with_grant_hint};
 use crate::error::refused;
 use crate::postgres::{Session, connect_admin};
 use crate::sql::{Connection, Dialect, Row};
@@ -21,6 +21,10 @@ pub struct Policy {
     pub lease: Duration,
     pub dead_blocks: bool,
     pub requires_sequence: bool,
+    /// Whether a handler's own commit is refused. `None` keeps what is stored.
+    pub refuses_commit: Option<bool>,
+    /// `None` means all types.
+    pub event_types: Option<Vec<String>>,
 }
 
 /// What the active receiver tells operators.
@@ -89,7 +93,7 @@ impl Inlet {
             Dialect::Postgres => "ON CONFLICT DO NOTHING",
             Dialect::MySql => "ON DUPLICATE KEY UPDATE consumer = consumer",
         };
-        let statements = vec![
+        let mut statements = vec![
             format!("INSERT INTO {schema}.queue_receiver (consumer) VALUES ({name}) {or_keep}"),
             format!(
                 "INSERT INTO {schema}.queue_consumer (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks)
@@ -102,7 +106,33 @@ impl Inlet {
                  WHERE consumer = {name}"
             ),
         ];
+        statements.extend(self.worker_policy_sql().await?);
         self.transaction("register the consumer", statements).await.map(drop)
+    }
+
+    /// Stores the keys that the queue's first version lacks.
+    async fn worker_policy_sql(&self) -> Result<Option<String>, SourceError> {
+        let Policy { refuses_commit, event_types, .. } = &self.policy;
+        if self.connection.query("read the queue's version", self.queue.has_workers_sql()).await?.is_empty() {
+            if event_types.is_none() && *refuses_commit != Some(true) {
+                return Ok(None);
+            }
+            return Err(refused(format!(
+                "event_types and handler_commit of consumer {} need a newer queue; hint: {MIGRATE_HINT}",
+                self.consumer
+            )));
+        }
+
+        let schema = &self.queue.schema;
+        let name = self.name();
+        let refuses = refuses_commit.map_or("refuses_commit".into(), |refuses| refuses.to_string());
+        let listed = event_types.as_ref().map(|types| serde_json::json!(types).to_string());
+        let listed = self.queue.dialect.optional(listed.as_deref());
+        Ok(Some(format!(
+            "UPDATE {schema}.queue_consumer
+             SET refuses_commit = {refuses}, event_types = {listed}
+             WHERE consumer = {name}"
+        )))
     }
 
     /// The consumer's name as a literal.

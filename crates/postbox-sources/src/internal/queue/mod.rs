@@ -10,10 +10,12 @@ mod mysql;
 mod operations;
 mod postgres;
 mod status;
+mod workers;
 
 pub use event::{Fate, QueueEvent};
 pub use inlet::{Inlet, Policy, Report, Reread};
 pub use status::ConsumerStatus;
+pub use workers::{Running, Work, WorkerStatus};
 
 use crate::admin::find_part;
 use crate::common::ledger;
@@ -81,6 +83,25 @@ impl Queue {
         let rows = connection.query(action, sql).await.map_err(with_grant_hint)?;
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
         Ok(rows)
+    }
+
+    /// Selects a row if the queue has its second version. A running process sees a migration, so this is not cached.
+    fn has_workers_sql(&self) -> String {
+        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 2", self.schema)
+    }
+
+    async fn has_workers(&self) -> Result<bool, SourceError> {
+        Ok(!self.query("read the queue's version", self.has_workers_sql()).await?.is_empty())
+    }
+
+    /// The statement that closes a consumer's ended leases. `name` is a literal.
+    async fn settle_sql(&self, name: &str) -> Result<String, SourceError> {
+        let schema = &self.schema;
+        Ok(match self.dialect {
+            Dialect::Postgres => format!("SELECT {schema}.queue_settle({name})"),
+            Dialect::MySql if self.has_workers().await? => format!("CALL {schema}.queue_sweep({name}, NULL, '{{}}')"),
+            Dialect::MySql => format!("CALL {schema}.queue_settle({name})"),
+        })
     }
 
     /// `consumer IN (..)` for the configured consumers, or for only one of them.

@@ -99,6 +99,9 @@ fn statements(inlet: &Inlet, events: &[&QueueEvent], messages: usize, last_id: i
     ));
     statements
         .extend(early.iter().map(|lane| format!("CALL {schema}.queue_promote({name}, {lane}, 0, @postbox_moved)")));
+
+    let unlisted = events.iter().filter(|event| event.is_unlisted(&inlet.policy)).count();
+    statements.extend((unlisted > 0).then(|| format!("CALL {schema}.queue_count({name}, 0, {unlisted})")));
     statements.push("COMMIT".into());
     statements
 }

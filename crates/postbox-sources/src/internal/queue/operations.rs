@@ -37,9 +37,10 @@ impl Queue {
         {
             // Without running workers, nothing else would release the lanes of ended leases.
             let name = dialect.literal(consumer);
+            let settle = self.settle_sql(&name).await?;
             let sql = format!(
                 "BEGIN; SELECT last_id FROM {schema}.queue_receiver WHERE consumer = {name} FOR UPDATE;
-                 {call} {schema}.queue_settle({name}); COMMIT"
+                 {settle}; COMMIT"
             );
             let Some(last_id) = self.query("settle ended leases", sql).await?.first().map(|row| row.int(0)) else {
                 continue;

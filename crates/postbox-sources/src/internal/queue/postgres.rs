@@ -3,6 +3,7 @@
 use super::inlet::distinct;
 use super::{Inlet, QueueEvent};
 use crate::postgres::Session;
+use crate::sql::join;
 use postbox_engine::SourceError;
 use tokio_postgres::types::{ToSql, Type};
 use uuid::Uuid;
@@ -18,7 +19,10 @@ pub(super) async fn store(
     }
     let events = distinct(messages);
     let sql = format!(
-        "SELECT {}.queue_enqueue($1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[], $16)",
+        "SELECT stored, {}
+         FROM {}.queue_enqueue($1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[], $16)
+           stored",
+        count_unlisted_sql(inlet, &events),
         inlet.queue.schema
     );
     let parameters: [(&(dyn ToSql + Sync), Type); 16] = [
@@ -42,4 +46,21 @@ pub(super) async fn store(
     let row = session.scoped(&sql, session.client.query_typed_one(&sql, &parameters)).await;
     let row = row.map_err(|error| super::with_grant_hint(crate::sql::postgres_failed("store events", error)))?;
     Ok(row.get::<_, Option<i32>>(0).is_some())
+}
+
+/// Counts the unlisted events that are no duplicates. The statement's snapshot shows the inbox from before the batch.
+fn count_unlisted_sql(inlet: &Inlet, events: &[&QueueEvent]) -> String {
+    let schema = &inlet.queue.schema;
+    let ids = join(events.iter().filter(|event| event.is_unlisted(&inlet.policy)).map(|event| event.event_id), ",");
+    if ids.is_empty() {
+        return "NULL".into();
+    }
+
+    format!(
+        "{schema}.queue_count($1, 0, (
+           SELECT count(*)
+           FROM unnest('{{{ids}}}'::uuid[]) unlisted (id)
+           WHERE stored IS NOT NULL
+             AND NOT EXISTS (SELECT FROM {schema}.inbox i WHERE i.consumer = $1 AND i.event_id = unlisted.id)))"
+    )
 }

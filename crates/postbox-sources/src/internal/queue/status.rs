@@ -1,12 +1,18 @@
 //! The state of each consumer, and the checks of the database.
 
-use super::{MIGRATE_HINT, Queue};
+use super::workers::SILENCE_MAX;
+use super::{MIGRATE_HINT, Queue, Running, Work};
 use crate::admin::{Admin, Finding, Pause};
 use crate::sql::{Connection, Dialect, Row};
 use postbox_engine::SourceError;
 use std::time::Duration;
 
-/// One consumer's queue and receiver.
+/// A handler or a transaction that has run for this long is reported.
+const LONG: Duration = Duration::from_secs(60);
+/// So is a transaction after which this many others have begun.
+const LATER_TRANSACTIONS_MAX: u32 = 10_000;
+
+/// One consumer's queue, receiver and workers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerStatus {
     pub consumer: String,
@@ -28,6 +34,29 @@ pub struct ConsumerStatus {
     /// The time since a worker last applied an event, if that is less than about a day.
     pub last_applied: Option<Duration>,
     pub pause: Option<Pause>,
+    /// `None` on the queue's first version.
+    pub work: Option<Work>,
+}
+
+impl ConsumerStatus {
+    pub fn live_workers(&self) -> Option<usize> {
+        Some(self.work.as_ref()?.workers.iter().filter(|worker| worker.is_alive()).count())
+    }
+
+    /// Whether events wait while no worker shows a sign of life. For one that calls `take`, that is a lease or a recently
+    /// applied event.
+    pub fn lacks_worker(&self) -> bool {
+        let Some(work) = &self.work else { return false };
+        let has_taker = work.running.iter().any(|running| running.worker.is_none())
+            || self.last_applied.is_some_and(|age| age < SILENCE_MAX);
+
+        work.needs_worker && self.pause.is_none() && self.live_workers() == Some(0) && !has_taker
+    }
+
+    /// The handler that has run for longest, if that is long.
+    pub fn slow_handler(&self) -> Option<&Running> {
+        self.work.as_ref()?.running.first().filter(|running| running.duration >= LONG)
+    }
 }
 
 impl Queue {
@@ -70,9 +99,17 @@ impl Queue {
                 last_applied: row.micros(8).map(age),
                 pause: pauses.iter().find(|pause| pause.stream == consumer).cloned(),
                 consumer: consumer.clone(),
+                work: None,
             }
         };
-        Ok(receivers.iter().map(status).collect())
+        let mut consumers = Vec::from_iter(receivers.iter().map(status));
+
+        if self.has_workers().await? {
+            for status in &mut consumers {
+                status.work = Some(Box::pin(self.work(&status.consumer)).await?);
+            }
+        }
+        Ok(consumers)
     }
 
     /// Why the database could lose events that it has accepted, or could not store every event.
@@ -106,6 +143,13 @@ impl Queue {
             let what = format!("warning: consumer {name} is not registered yet, so its workers cannot start");
             findings.push(Finding { remedy: Some(MIGRATE_HINT.into()), ..finding(true, what) });
         }
+        if !self.has_workers().await? {
+            let what = "warning: this version of the queue cannot guard handlers or show workers".into();
+            findings.push(Finding { remedy: Some(MIGRATE_HINT.into()), ..finding(true, what) });
+        }
+        if self.dialect == Dialect::Postgres {
+            findings.extend(self.old_transaction().await?);
+        }
         // Writing no rows tests the privileges, and that the server accepts writes.
         let tables = ["queue", "queue_lane", "queue_receiver", "queue_consumer"];
         let writes = tables.map(|table| format!("UPDATE {}.{table} SET consumer = consumer WHERE false", self.schema));
@@ -119,5 +163,32 @@ impl Queue {
             }
         }
         Ok(findings)
+    }
+
+    /// PostgreSQL cannot remove the rows of events that were applied after an open transaction began. The start of another
+    /// role's transaction may be hidden, so its age in transactions counts too.
+    async fn old_transaction(&self) -> Result<Option<Finding>, SourceError> {
+        let sql = format!(
+            "SELECT pid, usename, greatest(age(backend_xid), age(backend_xmin)) AS later
+             FROM pg_catalog.pg_stat_activity
+             WHERE datname = current_database() AND usename IS NOT NULL
+               AND greatest(age(backend_xid), age(backend_xmin))
+                 >= CASE WHEN xact_start < now() - interval '{} s' THEN 0 ELSE {LATER_TRANSACTIONS_MAX} END
+             ORDER BY later DESC
+             LIMIT 1",
+            LONG.as_secs()
+        );
+
+        let rows = self.query("look for old transactions", sql).await?;
+        Ok(rows.first().map(|row| {
+            let pid = row.int(0);
+            let what = format!(
+                "warning: the transaction of session {pid} (role {}) has stayed open during {} others, which slows the queue",
+                row.text(1),
+                row.int(2)
+            );
+            let remedy = format!("let it end; to see it, run SELECT * FROM pg_stat_activity WHERE pid = {pid}");
+            Finding { ok: true, what, remedy: Some(remedy) }
+        }))
     }
 }

@@ -62,7 +62,12 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
         "queue" => format!(
             "GRANT SELECT ON {s}.migration, {s}.queue_event TO {w};\nGRANT SELECT, INSERT ON {s}.inbox TO {w};\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue, {s}.queue_applied, {s}.queue_consumer, {s}.queue_lane,\n  \
-             {s}.queue_lease, {s}.queue_operation, {s}.queue_position, {s}.queue_receiver TO {w};\n"
+             {s}.queue_lease, {s}.queue_operation, {s}.queue_position, {s}.queue_receiver TO {w};\n\
+             GRANT EXECUTE ON ALL PROCEDURES IN SCHEMA {s} TO {w};\n\
+             DO $postbox$ BEGIN\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_counter, {s}.queue_worker TO {w};\n\
+             EXCEPTION WHEN undefined_table THEN NULL; -- the migration that adds these tables also grants them\n\
+             END $postbox$;\n"
         ),
         "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {s}.request TO {w};\n"),
         _ => format!(

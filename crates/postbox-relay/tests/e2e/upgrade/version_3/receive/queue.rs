@@ -155,3 +155,21 @@ fn postgres_applies_each_event_once() {
 fn mysql_applies_each_event_once() {
     applies_each_event_once("mysql-queue", Database::on_mysql);
 }
+
+#[test]
+fn postgres_workers_keep_their_privileges_and_their_commit_policy() {
+    let database = Database::on_postgres("postgres-queue");
+    let role = postbox_testkit::unique_name("worker");
+    let grants = Folder::new().ok(&["migrate", "queue", "--print", "--dialect", "postgres", "--roles", &role]).stdout;
+    database.sql(&grants[grants.rfind("BEGIN;").unwrap()..]);
+    database.sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC");
+
+    let database = Queue::open(database, true).database;
+    let as_worker = |sql: &str| database.sql(&format!("SET ROLE {role}; {sql}"));
+    let lease = &as_worker("SELECT lease FROM postbox.take('billing', 1)")[0][0];
+    as_worker(&format!("SELECT postbox.fail('{lease}', 'an error')"));
+    as_worker(&format!("SELECT postbox.queue_dispatch('billing', '{lease}', 'new', 1, '{{}}', 1, 1)"));
+
+    assert_eq!(database.sql("SELECT failures > 0 FROM postbox.queue_counter"), [["t"]]);
+    assert_eq!(database.sql("SELECT bool_or(refuses_commit) FROM postbox.queue_consumer"), [["f"]]);
+}

@@ -1,0 +1,32 @@
+// Uses a consumer's page in Chromium. tests/e2e/receive/operations.rs prepares two dead events and a hung worker.
+
+import assert from "node:assert/strict";
+import { button, scenario, see } from "./scenario.mjs";
+
+const { MARKUP } = process.env;
+const card = (page, name) => page.locator(".card", { has: page.getByRole("heading", { name, exact: true }) });
+
+scenario("the overview counts a consumer's failures, and leads to its hung handler", {}, async (page) => {
+  await see(card(page, "Failures"), /^2$/);
+  await page.getByRole("link", { name: "billing", exact: true }).click();
+
+  await see(card(page, "Problems"), "has been running for");
+  await see(card(page, "Failures"), /^2$/);
+  await see(card(page, "Workers"), "alive");
+  await see(card(page, "Running"), MARKUP);
+  assert.equal(await page.locator(".chart canvas").count(), 3);
+  assert.equal(await page.locator("main img").count(), 0);
+  await page.screenshot({ path: "consumer.png", fullPage: true });
+
+  await card(page, "Running").getByRole("link", { name: "c1" }).click();
+  await page.getByRole("heading", { name: "c1", exact: true }).waitFor();
+});
+
+const narrow = { path: "#/consumers/billing", viewport: { width: 375, height: 760 } };
+
+scenario("a consumer is paused from its page on a narrow screen", narrow, async (page) => {
+  await button(page, "Pause").click();
+  await button(page, "Pause consumer").click();
+  await see(card(page, "Problems"), "Paused by");
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 375);
+});

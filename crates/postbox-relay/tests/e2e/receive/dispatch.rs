@@ -1,0 +1,154 @@
+//! The libraries' protocol beside `take`, the keys that govern it, and what `postbox status` shows of it. The libraries'
+//! conformance suite tests the guards.
+
+use super::{Server, Shop};
+use crate::harness::until;
+use serde_json::{Value, json};
+
+super::on_both! {
+    unlisted_types_are_ignored_and_counted_once
+    sequence_order_passes_over_unlisted_types
+    the_commit_policy_changes_only_when_it_is_set
+    both_protocols_share_an_aggregate_in_order
+    a_hung_worker_and_no_worker_look_different
+}
+
+impl Shop {
+    /// Calls `dispatch` for the worker with this name, and returns its new leases.
+    pub(super) fn dispatch(&self, name: &str, held: &Value, max: usize) -> Vec<String> {
+        let worker = postbox::to_event_id(name).unwrap();
+        let rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', '{name}', 4, '{held}', {max}, 1)"));
+        if self.server == Server::MySql {
+            return rows.into_iter().map(|mut row| row.remove(0)).collect();
+        }
+
+        let events: Vec<Value> = serde_json::from_str(&rows[0][0]).unwrap();
+        events.iter().map(|event| event["lease"].as_str().unwrap().into()).collect()
+    }
+
+    /// Ends the next event's lease with this outcome.
+    pub(super) fn end_next(&self, worker: &str, outcome: &str) {
+        let lease = self.dispatch(worker, &json!({}), 1).remove(0);
+        self.sql(&format!("CALL postbox.end_lease('{lease}', '{outcome}', 'a reason', 0)"));
+        self.dispatch(worker, &json!({}), 0);
+    }
+
+    /// Makes it look as if nothing had happened for a minute.
+    pub(super) fn pass_a_minute(&self) {
+        self.sql(
+            "UPDATE postbox.queue_worker SET seen_at = seen_at - INTERVAL '1' MINUTE;
+             UPDATE postbox.queue_lane SET due_at = due_at - INTERVAL '1' MINUTE",
+        );
+    }
+}
+
+fn unlisted_types_are_ignored_and_counted_once(server: Server) {
+    let shop = Shop::direct(server, "lease = '1h'\nevent_types = ['a1', 'a3']");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1 a2 a3 A1");
+    until("the relay has recorded them", || shop.folder.json(&["status", "--json"])[0]["pending"] == 0);
+    shop.folder.ok(&["events", "replay", "--stream", "main", "--since", "1h", "--yes"]);
+    until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(4));
+
+    shop.end_next("old", "unhandled");
+    let status = shop.status();
+    assert_eq!([&status["ignored"], &status["unhandled"], &status["failures"]], [2, 1, 0]);
+    assert!(shop.folder.ok(&["check"]).stdout.contains("events that wait for a handler: 1"));
+    assert_eq!(shop.apply(2), "a1 a3");
+}
+
+fn sequence_order_passes_over_unlisted_types(server: Server) {
+    let keys = "lease = '1h'\nevent_types = 'a2'\norder = 'sequence'\nfields.aggregate_seq = 'header:number'";
+    let shop = Shop::direct(server, keys);
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a2 a1");
+
+    shop.end_next("worker", "unhandled");
+    assert_eq!(shop.apply(1), "a2");
+    assert_eq!(shop.status()["ignored"], 1);
+}
+
+fn the_commit_policy_changes_only_when_it_is_set(server: Server) {
+    let shop = Shop::direct(server, "");
+    for (key, refuses) in
+        [("", true), ("handler_commit = 'allow'", false), ("", false), ("handler_commit = 'refuse'", true)]
+    {
+        shop.configure("sink = 'queue'", &format!("from = 'queue'\n{key}"));
+        shop.folder.ok(&["migrate"]);
+        assert_eq!(shop.sql("SELECT 1 FROM postbox.queue_consumer WHERE refuses_commit").len(), usize::from(refuses));
+    }
+}
+
+fn both_protocols_share_an_aggregate_in_order(server: Server) {
+    let shop = Shop::direct(server, "lease = '1h'\nhandler_commit = 'allow'");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1 a2 a3");
+    assert_eq!(shop.apply(1), "a1");
+
+    let lease = shop.dispatch("new", &json!({}), 9).remove(0);
+    assert_eq!(shop.take(1).events, "");
+    let call = if server == Server::Postgres { "SELECT" } else { "CALL" };
+    shop.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); COMMIT"));
+    assert_eq!(shop.take(1).events, "", "the handler has committed, but is still running");
+
+    shop.sql(&format!("{call} postbox.finish_lease('{lease}')"));
+    assert_eq!(shop.apply(1), "a3");
+}
+
+fn a_hung_worker_and_no_worker_look_different(server: Server) {
+    let shop = Shop::direct(server, "lease = '1h'");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    shop.deliver("b1");
+    shop.pass_a_minute();
+    assert!(shop.folder.ok(&["status"]).stdout.contains("no worker is alive"));
+
+    let leases = shop.dispatch("pod-7", &json!({}), 2);
+    shop.dispatch("pod-7", &json!({ &leases[0]: 120_000, &leases[1]: null }), 0);
+    let status = shop.status();
+    assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [false, true]);
+    let [running] = &status["running"].as_array().unwrap()[..] else { panic!("{status}") };
+    assert_eq!([&running["worker"], &running["event_type"]], ["pod-7", "a1"]);
+    assert!(running["duration_s"].as_f64() >= Some(120.0));
+    let text = shop.folder.ok(&["status"]).stdout;
+    assert!(text.contains("has been running for") && text.contains("1 of 4"), "{text}");
+
+    shop.pass_a_minute();
+    let status = shop.status();
+    assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [true, false]);
+}
+
+/// Statements cannot see dead index entries, so this counts the entries that the server has read.
+#[test]
+fn an_open_transaction_is_named_and_its_dead_rows_are_read_only_by_heartbeats() {
+    const DEAD_ROWS: u64 = 10_000;
+    let shop = Shop::direct(Server::Postgres, "");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (old, connection) = runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
+    runtime.spawn(connection);
+    runtime.block_on(old.batch_execute("BEGIN; SELECT pg_current_xact_id()")).unwrap();
+    let pid: i32 = runtime.block_on(old.query_one("SELECT pg_backend_pid()", &[])).unwrap().get(0);
+
+    shop.sql(&format!(
+        "DO $$ BEGIN FOR n IN 1..{DEAD_ROWS} LOOP
+           SET LOCAL synchronous_commit = off;
+           INSERT INTO postbox.queue_lane (consumer, lane, head, due_at)
+           VALUES ('billing', gen_random_uuid(), n, now() - interval '1 min');
+           INSERT INTO postbox.queue_lease (id, consumer, lanes, firsts, lasts, expires_at, state, ended_at)
+           VALUES (gen_random_uuid(), 'billing', '{{}}', '{{}}', '{{}}', now(), 'done', now() - interval '1 min');
+           COMMIT;
+         END LOOP; END $$"
+    ));
+    shop.sql("DELETE FROM postbox.queue_lane; DELETE FROM postbox.queue_lease");
+    assert!(shop.folder.ok(&["check"]).stdout.contains(&format!("session {pid} ")));
+
+    // Both calls share a transaction, and so a time. Only the first is a heartbeat.
+    let call_and_count = "SELECT postbox.queue_dispatch('billing', md5('')::uuid, 'worker', 1, '{}', 1, 1);
+        INSERT INTO entries
+        SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'queue_l%';";
+    let rows = shop.sql(&format!(
+        "CREATE TABLE entries (n bigint); {call_and_count} {call_and_count} SELECT min(n), max(n) - min(n) FROM entries"
+    ));
+    let counts = Vec::from_iter(rows.last().unwrap().iter().map(|count| count.parse::<u64>().unwrap()));
+    assert!(counts[0] >= 2 * DEAD_ROWS && counts[1] == 0, "{counts:?}");
+}
