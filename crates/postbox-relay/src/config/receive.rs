@@ -162,10 +162,13 @@ fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(names)
 }
 
-/// An empty list or a pattern would match no event, and so drop them all.
+/// An empty list or a pattern would match no event, and so drop them all. Only a list is accepted, because a type's name
+/// may contain a comma, as those of .NET do.
 fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
-    let types = names(from)?;
-    if types.is_empty() || types.iter().any(|name| name.contains('*') || name.ends_with(['>', '#'])) {
+    let types = Vec::<String>::deserialize(from)?;
+    let is_pattern = |name: &str| name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">";
+
+    if types.is_empty() || types.iter().any(|name| name.is_empty() || name.trim() != name || is_pattern(name)) {
         return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
     }
     Ok(Some(types))

@@ -206,6 +206,8 @@ fn mistakes_in_the_configuration_are_explained() {
         (&format!("{with_url}fields.event_id = 'id'"), "header:NAME"),
         (&format!("{with_url}event_types = []"), "by its full name"),
         (&format!("{with_url}event_types = ['order.*']"), "by its full name"),
+        (&format!("{with_url}event_types = ['order.paid ']"), "by its full name"),
+        (&format!("{with_url}event_types = 'Shop.Placed, Shop'"), "event_types"),
         (&format!("{with_url}source = 'other'"), "no table [sources.other]"),
         (&format!("{with_url}fields.event_id = 'topic'"), "every message would be a duplicate"),
         (&format!("{with_url}{}group = 'billing'", with_url.replace("billing", "audit")), "only a part of order"),
