@@ -104,7 +104,7 @@ const WORKER_NAMES: [&str; 7] = ["WORKER", "CONSUMER", "STATE", "HEARTBEAT", "RU
 fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
     let Some(work) = &consumer.status.work else { return Vec::new() };
     let row = |worker: &WorkerStatus| {
-        let running = Vec::from_iter(work.running.iter().filter(|one| one.worker.as_ref() == Some(&worker.name)));
+        let running = Vec::from_iter(work.running.iter().filter(|one| one.is_on(worker)));
         vec![
             worker.name.clone(),
             consumer.status.consumer.clone(),

@@ -1,7 +1,7 @@
 //! Notifies operators of a consumer's dead events, of its lag, and when it has no worker.
 
 use super::notifications::is_responsible;
-use super::recipient::Notice;
+use super::recipient::{Notice, Recipient};
 use super::state::Monitor;
 use crate::config::show_duration;
 use postbox_sinks::registry::SinkType;
@@ -29,7 +29,7 @@ pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
         for status in &consumers {
             for (n, recipient) in monitor.consumer_recipients.iter().enumerate() {
                 let told = told.entry((status.consumer.clone(), n)).or_default();
-                for (size, notice) in problems(status, recipient.lag_max.unwrap_or(Duration::MAX), told) {
+                for (size, notice) in problems(status, recipient, told) {
                     if is_news(told.get(notice.kind).copied(), size, recipient.tracks_incidents())
                         && let Err(error) = recipient.send(&status.consumer, &notice).await
                     {
@@ -61,7 +61,7 @@ fn is_news(before: Option<u64>, size: u64, tracks_incidents: bool) -> bool {
     }
 }
 
-fn problems(status: &ConsumerStatus, lag_max: Duration, told: &Told) -> [(u64, Notice); 3] {
+fn problems(status: &ConsumerStatus, recipient: &Recipient, told: &Told) -> [(u64, Notice); 3] {
     let name = &status.consumer;
     let problem = |kind, size: u64, present: String, over: &str, advice: String| {
         let summary = format!("consumer {name} {}", if size > 0 { &present } else { over });
@@ -69,10 +69,8 @@ fn problems(status: &ConsumerStatus, lag_max: Duration, told: &Told) -> [(u64, N
         (size, Notice { kind, is_resolved: size == 0, summary, detail: None, advice })
     };
 
-    // The lower limit keeps a consumer that hovers around `lag_max` from notifying again and again.
-    let limit = if told.get("lag") == Some(&1) { lag_max / 2 } else { lag_max };
     let lag = status.lag.filter(|_| status.pause.is_none()).unwrap_or_default();
-    let is_late = lag > limit;
+    let is_late = recipient.is_late(lag, told.get("lag") == Some(&1));
     let behind = format!("is {} behind", show_duration(Duration::from_secs(lag.as_secs())));
 
     // Waiting for the lag spares a deployment, and a cron job that runs often enough.

@@ -91,10 +91,10 @@ impl Subscription<'_> {
     }
 
     async fn report_lag(&mut self, status: &StreamStatus) -> Result<(), String> {
-        let Some(lag_max) = self.recipient.lag_max else { return Ok(()) };
-        let (was_late, lag) = (self.told.is_late, status.oldest_unpublished.unwrap_or_default());
-        // The lower limit keeps a stream that hovers around `lag_max` from notifying again and again.
-        let is_late = lag > if was_late == Some(true) { lag_max / 2 } else { lag_max };
+        let was_late = self.told.is_late;
+        let lag = status.oldest_unpublished.unwrap_or_default();
+        let is_late = self.recipient.is_late(lag, was_late == Some(true));
+
         let is_news = was_late.map_or(is_late || self.recipient.tracks_incidents(), |was_late| was_late != is_late);
         if is_news {
             self.recipient.send(&self.served.stream, &lag_notice(status, lag, is_late)).await?;

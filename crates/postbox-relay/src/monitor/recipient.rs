@@ -12,7 +12,7 @@ const SUMMARY_CHARS_MAX: usize = 1_000;
 pub(super) struct Recipient {
     service: Service,
     /// The lag above which the recipient is notified. `None` if it hears only of dead events.
-    pub(super) lag_max: Option<Duration>,
+    lag_max: Option<Duration>,
 }
 
 enum Service {
@@ -50,6 +50,11 @@ impl Recipient {
             all.extend(services.map(|service| Recipient { service, lag_max: Some(lag_max) }));
         }
         all
+    }
+
+    /// A lag that was reported must fall to half the limit, so that one that hovers around it notifies only once.
+    pub(super) fn is_late(&self, lag: Duration, was_late: bool) -> bool {
+        self.lag_max.is_some_and(|lag_max| lag > if was_late { lag_max / 2 } else { lag_max })
     }
 
     /// Whether the service keeps an incident open until it is resolved, and ignores a resolution without an incident.

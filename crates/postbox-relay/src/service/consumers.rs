@@ -107,7 +107,7 @@ fn worker_json(worker: &WorkerStatus) -> Value {
     })
 }
 
-fn running_json(Running { worker, event_id, event_type, duration }: &Running) -> Value {
+fn running_json(Running { worker, event_id, event_type, duration, .. }: &Running) -> Value {
     json!({ "worker": worker, "event_id": event_id, "event_type": event_type, "duration_s": seconds(*duration) })
 }
 

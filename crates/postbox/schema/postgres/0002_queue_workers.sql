@@ -189,9 +189,14 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cach
 DECLARE
   lease    record;
   term     interval;
-  patience interval;
   closing  tid[] := '{}';
 BEGIN
+  SELECT c.lease_ms * interval '1 ms' INTO term
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- A live worker's lease is not even locked, because end_lease() terminates a session that holds that lock.
+  -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
   FOR lease IN
     SELECT s.ctid, s.state, s.worker, s.is_overdue
     FROM {schema}.queue_lease s
@@ -199,7 +204,11 @@ BEGIN
       AND CASE
         WHEN s.state NOT IN ('open', 'started') THEN true
         WHEN s.worker = worker THEN held -> s.id::text IS NULL
-        ELSE s.expires_at <= now()
+        ELSE s.expires_at <= now() AND NOT EXISTS (
+          SELECT
+          FROM {schema}.queue_worker w
+          WHERE w.consumer = consumer AND w.id = s.worker
+            AND w.seen_at > now() - greatest(term * CASE s.state WHEN 'started' THEN 10 ELSE 1 END, interval '3 s'))
       END
     FOR UPDATE SKIP LOCKED
   LOOP
@@ -208,25 +217,12 @@ BEGIN
       CONTINUE;
     END IF;
 
-    IF (lease.worker = worker) IS NOT TRUE THEN
-      SELECT c.lease_ms * interval '1 ms' INTO term
-      FROM {schema}.queue_consumer c
-      WHERE c.consumer = consumer;
-
-      -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
-      patience := greatest(term * CASE lease.state WHEN 'started' THEN 10 ELSE 1 END, interval '3 s');
-      CONTINUE WHEN EXISTS (
-        SELECT
-        FROM {schema}.queue_worker w
-        WHERE w.consumer = consumer AND w.id = lease.worker AND w.seen_at > now() - patience);
-
-      -- A slow handler may have rolled back just now. It gets a moment to report its outcome.
-      IF NOT lease.is_overdue THEN
-        UPDATE {schema}.queue_lease s
-        SET is_overdue = true, expires_at = clock_timestamp() + least(term, interval '1 s')
-        WHERE s.ctid = lease.ctid;
-        CONTINUE;
-      END IF;
+    -- A slow handler may have rolled back just now. It gets a moment to report its outcome.
+    IF (lease.worker = worker) IS NOT TRUE AND NOT lease.is_overdue THEN
+      UPDATE {schema}.queue_lease s
+      SET is_overdue = true, expires_at = clock_timestamp() + least(term, interval '1 s')
+      WHERE s.ctid = lease.ctid;
+      CONTINUE;
     END IF;
 
     UPDATE {schema}.queue_lease s

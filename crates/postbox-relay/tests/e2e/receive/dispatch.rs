@@ -7,10 +7,12 @@ use serde_json::{Value, json};
 
 super::on_both! {
     unlisted_types_are_ignored_and_counted_once
+    a_listed_type_may_contain_a_comma
     sequence_order_passes_over_unlisted_types
     the_commit_policy_changes_only_when_it_is_set
     both_protocols_share_an_aggregate_in_order
     a_hung_worker_and_no_worker_look_different
+    an_old_lease_from_take_is_no_sign_of_life
 }
 
 impl Shop {
@@ -57,8 +59,16 @@ fn unlisted_types_are_ignored_and_counted_once(server: Server) {
     assert_eq!(shop.apply(2), "a1 a3");
 }
 
+fn a_listed_type_may_contain_a_comma(server: Server) {
+    let shop = Shop::direct(server, "event_types = ['Shop.Placed<Order>,Shop']");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("Shop Shop.Placed<Order>,Shop");
+
+    assert_eq!(shop.apply(1), "Shop.Placed<Order>,Shop");
+}
+
 fn sequence_order_passes_over_unlisted_types(server: Server) {
-    let keys = "lease = '1h'\nevent_types = 'a2'\norder = 'sequence'\nfields.aggregate_seq = 'header:number'";
+    let keys = "lease = '1h'\nevent_types = ['a2']\norder = 'sequence'\nfields.aggregate_seq = 'header:number'";
     let shop = Shop::direct(server, keys);
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a2 a1");
@@ -116,6 +126,33 @@ fn a_hung_worker_and_no_worker_look_different(server: Server) {
     shop.pass_a_minute();
     let status = shop.status();
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [true, false]);
+}
+
+fn an_old_lease_from_take_is_no_sign_of_life(server: Server) {
+    let shop = Shop::direct(server, "");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    shop.next(1);
+    assert_eq!(shop.status()["lacks_worker"], false);
+
+    shop.sql(
+        "UPDATE postbox.queue_lease
+         SET taken_at = taken_at - INTERVAL '1' HOUR, expires_at = expires_at - INTERVAL '1' HOUR",
+    );
+    assert_eq!(shop.status()["lacks_worker"], true);
+}
+
+/// `end_lease` terminates the session that locks its lease, which must not be another worker's dispatcher.
+#[test]
+fn a_live_workers_lease_is_not_locked_by_others() {
+    let shop = Shop::direct(Server::Postgres, "lease = '1h'");
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    shop.dispatch("owner", &json!({}), 1);
+    shop.sql("UPDATE postbox.queue_lease SET expires_at = now()");
+
+    shop.dispatch("other", &json!({}), 0);
+    assert_eq!(shop.sql("SELECT xmax FROM postbox.queue_lease"), [["0"]]);
 }
 
 /// Statements cannot see dead index entries, so this counts the entries that the server has read.

@@ -11,6 +11,8 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_secs(60);
 /// So is a transaction after which this many others have begun.
 const LATER_TRANSACTIONS_MAX: u32 = 10_000;
+/// A lease from `take` outlives its crashed worker, so it is a sign of life for only this long.
+const TAKEN_MAX: Duration = Duration::from_secs(300);
 
 /// One consumer's queue, receiver and workers.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,11 +45,11 @@ impl ConsumerStatus {
         Some(self.work.as_ref()?.workers.iter().filter(|worker| worker.is_alive()).count())
     }
 
-    /// Whether events wait while no worker shows a sign of life. For one that calls `take`, that is a lease or a recently
-    /// applied event.
+    /// Whether events wait while no worker shows a sign of life. For one that calls `take`, that is a recent lease or a
+    /// recently applied event.
     pub fn lacks_worker(&self) -> bool {
         let Some(work) = &self.work else { return false };
-        let has_taker = work.running.iter().any(|running| running.worker.is_none())
+        let has_taker = work.running.iter().any(|running| running.worker.is_none() && running.duration < TAKEN_MAX)
             || self.last_applied.is_some_and(|age| age < SILENCE_MAX);
 
         work.needs_worker && self.pause.is_none() && self.live_workers() == Some(0) && !has_taker

@@ -25,7 +25,7 @@ pub struct Work {
     pub unhandled: u64,
     pub failures: u64,
     pub ignored: u64,
-    /// Whether an event has been due for `SILENCE_MAX`, or a worker with heartbeats has a lease.
+    /// Whether an event has been due for `SILENCE_MAX`, or has a lease.
     pub(super) needs_worker: bool,
 }
 
@@ -55,6 +55,14 @@ pub struct Running {
     pub event_id: String,
     pub event_type: String,
     pub duration: Duration,
+    worker_id: Option<String>,
+}
+
+impl Running {
+    /// Names need not be unique: a restarted container keeps its host name and its process id.
+    pub fn is_on(&self, worker: &WorkerStatus) -> bool {
+        self.worker_id.as_ref() == Some(&worker.id)
+    }
 }
 
 impl Queue {
@@ -66,7 +74,7 @@ impl Queue {
 
         work.workers = self.query(ACTION, self.workers_sql(&name)).await?.iter().map(read_worker).collect();
         work.workers.retain(|worker| worker.is_alive() || leases.iter().any(|lease| lease.is_of(worker)));
-        work.needs_worker |= leases.iter().any(|lease| lease.worker.is_some());
+        work.needs_worker |= !leases.is_empty();
 
         work.running = leases.into_iter().filter_map(|lease| lease.running(&work.workers)).collect();
         work.running.sort_by_key(|running| std::cmp::Reverse(running.duration));
@@ -195,6 +203,6 @@ impl OpenLease {
         };
 
         let worker = worker.map(|worker| worker.name.clone());
-        Some(Running { worker, event_id: self.event_id, event_type: self.event_type, duration })
+        Some(Running { worker, event_id: self.event_id, event_type: self.event_type, duration, worker_id: self.worker })
     }
 }
