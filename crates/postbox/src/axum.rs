@@ -73,7 +73,8 @@ impl Receipts {
     }
 
     /// Scopes keys to a tenant, so that no client gets another client's response. The closure typically reads an
-    /// extension that your authentication layer has inserted.
+    /// extension that your authentication layer has inserted. That layer must be outside [`once`], because a replay skips
+    /// the inner layers. [`Tx`] refuses a request whose tenant they change.
     pub fn tenant(mut self, tenant: impl Fn(&Parts) -> String + Send + Sync + 'static) -> Receipts {
         self.tenant = Arc::new(tenant);
         self
@@ -107,7 +108,7 @@ impl Receipts {
 /// | 409 | The original request is still in progress |
 /// | 413 | The request body exceeds 2 MiB |
 /// | 422 | The key was used with a different method, path, query or body |
-/// | 500 | The response body exceeds 2 MiB, or the handler ended, aborted or kept its [`Tx`] |
+/// | 500 | The response body exceeds 2 MiB, the tenant changed, or the handler ended, aborted or kept its [`Tx`] |
 /// | 503 | The database failed or the outcome of the commit is unknown; retry with the same key |
 pub async fn once(State(receipts): State<Receipts>, request: Request, next: Next) -> Response {
     receipts.handle(request, next).await.unwrap_or_else(|problem| problem.into_response())
@@ -130,7 +131,8 @@ impl Receipts {
         hash.update(format!("{} {}\n", parts.method, uri.path_and_query().map_or("", |path| path.as_str())));
         hash.update(&body);
         let receipt = Receipt::new(&*self.operation, key, BASE64_STANDARD.encode(hash.finalize()));
-        let mut receipt = receipt.tenant((self.tenant)(&parts)).patience(Duration::from_millis(1));
+        let tenant = (self.tenant)(&parts);
+        let mut receipt = receipt.tenant(&tenant).patience(Duration::from_millis(1));
         if let Some(schema) = &self.schema {
             receipt = receipt.schema(schema);
         }
@@ -141,7 +143,10 @@ impl Receipts {
         };
         let slot = TransactionSlot::default();
         *slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(tx);
+        let scope = KeyScope { receipts: self.clone(), tenant, request: parts.clone() };
+        parts.extensions.insert(scope);
         parts.extensions.insert(slot.clone());
+
         let (head, body) = next.run(Request::from_parts(parts, Body::from(body))).await.into_parts();
         if !head.status.is_success() && !head.status.is_redirection() {
             return Ok(Response::from_parts(head, body)); // dropping the slot rolls the transaction back
@@ -269,6 +274,25 @@ impl TransactionSlot {
     }
 }
 
+/// The tenant under which the key was looked up, and the request as it was then.
+#[derive(Clone)]
+struct KeyScope {
+    receipts: Receipts,
+    tenant: String,
+    request: Parts,
+}
+
+impl KeyScope {
+    /// Only what the inner layers have set counts. They may also have removed a header or a path's prefix.
+    fn differs_from(&self, inner: &Parts) -> bool {
+        let mut request = self.request.clone();
+        request.headers.extend(inner.headers.clone());
+        request.extensions.extend(inner.extensions.clone());
+
+        (self.receipts.tenant)(&request) != self.tenant
+    }
+}
+
 /// Extracts the request's transaction in a handler wrapped by [`once`]. The middleware commits or rolls back according
 /// to the response status.
 pub struct Tx {
@@ -281,6 +305,13 @@ impl<S: Sync> FromRequestParts<S> for Tx {
     type Rejection = (StatusCode, &'static str);
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Tx, Self::Rejection> {
+        if parts.extensions.get::<KeyScope>().is_some_and(|scope| scope.differs_from(parts)) {
+            let message = "the tenant was not known when the key was looked up, so a replay would skip authentication; \
+                           hint: add the authentication layer after postbox::axum::once";
+            tracing::error!("idempotent request failed: {message}");
+            return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
+        }
+
         let slot = parts.extensions.get::<TransactionSlot>().cloned();
         let message = "this route has no transaction; hint: wrap it in postbox::axum::once and extract Tx only once";
         let found = slot.and_then(|slot| slot.take().map(|open| Tx { open: Some(open), slot }));

@@ -3,7 +3,7 @@
 use crate::db::Db;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_request};
 use axum::response::IntoResponse;
 use axum::{Router, routing::post};
 use postbox::Event;
@@ -137,5 +137,32 @@ async fn case_i4_the_whole_path_tells_requests_apart_in_a_nested_router() {
     let app = Router::new().nest("/shops/{shop}", routes);
     for (path, status) in [("/shops/1/orders", 201), ("/shops/2/orders", 422), ("/shops/1/orders", 201)] {
         assert_eq!(told(&app, request(path, &[("idempotency-key", "k")], "tea")).await.0, status, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn authentication_works_outside_the_middleware_and_is_refused_inside() {
+    async fn authenticate(mut request: Request<Body>) -> Result<Request<Body>, StatusCode> {
+        let token = request.headers().get("authorization").ok_or(StatusCode::UNAUTHORIZED)?;
+        let user = token.to_str().unwrap().to_owned();
+        request.extensions_mut().insert(user);
+        Ok(request)
+    }
+
+    let (db, _) = shop().await;
+    let receipts = Receipts::new(db.pool().await, "order.place");
+    let once = from_fn_with_state(receipts.tenant(|parts| parts.extensions.get().cloned().unwrap_or_default()), once);
+    let route = Router::new().route("/", post(place));
+    let inside = route.clone().layer(map_request(authenticate)).layer(once.clone());
+    let outside = route.layer(once).layer(map_request(authenticate));
+
+    let from = |user| request("/", &[("idempotency-key", "k"), ("authorization", user)], "tea");
+    assert_eq!(told(&inside, from("ann")).await.0, 500);
+    for (user, location) in [("ann", "/orders/1"), ("bob", "/orders/2"), ("ann", "/orders/1")] {
+        assert_eq!(told(&outside, from(user)).await.1, location);
+    }
+
+    for app in [inside, outside] {
+        assert_eq!(told(&app, request("/", &[("idempotency-key", "k")], "tea")).await.0, 401);
     }
 }
