@@ -281,6 +281,7 @@ fn command(run_as: &[&str], bin: &Path, folder: &Path, port: u16, options: &PgOp
         ("unix_socket_directories".into(), ".".into()), // in the data directory
         ("wal_level".into(), "logical".into()),
         ("max_prepared_transactions".into(), "20".into()),
+        ("dynamic_shared_memory_type".into(), "mmap".into()), // a killed server would leave its files in /dev/shm
         ("fsync".into(), if options.fsync { "on" } else { "off" }.into()),
     ];
     settings.extend(options.extra.iter().cloned());
