@@ -97,6 +97,7 @@ pub(super) const PARTS: &[Part] = &[
             Harness("bench sinks --small"),
             Harness("bench mongodb --small"),
             Harness("bench receive --small"),
+            Harness("bench workers --small"),
             Harness("bench reconcile --small"),
             Harness("bench end-to-end --small"),
             Harness("bench peers --small"),

@@ -14,6 +14,7 @@ mod receive;
 mod reconcile;
 mod registry;
 mod sinks;
+mod workers;
 
 pub(crate) use cost::{spent, tables};
 
@@ -52,6 +53,8 @@ pub(crate) enum Scenario {
     Mongodb,
     /// The rate of receiving, compared with COPY, and of applying, compared with an unordered queue
     Receive,
+    /// The Go and TypeScript workers, compared with River, pg-boss and graphile-worker
+    Workers,
     /// Time and memory of `postbox reconcile`, compared with the drain of the same events
     Reconcile,
     /// Search times as the outbox grows, the write cost of search indexes, and the drain rate with the dashboard open
@@ -147,6 +150,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Registry => registry::run(scale).await,
         Scenario::Mongodb => Box::pin(mongodb::run(scale)).await,
         Scenario::Receive => receive::run(scale).await,
+        Scenario::Workers => Box::pin(workers::run(scale)).await,
         Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Operations => operations::run(scale).await,
     }

@@ -63,7 +63,7 @@ async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
     Ok(())
 }
 
-fn ratio(rates: &[f64], baselines: &[f64]) -> f64 {
+pub(super) fn ratio(rates: &[f64], baselines: &[f64]) -> f64 {
     round(median(rates.iter().zip(baselines).map(|(rate, baseline)| rate / baseline).collect()))
 }
 
@@ -144,7 +144,7 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
 }
 
 /// Fills the queue as a receiver would. `aggregate` and `state` are expressions of the event's number `n`.
-async fn enqueue(client: &Client, events: u64, aggregate: &str, state: &str, size: usize) -> Result<()> {
+pub(super) async fn enqueue(client: &Client, events: u64, aggregate: &str, state: &str, size: usize) -> Result<()> {
     for first in (1..=events).step_by(10_000) {
         let sql = format!(
             "SELECT postbox.queue_enqueue('billing', NULL, count(*)::int, array_agg(gen_random_uuid()), array_agg(md5(id)::uuid),

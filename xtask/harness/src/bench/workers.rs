@@ -1,0 +1,71 @@
+//! `cargo x bench workers`: the libraries' workers beside other job queues on PostgreSQL, with one event per transaction.
+//! Each library's task `bench-worker` runs one contender, and checks that every event had one effect.
+
+use super::receive::{enqueue, ratio};
+use super::{Scale, line, median};
+use crate::receive_world::ReceiveWorld;
+use crate::world::{Setup, connect};
+use crate::{builds, shell};
+use anyhow::{Context, Result};
+
+const AGGREGATES: u64 = 3_000;
+
+/// postbox while another transaction stays open, so that the server can remove no dead row.
+const BESIDE_OPEN_TRANSACTION: &str = "postbox-beside-open-transaction";
+
+/// Each library's contenders, with postbox first. The second also commits the effect together with the completion.
+const CONTENDERS: [(&str, &[&str]); 2] = [
+    ("go", &["postbox", "river-transactional", "river", BESIDE_OPEN_TRANSACTION]),
+    ("typescript", &["postbox", "pg-boss-transactional", "pg-boss", "graphile-worker"]),
+];
+
+pub(super) async fn run(scale: Scale) -> Result<()> {
+    let binary = builds::full_relay(scale.small)?;
+    let world = ReceiveWorld::start(&binary, "queue", Setup { bench: true, ..Setup::default() }, "").await?;
+    let events = scale.events(30_000);
+
+    for (library, contenders) in CONTENDERS {
+        let tasks = format!("clients/{library}/tasks");
+        shell::output(shell::command("bash", &[&tasks, "prepare"]))?;
+
+        let mut rates = vec![Vec::new(); contenders.len()];
+        for _ in 0..scale.rounds(3) {
+            for (contender, rates) in contenders.iter().zip(&mut rates) {
+                rates.push(measure(&world.consumer_url, &tasks, contender, events, scale.size).await?);
+            }
+        }
+
+        for (contender, own) in contenders.iter().zip(&rates) {
+            let figures = vec![
+                ("scenario", "workers".into()),
+                ("library", library.into()),
+                ("contender", (*contender).into()),
+                ("events", events.into()),
+                ("events_per_s", median(own.clone()).round().into()),
+                ("ratio_of_postbox", ratio(&rates[0], own).into()),
+            ];
+            println!("{}", line(&figures));
+        }
+    }
+    Ok(())
+}
+
+/// A peer fills its own queue before its clock starts.
+async fn measure(url: &str, tasks: &str, contender: &str, events: u64, size: usize) -> Result<f64> {
+    let client = connect(url).await?;
+    let reset = "DROP TABLE IF EXISTS effect;
+        CREATE TABLE effect (event text);
+        TRUNCATE postbox.queue, postbox.queue_lane, postbox.queue_lease, postbox.queue_applied, postbox.inbox";
+    client.batch_execute(reset).await?;
+
+    let mode = if contender == BESIDE_OPEN_TRANSACTION { "postbox" } else { contender };
+    if mode == "postbox" {
+        enqueue(&client, events, &format!("(n % {AGGREGATES})::text"), "'new'", size).await?;
+    }
+    if contender == BESIDE_OPEN_TRANSACTION {
+        client.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
+    }
+
+    let arguments = [tasks, "bench-worker", mode, url, &events.to_string(), &size.to_string()];
+    shell::json(shell::command("bash", &arguments))?["rate"].as_f64().context("the task printed no rate")
+}
