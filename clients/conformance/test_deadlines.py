@@ -42,6 +42,16 @@ def test_a_handler_whose_transaction_is_gone_frees_its_slot(queue):
     worker.logs(event_id)
 
 
+def test_a_handler_that_is_busy_outside_its_transaction_repeats_nothing(queue):
+    queue.register(attempts_max=2)
+    outlasts_the_check = "DO 'BEGIN PERFORM pg_sleep(5); END'" if queue.db.kind == "postgres" else "DO sleep(5)"
+    queue.add("a", "sql ROLLBACK", f"sql {write('a', 'a')}", f"sql {outlasts_the_check}")
+
+    queue.worker()
+    assert list(queue.settled()) == ["a"]
+    assert queue.written("a") in (["", "a"] if queue.db.kind == "postgres" else [""])
+
+
 def running_ms(queue):
     """How long each handler had run at its worker's last heartbeat."""
     reports = [json.loads(held) for held in queue.db.column("SELECT concat(held) FROM postbox.queue_worker")]

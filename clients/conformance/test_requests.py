@@ -80,14 +80,29 @@ def test_a_failed_request_leaves_nothing_and_frees_its_key(db, port):
     assert post(port, key).status == 201
 
 
-def five_at_once(db, port):
+def overlapping(db, port, count, meanwhile=lambda: None):
+    """Sends equal requests, and holds the first in its handler until a retry has asked for its key."""
     key = unique()
-    with ThreadPoolExecutor(5) as pool:
+    asking = """
+        SELECT 1
+        FROM pg_stat_activity
+        WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+          AND query_start > %s"""
+
+    with ThreadPoolExecutor(count) as pool:
         with psycopg.connect(db.url) as gate:
             gate.execute("SELECT pg_advisory_xact_lock(1)")
-            responses = pool.map(lambda _: post(port, key, sql=GATE), range(5))
+            responses = pool.map(lambda _: post(port, key, sql=GATE), range(count))
             until("one request is in its handler", lambda: waiting(db) == 1)
-        responses = list(responses)
+
+            [since] = db.column("SELECT clock_timestamp()")
+            until("a retry has reached the database", lambda: db.sql(asking, since))
+            meanwhile()
+        return list(responses)
+
+
+def five_at_once(db, port):
+    responses = overlapping(db, port, 5)
     assert {(response.status, response.body) for response in responses} == {(201, responses[0].body)}
     assert sum(response.headers["Idempotency-Replayed"] == "true" for response in responses) == 4
     assert (len(db.effects()), len(db.outbox())) == (1, 1)
@@ -115,14 +130,10 @@ def test_a_retry_waits_only_so_long(db, driver, framework):
 
 
 def test_waiting_retries_leave_the_pool_to_other_requests(db, port):
-    key = unique()
-    with ThreadPoolExecutor(20) as pool:
-        with psycopg.connect(db.url) as gate:
-            gate.execute("SELECT pg_advisory_xact_lock(1)")
-            retries = pool.map(lambda _: post(port, key, sql=GATE), range(20))
-            until("one request is in its handler", lambda: waiting(db) == 1)
-            assert [post(port, unique(), note="other").status for _ in range(10)] == [201] * 10
-        assert [response.status for response in retries] == [201] * 20
+    def others_succeed():
+        assert [post(port, unique(), note="other").status for _ in range(10)] == [201] * 10
+
+    assert [response.status for response in overlapping(db, port, 20, others_succeed)] == [201] * 20
     assert db.effects().count(TEXT) == 1
 
 

@@ -5,6 +5,7 @@ package postbox
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"sync/atomic"
 	"time"
@@ -67,13 +68,32 @@ func (a *attempt[Tx]) apply() *ending {
 	switch {
 	case failure == nil:
 		return a.commit()
-	case result.misuse == adapter.ErrBusy:
-		return endingOf(failure)
-	case result.isCancelled:
-		ending, _ := a.probe(failure, cancelledProbeMax)
-		return ending
-	default:
+	case result.cancel == nil && !errors.Is(result.misuse, adapter.ErrBusy):
 		return a.undo(failure)
+	default:
+		return a.abandon(result, failure)
+	}
+}
+
+// abandon gives up on a handler or a statement that is still running.
+func (a *attempt[Tx]) abandon(result handlerResult, failure error) *ending {
+	timeout := cancelledProbeMax
+	if failure == errLost {
+		// The handler may be writing outside its transaction. Its signal would close the connection before the probe.
+		timeout = a.statementTimeout
+		defer result.cancel(failure)
+	} else if result.cancel != nil {
+		result.cancel(failure)
+	}
+
+	switch {
+	case result.misuse == adapter.ErrBusyOutside && a.lease.isGuarded:
+		return &ending{outcome: outcomeEnded, cause: failure}
+	case errors.Is(result.misuse, adapter.ErrBusy):
+		return endingOf(failure)
+	default:
+		ending, _ := a.probe(failure, timeout)
+		return ending
 	}
 }
 

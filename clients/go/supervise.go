@@ -16,18 +16,18 @@ type handlerResult struct {
 	// err is the handler's error, or the reason for cancelling it.
 	err error
 	// misuse is the error of revoking the handle.
-	misuse      error
-	isCancelled bool
+	misuse error
+	// cancel ends the context of a handler that is still running. It is nil if the handler has returned.
+	cancel context.CancelCauseFunc
 }
 
-// supervise returns when the handlers have ended or are cancelled. Their handle is then revoked.
+// supervise returns when the handlers have ended or must be cancelled. Their handle is then revoked.
 func (a *attempt[Tx]) supervise() handlerResult {
 	// The context outlives a handler that returns, which may have passed it to background work.
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(a.ctx))
 	handle := a.conn.Lend(ctx)
 	abort := func(reason error) handlerResult {
-		defer cancel(reason)
-		return handlerResult{err: reason, misuse: handle.Revoke(true), isCancelled: true}
+		return handlerResult{err: reason, misuse: handle.Revoke(true), cancel: cancel}
 	}
 
 	returned := make(chan error, 1)

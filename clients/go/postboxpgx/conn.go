@@ -80,7 +80,10 @@ func (c *conn) Begin(ctx context.Context, opening ...adapter.Statement) error {
 	return err
 }
 
-func (c *conn) Lend(context.Context) adapter.Handle[pgx.Tx] { return lend(c.tx, &c.gate) }
+func (c *conn) Lend(context.Context) adapter.Handle[pgx.Tx] {
+	c.gate.conn = c.pooled.Conn().PgConn()
+	return lend(c.tx, &c.gate)
+}
 
 // Commit takes one round trip, except on a new connection or after the handler has reached past its handle.
 func (c *conn) Commit(ctx context.Context, closing ...adapter.Statement) (isIntact bool, err error) {

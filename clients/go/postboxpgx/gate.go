@@ -3,16 +3,22 @@ package postboxpgx
 import (
 	"sync"
 
+	"github.com/jackc/pgx/v5/pgconn"
+
 	"postbox/internal/adapter"
 )
 
 // gate decides whether a handler or the library may use a connection. pgx allows only one of them at a time.
 type gate struct {
+	// conn is nil for a transaction that the application has begun.
+	conn  *pgconn.PgConn
 	mutex sync.Mutex
 	// running counts the handler's statements whose results are still open.
 	running      int
 	isRevoked    bool
 	isRolledBack bool
+	// wasOutside means that a statement has started without a transaction, and so commits by itself.
+	wasOutside bool
 	// isBypassed means that the handler has an object whose statements do not pass the gate.
 	isBypassed bool
 	// isDetached means that the connection is back in its pool.
@@ -26,6 +32,10 @@ func (g *gate) enter() bool {
 
 	if g.isRevoked {
 		return false
+	}
+
+	if g.running == 0 && g.conn != nil && g.conn.TxStatus() == 'I' {
+		g.wasOutside = true
 	}
 	g.running++
 	return true
@@ -56,8 +66,12 @@ func (g *gate) revoke(isRunning bool) error {
 	defer g.mutex.Unlock()
 
 	g.isRevoked = true
+	isBusy := g.running > 0 || isRunning && g.isBypassed
+
 	switch {
-	case g.running > 0 || isRunning && g.isBypassed:
+	case isBusy && g.wasOutside:
+		return adapter.ErrBusyOutside
+	case isBusy:
 		return adapter.ErrBusy
 	case g.isRolledBack:
 		return adapter.ErrRollback

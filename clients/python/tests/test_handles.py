@@ -7,8 +7,9 @@ import asyncpg
 import psycopg
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.event import listen
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import postbox.asyncpg
 import postbox.psycopg
@@ -118,6 +119,44 @@ def test_the_engines_isolation_level_outlasts_the_dispatchers_calls(driver, queu
     engine = create_async_engine(with_driver(url, driver), isolation_level="SERIALIZABLE", pool_size=1, max_overflow=0)
     drain_async_sessions(queue, engine, handler)
     assert levels == ["serializable"]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+@pytest.mark.parametrize("moment", ["connect", "checkout"])
+def test_a_pools_listener_may_set_the_connection_up(driver, moment, queue, url):
+    timeouts = []
+
+    async def handler(session, event):
+        timeouts.append(await session.scalar(text("SHOW lock_timeout")))
+
+    engine = create_async_engine(with_driver(url, driver))
+    listen(engine.sync_engine, moment, lambda connection, *_: connection.cursor().execute("SET lock_timeout = '20s'"))
+    drain_async_sessions(queue, engine, handler)
+    assert timeouts == ["20s"]
+
+
+def test_a_routing_session_joins_the_transaction_or_is_refused(queue, sessions):
+    engine = sessions.kw["bind"]
+
+    def drain_routed_to(target):
+        routing = type("Routing", (Session,), {"get_bind": lambda *_, **__: target})
+        database = postbox.sqlalchemy.database(sessionmaker(engine, class_=routing))
+        drain(queue, database, lambda session, event: session.execute(text(INSERT)))
+
+    drain_routed_to(engine)
+    with pytest.raises(PostboxError, match="another engine"):
+        drain_routed_to(engine.execution_options(logging_token="other"))
+    assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
+
+
+def test_a_handler_may_leave_a_stream_early(queue, url):
+    async def handler(tx, event):
+        await tx.execute(INSERT)
+        async for _ in tx.cursor().stream("SELECT generate_series(1, 5)"):
+            break
+
+    asyncio.run(drain(queue, postbox.psycopg.async_database(url), handler))
+    assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
 
 
 def drain_async_sessions(queue, engine, handler):

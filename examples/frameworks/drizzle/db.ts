@@ -2,6 +2,5 @@ import { drizzle } from "drizzle-orm/node-postgres";
 import { Pool } from "pg";
 import { createPostbox } from "postbox/drizzle";
 
-// Without the timeout, a drained pool would stall the worker silently.
 export const db = drizzle(new Pool({ connectionString: process.env.DATABASE_URL, connectionTimeoutMillis: 10_000 }));
 export const postbox = createPostbox(db);

@@ -5,6 +5,7 @@ package adapter
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 )
 
@@ -118,3 +119,6 @@ var (
 	ErrCommit   = errors.New("postbox: a handler must not commit its transaction; hint: return, and postbox commits it")
 	ErrRollback = errors.New("postbox: the handler rolled back its transaction; hint: return an error instead")
 )
+
+// ErrBusyOutside is ErrBusy for a handler that is known to have ended its transaction.
+var ErrBusyOutside = fmt.Errorf("%w, and neither commit nor roll back", ErrBusy)

@@ -68,6 +68,11 @@ class Link(ABC, Generic[Tx]):
         while self.guard.is_busy:
             await self.sleep(_BUSY_CHECK_S)
 
+    def is_busy_outside_transaction(self) -> bool:
+        """After a handler's ROLLBACK, asyncpg commits each statement. The other drivers begin a new transaction."""
+        is_asyncpg = hasattr(self.driver, "is_in_transaction")
+        return is_asyncpg and self.guard.is_busy and not (self.driver.is_closed() or self.driver.is_in_transaction())
+
     async def is_intact(self) -> bool:
         """Whether the worker's transaction is still the current one. Undoes the handler's writes if it is."""
         if self.is_returned():

@@ -25,9 +25,13 @@ class Wire(Executor):
         """Returns the previous mode. Does nothing if the driver never begins a transaction by itself."""
         return is_on
 
+    async def commit_setup(self) -> None:
+        """Commits the transaction that a pool's listener has begun with a statement such as SET, if there is one."""
+
     @asynccontextmanager
     async def autocommitting(self) -> AsyncIterator[None]:
         """After an error, the mode is not restored, so the connection must be discarded."""
+        await self.commit_setup()
         previous = await self.set_autocommit(True)
         yield
         await self.set_autocommit(previous)
@@ -54,6 +58,9 @@ class PsycopgWire(Wire):
                 rows = await resolved(cursor.fetchall())
             if not cursor.nextset():
                 return rows, 0
+
+    async def commit_setup(self) -> None:
+        await resolved(self.connection.commit())
 
     async def set_autocommit(self, is_on: bool) -> bool:
         previous: bool = self.connection.autocommit
@@ -95,6 +102,10 @@ class DbApiWire(Wire):
         with closing(self.cursor()) as cursor:
             cursor.execute(sql, values)
             return cursor.fetchall() if cursor.description else ()
+
+    async def commit_setup(self) -> None:
+        if self.dialect == "postgres":
+            await resolved(self._call(self.connection.commit))
 
     async def set_autocommit(self, is_on: bool) -> bool:
         if self.dialect != "postgres":  # MySQL's procedures work in both modes

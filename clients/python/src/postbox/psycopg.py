@@ -1,5 +1,6 @@
 """Connections of psycopg 3, for workers and middleware."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import (
     AbstractAsyncContextManager,
@@ -7,6 +8,7 @@ from contextlib import (
     AsyncExitStack,
     asynccontextmanager,
     nullcontext,
+    suppress,
 )
 from typing import Any, TypeVar, overload
 
@@ -27,6 +29,9 @@ __all__ = ["async_database", "database"]
 _versions.require("psycopg")
 
 _Row = TypeVar("_Row")
+
+# Bounds the wait for a stream that something still refers to, and that asyncio therefore never closes.
+_STREAM_CLOSE_MAX_S = 5.0
 
 
 @overload
@@ -115,6 +120,13 @@ class _Link(Link[Any]):
 
     async def flush(self) -> None:
         await super().flush()
+
+        # asyncio closes a `stream()` only some time after its loop has ended early, and that needs the handle.
+        if self.is_async and self.driver.lock.locked() and not self.guard.is_busy:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STREAM_CLOSE_MAX_S), self.driver.lock:
+                    pass
+
         if self.driver._num_transactions:
             raise NotInTransaction("the handler left a nested transaction open; hint: wait for all of its work")
 

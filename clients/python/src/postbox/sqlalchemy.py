@@ -140,8 +140,18 @@ class _Link(Link[Any]):
             tx = self._session = await self._enter(self._make_session(bind=self._connection))
 
         await self._enter(tx.begin())
-        await self.executor(tx)  # makes a session join the connection, and refuses AUTOCOMMIT
+        if self._session is not None:
+            await self._join_session()
+
+        await self.executor(tx)  # refuses AUTOCOMMIT
         return self._block.enter_context(_guarded(tx, self.guard))
+
+    async def _join_session(self) -> None:
+        """A session whose `get_bind` returns the engine would otherwise open a second connection."""
+        ours = await resolved(self._session.connection(bind_arguments={"bind": self._sync_connection}))
+
+        if await resolved(self._session.connection()) is not ours:
+            raise PostboxError("the session uses another engine; hint: bind its maker to the one that get_bind returns")
 
     def _guard_connection(self) -> None:
         unguarded = self._sync_connection._execute_context

@@ -17,6 +17,7 @@ export class MysqlHandle<Tx extends Connection> {
   readonly #refusesCommit: boolean;
   /** The number of open nested transactions. */
   #depth = 0;
+  #rejectRunning: ((error: Error) => void) | undefined;
 
   constructor(connection: Tx, lifetime: Lifetime, refusesCommit: boolean) {
     this.#connection = connection;
@@ -44,6 +45,11 @@ export class MysqlHandle<Tx extends Connection> {
     });
   }
 
+  /** mysql2 never settles the statement of a destroyed connection, so the handler's `finally` would not run. */
+  failRunningStatement(): void {
+    this.#rejectRunning?.(new PostboxError("the connection is closed"));
+  }
+
   #queued(target: object, name: string): Method {
     return (...args) => this.#enqueue(() => (Reflect.get(target, name) as Method).apply(target, args));
   }
@@ -54,7 +60,11 @@ export class MysqlHandle<Tx extends Connection> {
 
     const result = this.idle.then(() => {
       if (this.rolledBackBy) throw this.rolledBackBy;
-      return send();
+
+      return new Promise((resolve, reject) => {
+        this.#rejectRunning = reject;
+        Promise.resolve(send()).then(resolve, reject);
+      });
     });
     this.idle = result.catch((error: unknown) => {
       if (rollsBack(error)) this.rolledBackBy = error as Error;

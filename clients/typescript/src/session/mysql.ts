@@ -96,6 +96,7 @@ export class MysqlSession implements Session<PoolConnection> {
     // mysql2 only half-closes the socket, and then waits for the server.
     connection.destroy();
     (connection.connection as { stream?: { destroy(): void } }).stream?.destroy();
+    this.#handle?.failRunningStatement();
   }
 
   #detach(): PoolConnection | undefined {

@@ -10,8 +10,8 @@ const CONFLICT_DELAY_MS = 20;
 const DELAY_MS_MAX = 30 * 86_400_000;
 /** The queue stores no more of an error. */
 const REASON_CHARS_MAX = 4_000;
-/** MySQL reports a user's connection limits in class 42, although they pass. */
-const USER_LIMITS = new Set<unknown>([1203, 1226]);
+/** MySQL reports its limits on connections and prepared statements in class 42, although they pass. */
+const LIMITS = new Set<unknown>([1203, 1226, 1461]);
 
 export class UnhandledError extends PostboxError {}
 
@@ -46,5 +46,5 @@ function isOptimisticLock(error: unknown): boolean {
 export function isFatal(error: unknown): boolean {
   if (error instanceof TypeError || error instanceof SyntaxError || error instanceof ReferenceError)
     return !error.cause;
-  return /^(42|3F|2D|PB01[012])/.test(sqlstate(error) ?? "") && !USER_LIMITS.has(errno(error));
+  return /^(42|3F|2D|PB01[012])/.test(sqlstate(error) ?? "") && !LIMITS.has(errno(error));
 }

@@ -27,7 +27,7 @@ macro_rules! libraries {
 
             #[test]
             fn full_tier_own_tests_pass() {
-                super::own_tests_pass(stringify!($library));
+                super::own_tests_pass(stringify!($library), "test");
             }
 
             #[test]
@@ -39,6 +39,11 @@ macro_rules! libraries {
 }
 
 libraries!(typescript => python, python => go, go => java, java => typescript);
+
+#[test]
+fn full_tier_python_works_with_its_oldest_dependencies() {
+    own_tests_pass("python", "oldest");
+}
 
 #[test]
 fn the_rust_crate_conforms() {
@@ -95,13 +100,13 @@ fn conforms(library: &str, arguments: &str) {
     toolchains::run(&mut suite); // pytest also fails if it finds no test
 }
 
-fn own_tests_pass(library: &str) {
+fn own_tests_pass(library: &str, task: &str) {
     prepare(library);
     let (folder, database) = fresh();
     folder.ok(&["migrate", "outbox", "requests", "audit", "queue"]);
     let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
     let url = Postgres::shared(PgVersion::installed()).url(&database);
-    let mut test = tasks(library, "test");
+    let mut test = tasks(library, task);
     if matches!(library, "typescript" | "python") {
         test.env("MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
     }

@@ -121,7 +121,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
         if is_pool_busy {
             tracing::warn!(consumer = %settings.consumer, "no connection is free for the worker's heartbeat");
-        } else if (is_fatal(&error) || is_overdue) && self.run.failure.get().is_none() {
+        } else if (is_fatal::<DB>(&error) || is_overdue) && self.run.failure.get().is_none() {
             self.run.fail(error);
         } else {
             tracing::warn!(consumer = %settings.consumer, %error, "the database is unavailable; the worker keeps trying");

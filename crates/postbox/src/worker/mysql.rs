@@ -9,12 +9,18 @@ use tokio::sync::Notify;
 const RECORD_HAS_CHANGED: u16 = 1020;
 const DEADLOCK: u16 = 1213;
 const DOES_NOT_EXIST: u16 = 1305;
+/// The limits on a user's connections and resources, and on the server's prepared statements.
+const LIMITS: [u16; 3] = [1203, 1226, 1461];
+
+/// After a deadlock, each further statement of the handler would otherwise commit by itself.
+const SUSPEND_AUTOCOMMIT: &str = "SET @postbox_autocommit = @@autocommit, autocommit = 0";
 
 impl QueueDatabase for MySql {}
 
 impl Protocol for MySql {
     const CALL: &str = "CALL";
     const OWN_TRANSACTION: &str = "";
+    const RESET: Option<&str> = Some("SET autocommit = @postbox_autocommit");
 
     fn quote(name: &str) -> String {
         format!("`{}`", name.replace('`', "``"))
@@ -26,8 +32,8 @@ impl Protocol for MySql {
 
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         match version {
-            Version::First => format!("BEGIN; SELECT {schema}.complete({lease})"),
-            Version::Guarded => format!("BEGIN; CALL {schema}.begin_lease({lease})"),
+            Version::First => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; SELECT {schema}.complete({lease})"),
+            Version::Guarded => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; CALL {schema}.begin_lease({lease})"),
         }
     }
 
@@ -41,6 +47,10 @@ impl Protocol for MySql {
 
     fn rolls_back(error: &Error) -> bool {
         matches!(number(error), Some(DEADLOCK | RECORD_HAS_CHANGED))
+    }
+
+    fn is_limit(error: &Error) -> bool {
+        number(error).is_some_and(|number| LIMITS.contains(&number))
     }
 
     async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {

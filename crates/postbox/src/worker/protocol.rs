@@ -77,6 +77,8 @@ pub(super) mod sealed {
         const CALL: &str;
         /// Goes before a function of the first version that runs in a transaction of its own.
         const OWN_TRANSACTION: &str;
+        /// Undoes what `begin_sql` has set for the session, once the transaction has ended.
+        const RESET: Option<&str> = None;
 
         fn quote(name: &str) -> String;
 
@@ -92,6 +94,11 @@ pub(super) mod sealed {
 
         /// Whether the server rolls the whole transaction back with this error.
         fn rolls_back(error: &Error) -> bool;
+
+        /// Whether an error of class 42 only reports a limit, which waiting can overcome.
+        fn is_limit(_: &Error) -> bool {
+            false
+        }
 
         /// Runs statements in one round trip, and returns whether the last row begins with a true value.
         fn ask(connection: &mut Self::Connection, sql: String) -> impl Future<Output = Result<bool, Error>> + Send;
@@ -115,8 +122,8 @@ pub(super) fn has_sqlstate(error: &Error, prefixes: &[&str]) -> bool {
 
 /// Whether waiting cannot help. Class 42 is a missing object or privilege, 3F a missing schema, and 2D a connection that
 /// came from the pool inside a transaction.
-pub(super) fn is_fatal(error: &Error) -> bool {
-    has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"])
+pub(super) fn is_fatal<DB: QueueDatabase>(error: &Error) -> bool {
+    (has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]) && !DB::is_limit(error))
         || matches!(error, Error::Decode(_) | Error::ColumnDecode { .. })
 }
 

@@ -64,6 +64,10 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             biased; // a handler that has returned is not cancelled
             result = handling.catch_unwind() => Ok(result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))),
             reason = self.cancellation() => Err(reason),
+            // The probe waits for a running statement, because the handler may be writing outside its transaction.
+            () = self.loss(), if self.lease.version == Version::Guarded => {
+                Ok(Err("the handler has lost its transaction".into()))
+            }
         };
 
         let result = match handled {
@@ -71,12 +75,12 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             Ok(Err(error)) => Err(self.roll_back(tx, error, settings.statement_timeout).await),
             Err(reason) => Err(self.roll_back(tx, reason, CANCELLED_PROBE_MAX).await),
         };
-        self.release(borrowed, result)
+        self.release(borrowed, result).await
     }
 
     fn not_begun(&self, error: Error) -> HandlerError {
         let deferral = HandlerError::later(CONFLICT_DELAY, format!("cannot begin the transaction: {error}"));
-        if is_fatal(&error) {
+        if is_fatal::<DB>(&error) {
             self.run.fail(error);
         } else {
             tracing::warn!(consumer = %self.run.queue.settings.consumer, "{deferral}");
@@ -92,24 +96,24 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             self.warn(&format!("the handler is still running after {:?}", settings.warn_after));
             std::future::pending().await
         };
-        let loss = async {
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                // The dispatcher reports an outage.
-                if matches!(Box::pin(self.run.queue.is_lost(self.lease)).await, Ok(true)) {
-                    break;
-                }
-            }
-        };
 
         tokio::select! {
             biased; // the handler's own fault comes first
             never = warning => never,
             () = sleep(settings.timeout) => format!("the handler exceeded its timeout of {:?}", settings.timeout).into(),
-            () = loss, if self.lease.version == Version::Guarded => "the handler has lost its transaction".into(),
             () = self.run.reaches(Phase::Cancelling) => {
                 self.warn("the shutdown's deadline has passed, so the handler is cancelled");
                 HandlerError::later(Duration::ZERO, "the worker shut down before the handler returned")
+            }
+        }
+    }
+
+    /// Resolves when the handler's transaction is gone. The dispatcher reports an outage.
+    async fn loss(&self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if matches!(Box::pin(self.run.queue.is_lost(self.lease)).await, Ok(true)) {
+                return;
             }
         }
     }
@@ -152,15 +156,21 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     }
 
     /// If the handler has leaked a nested transaction, sqlx has ended only that one.
-    fn release(&self, mut borrowed: Borrowed<DB>, result: Result<(), HandlerError>) -> Result<(), HandlerError> {
+    async fn release(&self, mut borrowed: Borrowed<DB>, result: Result<(), HandlerError>) -> Result<(), HandlerError> {
         if borrowed.connection().is_in_transaction() {
             return result.and(Err("the handler left a nested transaction open".into()));
         }
 
-        if self.is_connection_clean {
+        if self.is_connection_clean && self.reset(borrowed.connection()).await {
             borrowed.give_back();
         }
         result
+    }
+
+    /// Returns whether the session has its own settings again.
+    async fn reset(&self, connection: &mut DB::Connection) -> bool {
+        let Some(reset) = DB::RESET else { return true };
+        within(self.run.queue.settings.statement_timeout, DB::ask(connection, reset.into())).await.is_ok()
     }
 
     /// Tries until the outcome is stored. Otherwise the event would run again, even if some of its writes have stayed.

@@ -34,6 +34,8 @@ class Attempt:
         self._lease = lease
         self._event = lease.events[0]
         self._cancellation = threading.Event()
+        # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
+        self._was_outside = False
 
     async def apply(self) -> None:
         has_begun = False
@@ -83,6 +85,7 @@ class Attempt:
             warning.cancel()
             loss.cancel()
             if not handling.done():
+                self._was_outside = checks_lease and line.link.is_busy_outside_transaction()
                 line.abandon_handler()
                 self._cancellation.set()
 
@@ -144,7 +147,7 @@ class Attempt:
     async def _roll_back(self, line: Line, error: BaseException) -> Outcome:
         is_cancelled = self._cancellation.is_set()
         is_sound = not is_cancelled and not is_read_only(error)
-        has_ended = False
+        has_ended = self._was_outside
 
         if not is_rolled_back(error) and not (is_cancelled and line.link.guard.is_busy):
             try:

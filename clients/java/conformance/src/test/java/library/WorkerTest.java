@@ -85,6 +85,17 @@ class WorkerTest {
         assertThat(column("SELECT order_id FROM invoices")).isEmpty();
     }
 
+    @Test
+    void theDriversOwnSavepointsDoNotLookLikeAnEndedTransaction() throws Exception {
+        try (HikariDataSource pool = Databases.pool(TestDatabase.URL, false)) {
+            pool.addDataSourceProperty("autosave", "always");
+            pool.addDataSourceProperty("cleanupSavepoints", "true");
+            postbox.worker(pool, consumer, failing()).runUntilEmpty();
+        }
+
+        assertThat(TestDatabase.awaitDead(consumer, 1).get(0)).contains("it failed").doesNotContain("may have stayed");
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"COMMIT", "ROLLBACK", "SELECT 1 / 0"})
     void theTesterRefusesAnEndedTransaction(String sql) {

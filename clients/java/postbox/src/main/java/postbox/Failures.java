@@ -26,6 +26,8 @@ final class Failures {
     /** MySQL's deadlock, and MariaDB's conflict under snapshot isolation. */
     private static final Set<Integer> CODES_ROLLED_BACK = Set.of(1213, 1020);
     private static final Set<Integer> CODES_READ_ONLY = Set.of(1290, 1792, 1836);
+    /** MySQL reports its limits on connections and prepared statements in class 42, although they pass. */
+    private static final Set<Integer> CODES_LIMIT = Set.of(1203, 1226, 1461);
     /** MySQL has one code for a missing routine and a missing savepoint. */
     private static final int CODE_MISSING = 1305;
 
@@ -58,6 +60,10 @@ final class Failures {
 
     /** Whether an error of the worker's own calls needs an operator. PB009 only means that a lease has expired. */
     static boolean isFatal(Throwable error) {
+        if (hasCode(error, CODES_LIMIT)) {
+            return false;
+        }
+
         boolean isExternal = hasCause(error, SQLException.class) || hasCause(error, IOException.class);
         return !isExternal || error instanceof SQLFeatureNotSupportedException || states(error)
             .anyMatch(state -> !state.equals("PB009") && CLASSES_PERMANENT.stream().anyMatch(state::startsWith));

@@ -17,12 +17,11 @@ record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
             ? dialect.name("begin_lease") + "(?)"
             : dialect.name("complete") + "(" + dialect.uuidParameter() + ")";
 
-        if (dialect instanceof PostgresDialect) {
-            Sql.query(tx, "SELECT " + call + "; SAVEPOINT postbox_handler", row -> null, lease.id());
-        } else if (lease.isGuarded()) {
+        if (lease.isGuarded() && dialect instanceof MySqlDialect) {
             Sql.query(tx, "CALL " + call, row -> null, lease.id());
         } else {
             Sql.query(tx, "SELECT " + call, row -> null, lease.id());
+            // With cleanupSavepoints, PostgreSQL's driver would release a savepoint that shares a statement.
             Sql.execute(tx, "SAVEPOINT postbox_handler");
         }
     }
