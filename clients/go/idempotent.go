@@ -187,6 +187,9 @@ func (m *idempotent[Tx]) run(scope *requestScope[Tx], conn adapter.Conn[Tx]) *re
 	r := scope.request
 	ctx := r.Context()
 	handle := conn.Lend(ctx)
+	if handle.Confine != nil {
+		handle.Confine() // a retry would repeat a write that follows a ROLLBACK
+	}
 
 	// The transaction ends with the request, even if the handler goes on. Whoever calls keep first owns conn.
 	keep := context.AfterFunc(ctx, func() { abandonRequest(ctx, conn, handle.Revoke(true)) })

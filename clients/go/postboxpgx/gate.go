@@ -19,6 +19,7 @@ type gate struct {
 	isRolledBack bool
 	// wasOutside means that a statement has started without a transaction, and so commits by itself.
 	wasOutside bool
+	isConfined bool
 	// isBypassed means that the handler has an object whose statements do not pass the gate.
 	isBypassed bool
 	// isDetached means that the connection is back in its pool.
@@ -35,11 +36,17 @@ func (g *gate) enter() bool {
 	}
 
 	if g.running == 0 && g.conn != nil && g.conn.TxStatus() == 'I' {
+		if g.isConfined {
+			return false
+		}
 		g.wasOutside = true
 	}
 	g.running++
 	return true
 }
+
+// confine is called before the handler starts.
+func (g *gate) confine() { g.isConfined = true }
 
 func (g *gate) leave() {
 	g.mutex.Lock()

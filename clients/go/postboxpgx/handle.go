@@ -18,7 +18,7 @@ type lentTx struct {
 }
 
 func lend(tx pgx.Tx, gate *gate) adapter.Handle[pgx.Tx] {
-	return adapter.Handle[pgx.Tx]{Tx: &lentTx{Tx: tx, gate: gate}, Revoke: gate.revoke}
+	return adapter.Handle[pgx.Tx]{Tx: &lentTx{Tx: tx, gate: gate}, Revoke: gate.revoke, Confine: gate.confine}
 }
 
 // pass runs a call that has finished with the connection when it returns.

@@ -3,12 +3,14 @@
 import asyncio
 from typing import Annotated
 
+import asyncpg
 import httpx
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import StreamingResponse
 from psycopg import AsyncConnection
 
+import postbox.asyncpg
 import postbox.psycopg
 from conftest import counts
 from postbox import NotInTransaction
@@ -65,3 +67,21 @@ def test_a_large_request_is_refused(post):
 def test_an_uncovered_route_gets_no_transaction(post):
     with pytest.raises(NotInTransaction):
         post("/uncovered/1?how=card")
+
+
+def test_asyncpg_writes_nothing_after_a_helpers_rollback(url, db):
+    async def main():
+        async def route(scope, receive, send):
+            tx = transaction(scope, database)
+            await tx.execute("ROLLBACK")
+            await tx.execute("INSERT INTO effect VALUES (1)")
+
+        async with asyncpg.create_pool(url, min_size=1) as pool:
+            database = postbox.asyncpg.async_database(pool.acquire)
+            app = IdempotencyMiddleware(route, database=database, routes={"POST /": "order.pay"})
+            async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+                await client.post("http://shop.test/", headers={"Idempotency-Key": "1"})
+
+    with pytest.raises(NotInTransaction):
+        asyncio.run(main())
+    assert counts(db) == (0, 0)

@@ -51,6 +51,9 @@ class OnDispatch(APIView):
 
 
 class Payments(ViewSet):
+    def list(self, request):
+        return Response([])
+
     def create(self, request):
         return pay(request)
 
@@ -71,7 +74,7 @@ API_VIEWS = {
     "below": api(once(pay)),
     "handler": OnHandler.as_view(),
     "dispatch": OnDispatch.as_view(),
-    "viewset": once(Payments.as_view({"post": "create"})),
+    "viewset": once(Payments.as_view({"get": "list", "post": "create"})),
 }
 LATE_VIEWS = {
     "hidden": once(lambda request: api(pay)(request)),
@@ -119,6 +122,11 @@ def test_only_its_own_user_gets_a_stored_response(view, db):
 
     Token.objects.filter(key=ann.key).delete()
     assert post(view, ann).status_code == 401
+
+
+def test_a_viewset_lists_without_a_key(db):
+    client = Client(headers={"Authorization": f"Token {new_token().key}"})
+    assert (client.get("/viewset").status_code, client.post("/viewset").status_code) == (200, 400)
 
 
 @pytest.mark.parametrize("view", LATE_VIEWS)

@@ -59,6 +59,18 @@ def test_callbacks_use_the_database_after_the_commit(work, queue):
     assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
 
 
+def test_a_failed_callback_spares_the_batchs_other_events(work, queue, caplog):
+    ids = []
+
+    def handler(tx, event):
+        transaction.on_commit(insert if ids else lambda: 1 / 0)
+        ids.append(event.event_id)
+
+    work(handler, events=3, batch=3)
+    assert counts(queue.db) == (2, 0)
+    assert [event_id in caplog.text for event_id in ids] == [True, False, False]
+
+
 def test_a_handler_that_marks_a_rollback_fails(work, queue):
     work(lambda tx, event: transaction.set_rollback(True))
     assert "marked for rollback" in queue.is_dead()[0]

@@ -47,6 +47,15 @@ test("Express: a failure after the response was written replaces it", async (t) 
   await rolledBack(post, "/large", 500);
 });
 
+test("Express: nothing is written after a helper's rollback", async (t) => {
+  const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
+    await tx.query("ROLLBACK");
+    await tx.query("SELECT postbox.publish('order', $1, 'order.placed', '{}')", [request.get("idempotency-key")]);
+    response.send("placed");
+  });
+  await rolledBack(await listen(t, express().post("/", route)), "/", 500);
+});
+
 test("Express: the hash needs the body's bytes and the whole path", async (t) => {
   const route = forExpress.idempotent(postbox, options, async (tx, request, response) => {
     await place(tx, request);

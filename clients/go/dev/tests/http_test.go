@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+
 	"postbox"
 )
 
@@ -59,6 +61,18 @@ func TestAReplayHasTheHandlersBytes(t *testing.T) {
 		equal(t, len(w.Header()["X-Outer"]), 1)
 	}
 	equal(t, s.events(), 1)
+}
+
+func TestNothingIsWrittenAfterAHelpersRollback(t *testing.T) {
+	_, pb := connect(t, quiet)
+	route := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		tx := must(pb.RequestTx(r.Context()))
+		must(tx.Exec(r.Context(), "ROLLBACK"))
+		is(t, errorOf(tx.Exec(r.Context(), "SELECT 1")), pgx.ErrTxClosed)
+	})
+
+	s := shop{Handler: pb.Idempotent("order.place", nil)(route), key: rand.Text()}
+	equal(t, s.post(t.Context(), "/", "").Code, http.StatusInternalServerError)
 }
 
 func TestAPanicRollsBackAndPassesOn(t *testing.T) {

@@ -106,6 +106,8 @@ type Handle[Tx any] struct {
 	// Revoke makes further statements on Tx fail. isRunning says that the handler has not returned. After an error,
 	// the transaction must not commit. After ErrBusy, the connection can only be discarded.
 	Revoke func(isRunning bool) error
+	// Confine makes statements fail once SQL has ended the transaction. It is nil if the driver cannot tell.
+	Confine func()
 }
 
 // Unwrapped returns the handle for a type that cannot be wrapped, and that dies when its transaction ends.

@@ -68,10 +68,10 @@ class Link(ABC, Generic[Tx]):
         while self.guard.is_busy:
             await self.sleep(_BUSY_CHECK_S)
 
-    def is_busy_outside_transaction(self) -> bool:
+    def is_autocommitting(self) -> bool:
         """After a handler's ROLLBACK, asyncpg commits each statement. The other drivers begin a new transaction."""
         is_asyncpg = hasattr(self.driver, "is_in_transaction")
-        return is_asyncpg and self.guard.is_busy and not (self.driver.is_closed() or self.driver.is_in_transaction())
+        return is_asyncpg and not (self.driver.is_closed() or self.driver.is_in_transaction())
 
     async def is_intact(self) -> bool:
         """Whether the worker's transaction is still the current one. Undoes the handler's writes if it is."""
@@ -90,8 +90,8 @@ class Link(ABC, Generic[Tx]):
         with self.guard.bypassed():
             await self._block.aclose()
 
-    def after_commit(self) -> Callable[[], None] | None:
-        """The application's code that waits for the commit, if there is any."""
+    def take_callbacks(self) -> Callable[[], None] | None:
+        """Removes and returns the application's code that waits for the commit, if there is any."""
         return None
 
     async def roll_back(self) -> None:

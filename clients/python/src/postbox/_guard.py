@@ -1,7 +1,7 @@
 """Ends a handler's access to its transaction. Each adapter passes its handle's statements through a `Guard`."""
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
@@ -17,6 +17,8 @@ class Guard:
         self._lock = threading.Lock()
         self._is_closed = False
         self._statements = 0
+        # Once this is true, the guard closes by itself.
+        self.closes_if: Callable[[], bool] = lambda: False
 
     @property
     def is_busy(self) -> bool:
@@ -31,6 +33,9 @@ class Guard:
             self._is_closed = True
 
     def check(self) -> None:
+        if not self._is_closed and self.closes_if():
+            self._is_closed = True
+
         if self._is_closed and not self.is_bypassed:
             raise NotInTransaction(
                 "the handler's transaction is over; hint: finish all work before the handler returns, and do not "

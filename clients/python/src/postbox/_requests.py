@@ -132,6 +132,8 @@ class Receipt:
         self.tx = await link.begin()
         db = await link.executor(self.tx)
         [[is_replayed, stored]], _ = await db.run(self._schema, "requests", _BEGIN, values)
+
+        link.guard.closes_if = link.is_autocommitting  # a retry would repeat a write that follows a ROLLBACK
         return is_replayed, stored
 
     async def commit(self, response: Response) -> Response | None:

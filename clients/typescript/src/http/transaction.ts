@@ -82,6 +82,7 @@ export class RequestTransaction<Tx> {
       stored = await within(STATEMENT_TIMEOUT_MS, this.#store.beginRequest(tx, this.#key, hash));
       if (stored === undefined) {
         await within(STATEMENT_TIMEOUT_MS, session.send([SAVEPOINT]));
+        session.lifetime.confine(() => session.isIdle ?? false);
         return { session, tx };
       }
     } catch (error) {

@@ -6,6 +6,12 @@ export type Method = (...args: unknown[]) => unknown;
 
 export class Lifetime {
   #isOver = false;
+  #isOutside: () => boolean = () => false;
+
+  /** Also refuses statements while the driver knows that no transaction is open, because each would commit. */
+  confine(isOutside: () => boolean): void {
+    this.#isOutside = isOutside;
+  }
 
   end(): void {
     this.#isOver = true;
@@ -13,8 +19,13 @@ export class Lifetime {
 
   /** Returns the error for a statement that begins now, unless it may run. */
   refusal(): Error | undefined {
-    if (!this.#isOver) return undefined;
-    return new NotInTransactionError("tx was used after its handler had ended; hint: await all work that uses tx");
+    if (this.#isOver) {
+      return new NotInTransactionError("tx was used after its handler had ended; hint: await all work that uses tx");
+    }
+    if (this.#isOutside()) {
+      return new NotInTransactionError("the handler has ended its transaction; hint: nest with a savepoint");
+    }
+    return undefined;
   }
 
   check(): void {

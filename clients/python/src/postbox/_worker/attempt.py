@@ -11,6 +11,7 @@ from typing import Any
 from postbox._context import cancelled_by
 from postbox._database import Link
 from postbox._errors import TryLater
+from postbox._event import ReceivedEvent
 from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
@@ -36,6 +37,7 @@ class Attempt:
         self._cancellation = threading.Event()
         # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
         self._was_outside = False
+        self._callbacks: list[tuple[ReceivedEvent, Callable[[], None]]] = []
 
     async def apply(self) -> None:
         has_begun = False
@@ -66,6 +68,9 @@ class Attempt:
                     link.guard.check()  # a cancelled batch starts no further handler
                     self._event = event
                     await self._run.handlers.handle(tx, event)
+
+                    if callbacks := link.take_callbacks():
+                        self._callbacks.append((event, callbacks))
                 await link.flush()
         finally:
             link.revoke()
@@ -85,7 +90,7 @@ class Attempt:
             warning.cancel()
             loss.cancel()
             if not handling.done():
-                self._was_outside = checks_lease and line.link.is_busy_outside_transaction()
+                self._was_outside = checks_lease and line.link.guard.is_busy and line.link.is_autocommitting()
                 line.abandon_handler()
                 self._cancellation.set()
 
@@ -138,11 +143,23 @@ class Attempt:
         if not is_atomic:
             self._warn("the handler committed by itself, so its writes were not atomic")
 
-        if callbacks := line.link.after_commit():
-            if failure := await self._watch(line, _called(callbacks), checks_lease=False):
-                self._warn("the event is applied, but a callback failed after the commit", failure)
-                line.sever()
+        await self._run_callbacks(line)
         return None
+
+    async def _run_callbacks(self, line: Line) -> None:
+        """The failure of one event's callback must not drop those of the batch's other events."""
+        has_failed = False
+
+        for event, callbacks in self._callbacks:
+            self._event = event
+            if self._cancellation.is_set():
+                self._warn("the event is applied, but its callbacks did not run, because an earlier one was cancelled")
+            elif failure := await self._watch(line, _called(callbacks), checks_lease=False):
+                self._warn("the event is applied, but a callback failed after the commit", failure)
+                has_failed = True
+
+        if has_failed:
+            line.sever()
 
     async def _roll_back(self, line: Line, error: BaseException) -> Outcome:
         is_cancelled = self._cancellation.is_set()

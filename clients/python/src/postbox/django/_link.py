@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -114,18 +115,15 @@ class _WorkerLink(_Link):
                 with suppress(Exception):  # a connection that fails to close is dropped too
                     other.close_if_unusable_or_obsolete()
 
-    async def commit(self) -> None:
+    def take_callbacks(self) -> Callable[[], None] | None:
         # The callbacks of `on_commit` are the application's code, which the statement timeout must not limit.
-        self._callbacks = self.connection.run_on_commit
+        callbacks = self.connection.run_on_commit
         self.connection.run_on_commit = []
-        await super().commit()
+        return partial(self._run_callbacks, callbacks) if callbacks else None
 
-    def after_commit(self) -> Callable[[], None] | None:
-        return self._run_callbacks if self._callbacks else None
-
-    def _run_callbacks(self) -> None:
+    def _run_callbacks(self, callbacks: list[Any]) -> None:
         self.guard = Guard()
-        self.connection.run_on_commit = self._callbacks
+        self.connection.run_on_commit = callbacks
         self.connection.run_and_clear_commit_hooks()
         self.is_broken |= self.is_returned()
 

@@ -46,12 +46,15 @@ def idempotent(
     and `postbox migrate requests`.
 
     With Django REST framework, it runs after authentication, permissions and throttles, above or below `@api_view`.
+    The same view's `GET`, `HEAD` and `OPTIONS` need no key.
     """
 
     database = request_database(using)
 
     def once(view: Callable[..., HttpResponseBase], request: Any, /, *args: Any, **kwargs: Any) -> HttpResponseBase:
         key = request.headers.get("Idempotency-Key", "")
+        if not key and request.method in ("GET", "HEAD", "OPTIONS") and _rest_framework.has_authenticated(request):
+            return view(request, *args, **kwargs)
         if refusal := _requests.check_key(key):
             return _http_response(refusal)
 
