@@ -162,12 +162,28 @@ fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(names)
 }
 
-/// An empty list or a pattern would match no event, and so drop them all. Only a list is accepted, because a type's name
-/// may contain a comma, as those of .NET do.
-fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
-    let types = Vec::<String>::deserialize(from)?;
-    let is_pattern = |name: &str| name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">";
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a list of event types")]
+enum TypeNames {
+    Text(String),
+    List(Vec<String>),
+}
 
+/// An empty list or a pattern would match no event, and so drop them all.
+fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    let types = match TypeNames::deserialize(from)? {
+        TypeNames::List(types) => types,
+        // After this error, an environment variable is read again as a list.
+        TypeNames::Text(text) if text.starts_with('[') => {
+            return Err(D::Error::invalid_type(serde::de::Unexpected::Str(&text), &"a list"));
+        }
+        TypeNames::Text(text) if text.contains(',') => {
+            return Err(D::Error::custom(r#"a type may contain a comma, so write event_types as ["a", "b"]"#));
+        }
+        TypeNames::Text(text) => vec![text],
+    };
+
+    let is_pattern = |name: &str| name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">";
     if types.is_empty() || types.iter().any(|name| name.is_empty() || name.trim() != name || is_pattern(name)) {
         return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
     }

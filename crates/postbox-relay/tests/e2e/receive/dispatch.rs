@@ -60,11 +60,12 @@ fn unlisted_types_are_ignored_and_counted_once(server: Server) {
 }
 
 fn a_listed_type_may_contain_a_comma(server: Server) {
-    let shop = Shop::direct(server, "event_types = ['Shop.Placed<Order>,Shop']");
+    let mut shop = Shop::direct(server, "");
+    shop.folder = shop.folder.env("POSTBOX__RECEIVE__BILLING__EVENT_TYPES", r#"["a[1,2]", "a3"]"#);
     let _relay = shop.folder.relay(&[]);
-    shop.deliver("Shop Shop.Placed<Order>,Shop");
+    shop.deliver("a1 a[1,2] a3");
 
-    assert_eq!(shop.apply(1), "Shop.Placed<Order>,Shop");
+    assert_eq!(shop.apply(2), "a[1,2] a3");
 }
 
 fn sequence_order_passes_over_unlisted_types(server: Server) {
