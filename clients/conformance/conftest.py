@@ -10,6 +10,7 @@ from queues import Queue
 def pytest_addoption(parser):
     parser.addoption("--library", required=True)
     parser.addoption("--first", action="store_true", help="only the first adapter and framework, and no slow test")
+    parser.addoption("--share", default="1/1", help="such as 2/3: every third test, starting with the second")
 
 
 def pytest_generate_tests(metafunc):
@@ -36,10 +37,13 @@ def applies(adapter, marks):
     return ("postgres" not in marks or adapter["database"] == "postgres") and ("worker" not in marks or has_worker)
 
 
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     """Drops the tests that apply to no adapter. Groups the others by adapter, so that they share its driver."""
     items[:] = [item for item in items if isinstance(item.callspec.params["adapter"], dict)]
     items.sort(key=lambda item: item.callspec.params["adapter"]["name"])
+
+    share, shares = map(int, config.getoption("share").split("/"))
+    items[:] = items[share - 1 :: shares]
 
 
 @pytest.fixture(scope="session")

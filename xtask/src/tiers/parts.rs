@@ -78,7 +78,8 @@ pub(super) const PARTS: &[Part] = &[
         &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
     ),
     // Libraries.
-    Part::new("postbox", &["rust_crate"], &[]).and("package(=postbox) | binary(~released)"),
+    Part::new("postbox", &["rust_crate"], &[OnMysql("test(rust_crate_conforms_on_every_database)")])
+        .and("package(=postbox) | binary(~released)"),
     Part::new("typescript", &["typescript", "drizzle"], &[]),
     Part::new("python", &["python", "django", "sqlalchemy"], &[]),
     Part::new("go", &[], &[]).and("test(/::go::|::go_|_go(_full_tier)?$/)"),

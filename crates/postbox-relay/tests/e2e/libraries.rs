@@ -22,7 +22,7 @@ macro_rules! libraries {
             #[test]
             fn full_tier_every_adapter_conforms() {
                 super::prepare(stringify!($library));
-                super::conforms(stringify!($library), "");
+                super::conforms_in_shares(stringify!($library));
             }
 
             #[test]
@@ -52,7 +52,7 @@ fn the_rust_crate_conforms() {
 
 #[test]
 fn full_tier_the_rust_crate_conforms_on_every_database() {
-    conforms("rust", "");
+    conforms_in_shares("rust");
 }
 
 pub(crate) fn tasks(library: &str, arguments: &str) -> Command {
@@ -84,6 +84,17 @@ pub(crate) fn packages(library: &str) -> PathBuf {
         std::fs::write(folder.join(run), "").unwrap();
     }
     folder
+}
+
+/// The whole suite spends most of its time waiting for deadlines, so several processes divide it.
+fn conforms_in_shares(library: &str) {
+    const SHARES: usize = 3;
+
+    std::thread::scope(|scope| {
+        for share in 1..=SHARES {
+            scope.spawn(move || conforms(library, &format!("--share={share}/{SHARES}")));
+        }
+    });
 }
 
 /// The suite creates many databases and connections, so it has a server of its own.
