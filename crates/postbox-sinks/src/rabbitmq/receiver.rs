@@ -21,11 +21,13 @@ use std::time::Duration;
 const WAIT: Duration = Duration::from_secs(1);
 /// The server sends this many messages ahead, whatever their size. Quorum queues allow 2,000.
 const PREFETCH_MAX: usize = 1_000;
+/// A stream adds this header to its messages, and they keep it when they are forwarded to another queue.
+const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// An open channel, and the queue that it reads.
 struct Session {
     /// Dropping it closes the socket.
-    _connection: Arc<Connection>,
+    connection: Arc<Connection>,
     channel: Channel,
     queue: ShortString,
 }
@@ -37,6 +39,8 @@ struct RabbitMqReader {
     /// Whether RabbitMQ has confirmed that the queue has no other consumer.
     is_alone: bool,
     has_unreadable_message: bool,
+    /// Unknown until a message has the header of a stream.
+    is_stream: Option<bool>,
 }
 
 #[async_trait]
@@ -64,8 +68,15 @@ impl Receiver for RabbitMqConfig {
             FieldTable::default(),
         );
         let deliveries = consume.await.map_err(explain)?;
-        let (is_alone, has_unreadable_message) = (false, false);
-        Ok(Box::new(RabbitMqReader { session, deliveries, last_tag: None, is_alone, has_unreadable_message }))
+
+        Ok(Box::new(RabbitMqReader {
+            session,
+            deliveries,
+            last_tag: None,
+            is_alone: false,
+            has_unreadable_message: false,
+            is_stream: None,
+        }))
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
@@ -86,16 +97,45 @@ impl Session {
     async fn open(config: &RabbitMqConfig, subscription: &Subscription) -> Result<Session, String> {
         let connection = config.endpoint()?.connection().await.map_err(|error| error.message)?;
         let channel = connection.plain_channel().await.map_err(explain)?;
-        Ok(Session { _connection: connection, channel, queue: subscription.topic.as_str().into() })
+        Ok(Session { connection, channel, queue: subscription.topic.as_str().into() })
     }
 
     async fn declared(&self) -> lapin::Result<Queue> {
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
         self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()).await
     }
+
+    /// AMQP does not show a queue's type, but only a stream accepts a consumer with an offset.
+    async fn is_stream(&self) -> lapin::Result<bool> {
+        let channel = self.connection.plain_channel().await?;
+        channel.basic_qos(1, BasicQosOptions::default()).await?;
+
+        let mut arguments = FieldTable::default();
+        arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("next".into()));
+        match channel.basic_consume(self.queue.clone(), "probe".into(), BasicConsumeOptions::default(), arguments).await
+        {
+            Ok(_) => Ok(true),
+            Err(error) if matches!(reply_code(&error), Some((AMQPSoftError::PRECONDITIONFAILED, _))) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 impl RabbitMqReader {
+    async fn refuse_stream(&mut self, delivery: &Delivery) -> Result<(), String> {
+        let has_offset = delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET));
+        if has_offset && self.is_stream.is_none() {
+            self.is_stream = Some(self.session.is_stream().await.map_err(|error| self.explain_closed(error))?);
+        }
+
+        if self.is_stream == Some(true) {
+            return Err(
+                "the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into()
+            );
+        }
+        Ok(())
+    }
+
     fn explain(&mut self, error: lapin::Error) -> String {
         self.has_unreadable_message |= matches!(error.kind(), ErrorKind::ParsingError(_));
         if !self.has_unreadable_message {
@@ -130,9 +170,11 @@ impl Reader for RabbitMqReader {
         while let Some(delivery) = next {
             let ended = "RabbitMQ has ended the subscription; hint: check that the queue exists, and the server's log";
             let delivery = delivery.ok_or(ended)?.map_err(|error| self.explain(error))?;
+            self.refuse_stream(&delivery).await?;
+
             bytes += delivery.data.len();
             self.last_tag = Some(delivery.delivery_tag);
-            batch.push(Fetched::Message(incoming(delivery)?));
+            batch.push(Fetched::Message(incoming(delivery)));
             next = (bytes < BATCH_BYTES).then(|| self.deliveries.next().now_or_never()).flatten();
         }
         Ok(batch)
@@ -156,20 +198,16 @@ impl Reader for RabbitMqReader {
         }
     }
 
+    /// A new reader of a stream would start after its last message, and look healthy until the next one.
     fn must_not_reopen(&self) -> bool {
-        self.has_unreadable_message
+        self.has_unreadable_message || self.is_stream == Some(true)
     }
 }
 
-fn incoming(Delivery { properties, data, .. }: Delivery) -> Result<Incoming, String> {
+fn incoming(Delivery { properties, data, .. }: Delivery) -> Incoming {
     let mut headers = Headers::with_capacity(256);
     for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
         match (name.as_str(), value) {
-            ("x-stream-offset", _) => {
-                return Err(
-                    "the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into()
-                );
-            }
             ("x-delivery-count" | "x-acquired-count", _) | (_, AMQPValue::Void) => {}
             (name, AMQPValue::LongString(text)) => headers.push(name, text.as_bytes()),
             (name, AMQPValue::ByteArray(bytes)) => headers.push(name, bytes.as_slice()),
@@ -194,7 +232,7 @@ fn incoming(Delivery { properties, data, .. }: Delivery) -> Result<Incoming, Str
             }
         }
     }
-    Ok(Incoming { headers, body: Some(data), ..Incoming::default() })
+    Incoming { headers, body: Some(data), ..Incoming::default() }
 }
 
 fn json(value: &AMQPValue) -> serde_json::Value {

@@ -250,6 +250,21 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Publishes an empty message as another producer, whose headers may have names that postbox avoids.
+    pub async fn publish_headers(&self, headers: &[(&str, &str)]) -> Result<()> {
+        let mut table = FieldTable::default();
+        for &(name, value) in headers {
+            table.insert(name.into(), AMQPValue::LongString(value.into()));
+        }
+
+        let properties = lapin::BasicProperties::default().with_headers(table);
+        self.channel
+            .basic_publish("".into(), self.name.as_str().into(), Default::default(), b"", properties)
+            .await?
+            .await?;
+        Ok(())
+    }
+
     /// Declares a new quorum queue on the shared node.
     pub async fn shared() -> Result<Queue> {
         let server = tokio::task::spawn_blocking(RabbitMq::shared).await??;

@@ -273,6 +273,38 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
     }
 }
 
+/// A shovel from a stream leaves that header on its messages.
+#[test]
+fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
+    use brokers::rabbitmq::RabbitMq;
+    let version_4 = RabbitMq::shared_version_4().unwrap();
+
+    for server in [RabbitMq::shared().unwrap(), &version_4] {
+        for kind in ["classic", "quorum", "stream"] {
+            let runtime = Runtime::new().unwrap();
+            let topic = postbox_testkit::unique_name("order");
+            let queue = runtime.block_on(server.queue(&topic, kind, Default::default())).unwrap();
+            let shop = Shop::direct(Server::Postgres, "");
+            let scene = Scene { shop, sink: "rabbitmq", topic, options: queue.options(), _target: None, runtime };
+            scene.configure(&scene.topic, "");
+
+            let receiver = scene.shop.receiver();
+            until("the queue is open", || scene.shop.status()["backlog"] == 0);
+            let headers = [("message_id", "1"), ("x-stream-offset", "7")];
+            scene.runtime.block_on(queue.publish_headers(&headers)).unwrap();
+            scene.send("a2");
+
+            if kind == "stream" {
+                not_ready(&receiver, "broker", &["is a stream"]);
+            } else {
+                until("both events are received", || scene.shop.received() == 2);
+                assert_eq!(scene.shop.sql("SELECT max(headers ->> 'x-stream-offset') FROM postbox.queue"), [["7"]]);
+                assert_eq!(scene.shop.states(), ":pending a2:pending");
+            }
+        }
+    }
+}
+
 /// Each connection would count as a delivery of the good message too.
 #[test]
 fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
