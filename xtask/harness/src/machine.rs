@@ -23,7 +23,10 @@ impl CpuMonitor {
 
     /// The average number of cores used by processes other than this process and its descendants.
     pub(crate) fn foreign_cores(&self) -> Result<f64> {
-        let foreign = (busy()? - self.busy).saturating_sub(ours()? - self.ours);
+        // The sum can fall, because it misses a process that ends while `/proc` is being read.
+        let ours = ours()?.saturating_sub(self.ours);
+        let foreign = (busy()? - self.busy).saturating_sub(ours);
+
         let seconds = foreign as f64 * TICK_US as f64 / 1e6;
         Ok((seconds / self.start.elapsed().as_secs_f64() * 100.0).round() / 100.0)
     }
