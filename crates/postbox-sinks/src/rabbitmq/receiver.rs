@@ -39,7 +39,7 @@ struct RabbitMqReader {
     /// Whether RabbitMQ has confirmed that the queue has no other consumer.
     is_alone: bool,
     has_unreadable_message: bool,
-    /// Unknown until a message has the header of a stream.
+    /// Unknown until the queue looks like a stream.
     is_stream: Option<bool>,
 }
 
@@ -122,9 +122,8 @@ impl Session {
 }
 
 impl RabbitMqReader {
-    async fn refuse_stream(&mut self, delivery: &Delivery) -> Result<(), String> {
-        let has_offset = delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET));
-        if has_offset && self.is_stream.is_none() {
+    async fn refuse_stream(&mut self) -> Result<(), String> {
+        if self.is_stream.is_none() {
             self.is_stream = Some(self.session.is_stream().await.map_err(|error| self.explain_closed(error))?);
         }
 
@@ -163,6 +162,7 @@ impl RabbitMqReader {
 impl Reader for RabbitMqReader {
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
         while !self.is_alone && self.inspect().await?.is_none() {
+            self.refuse_stream().await?; // a stream does not count its consumers
             tokio::time::sleep(WAIT / 10).await;
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -170,7 +170,9 @@ impl Reader for RabbitMqReader {
         while let Some(delivery) = next {
             let ended = "RabbitMQ has ended the subscription; hint: check that the queue exists, and the server's log";
             let delivery = delivery.ok_or(ended)?.map_err(|error| self.explain(error))?;
-            self.refuse_stream(&delivery).await?;
+            if delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET)) {
+                self.refuse_stream().await?;
+            }
 
             bytes += delivery.data.len();
             self.last_tag = Some(delivery.delivery_tag);

@@ -289,7 +289,11 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
             scene.configure(&scene.topic, "");
 
             let receiver = scene.shop.receiver();
-            until("the queue is open", || scene.shop.status()["backlog"] == 0);
+            until("the queue is open or refused", || {
+                let status = scene.shop.status();
+                status["backlog"] == 0 || status["stall"].is_string()
+            });
+
             let headers = [("message_id", "1"), ("x-stream-offset", "7")];
             scene.runtime.block_on(queue.publish_headers(&headers)).unwrap();
             scene.send("a2");
