@@ -168,15 +168,16 @@ impl Queue {
     }
 
     /// PostgreSQL cannot remove the rows of events that were applied after an open transaction began. The start of another
-    /// role's transaction may be hidden, so its age in transactions counts too.
+    /// role's transaction may be hidden, so the age of its id counts too. That of its snapshot does not, because every
+    /// running statement inherits it from the oldest transaction.
     async fn old_transaction(&self) -> Result<Option<Finding>, SourceError> {
         let sql = format!(
             "SELECT pid, usename, greatest(age(backend_xid), age(backend_xmin)) AS later
              FROM pg_catalog.pg_stat_activity
              WHERE datname = current_database() AND usename IS NOT NULL
-               AND greatest(age(backend_xid), age(backend_xmin))
-                 >= CASE WHEN xact_start < now() - interval '{} s' THEN 0 ELSE {LATER_TRANSACTIONS_MAX} END
-             ORDER BY later DESC
+               AND coalesce(backend_xid, backend_xmin) IS NOT NULL
+               AND (xact_start < now() - interval '{} s' OR age(backend_xid) >= {LATER_TRANSACTIONS_MAX})
+             ORDER BY later DESC, age(backend_xid) DESC NULLS LAST
              LIMIT 1",
             LONG.as_secs()
         );
