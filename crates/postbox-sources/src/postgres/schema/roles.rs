@@ -66,6 +66,10 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
              GRANT EXECUTE ON ALL PROCEDURES IN SCHEMA {s} TO {w};\n\
              DO $postbox$ BEGIN\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_counter, {s}.queue_worker TO {w};\n\
+             BEGIN\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_topic TO {w};\n\
+             EXCEPTION WHEN undefined_table THEN NULL;\n\
+             END;\n\
              EXCEPTION WHEN undefined_table THEN NULL; -- the migration that adds these tables also grants them\n\
              END $postbox$;\n"
         ),
