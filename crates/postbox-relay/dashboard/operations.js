@@ -6,7 +6,7 @@ import { number, streamLabel, time } from "./format.js";
 
 /** @param {Operation} operation */
 function row({ at, verb, events, stream, selection, who, why }) {
-  const count = verb === "pause" || verb === "resume" ? "" : number(events);
+  const count = ["pause", "resume", "seek"].includes(verb) ? "" : number(events);
   return [time(at), badge("", verb), count, stream, who, h("span", "wrap", why), h("code", "wrap", selection)];
 }
 

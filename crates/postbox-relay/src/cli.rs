@@ -2,7 +2,7 @@
 
 use crate::commands::{
     check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, receive,
-    reconcile, recover, register, relay, repair, reshard, retire, schema, status, trace, verify,
+    reconcile, recover, register, relay, repair, reshard, retire, schema, seek, status, trace, verify,
 };
 use crate::config::{LogFormat, log_format};
 use crate::console;
@@ -52,7 +52,7 @@ enum Command {
     Relay(relay::Args),
     /// Move messages from a broker into a queue in the consumer's database
     Receive(receive::Args),
-    /// Generate a starter project with a service, schema, relay configuration, alerts and runbook
+    /// Generate a starter project with a service, schema, seek, relay configuration, alerts and runbook
     Init(init::InitArgs),
     /// Translate another relay's configuration into a postbox.toml
     #[command(subcommand)]
@@ -76,6 +76,8 @@ enum Command {
     /// Continue a paused stream or consumer
     #[command(after_help = pause::RESUME_HELP)]
     Resume(pause::Args),
+    /// Move a consumer to a time, or to the start or the end of its topics
+    Seek(seek::Args),
     /// Serve the web dashboard and its JSON API, without a relay
     Dashboard(dashboard::Args),
     /// Test the delivery guarantees on your own database and broker, in a scratch schema
@@ -162,6 +164,7 @@ impl Cli {
             Command::Retire(args) => block_on(retire::run(&existing()?, &args)),
             Command::Pause(args) => block_on(pause::run(&existing()?, args, true)),
             Command::Resume(args) => block_on(pause::run(&existing()?, args, false)),
+            Command::Seek(args) => block_on(seek::run(&existing()?, args)),
             Command::Dashboard(args) => block_on(dashboard::run(&existing()?.settings, &args)),
             Command::Reconcile(args) => return block_on(reconcile::run(&existing()?, &args)),
             Command::Verify(args) => return block_on(verify::run(&service()?, &args)),

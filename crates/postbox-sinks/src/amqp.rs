@@ -6,6 +6,7 @@
 mod config;
 mod connection;
 mod connector;
+mod encoded;
 mod errors;
 mod message;
 mod producer;

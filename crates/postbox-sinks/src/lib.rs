@@ -49,6 +49,8 @@ pub mod notify;
 mod outcome;
 #[allow(dead_code, reason = "a build may contain no sink that needs it")]
 mod portable;
+#[cfg(any(feature = "kafka", feature = "nats", feature = "redis"))]
+mod positions;
 mod queue;
 pub mod registry;
 #[allow(missing_docs, reason = "only `internal` exports it")]
@@ -61,6 +63,8 @@ mod settings;
 #[allow(dead_code, reason = "not every sink needs every method")]
 mod tls;
 pub mod units;
+#[cfg(any(feature = "amqp", feature = "rabbitmq"))]
+mod valve;
 
 pub use any::{AnySink, SinkConfig, build};
 pub use error::BuildError;

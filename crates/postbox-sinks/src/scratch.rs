@@ -46,7 +46,7 @@ impl ReadBack {
     #[allow(dead_code, reason = "a build may contain no sink that needs it")]
     pub(crate) fn all(batch: Vec<Fetched>) -> Vec<ReadBack> {
         let messages = batch.into_iter().filter_map(|fetched| match fetched {
-            Fetched::Message(message) => Some(message),
+            Fetched::Message(message) | Fetched::Unreadable(message, _) => Some(message),
             Fetched::Gap(_) => None,
         });
         messages.map(|it| ReadBack::new(it.headers.get(ReadBack::ID_HEADER), &it.body.unwrap_or_default())).collect()

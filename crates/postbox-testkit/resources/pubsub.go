@@ -5,6 +5,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -32,6 +33,8 @@ type request struct {
 	Body   []byte
 	// publish: the attributes of each message.
 	Messages []map[string]string
+	// publish: the ordering key of messages without an aggregate id.
+	Key string
 }
 
 type message struct {
@@ -126,7 +129,7 @@ func (s *server) publish(ctx context.Context, r request) error {
 	publisher.EnableMessageOrdering = true
 	var results []*pubsub.PublishResult
 	for _, attributes := range r.Messages {
-		m := pubsub.Message{Data: r.Body, Attributes: attributes, OrderingKey: attributes["aggregate_id"]}
+		m := pubsub.Message{Data: r.Body, Attributes: attributes, OrderingKey: cmp.Or(attributes["aggregate_id"], r.Key)}
 		results = append(results, publisher.Publish(ctx, &m))
 	}
 	for _, result := range results {

@@ -35,7 +35,7 @@ pub(crate) use load::log_format;
 #[cfg(feature = "otlp")]
 pub(crate) use observability::OtlpSection;
 pub(crate) use observability::{LogFormat, NotifySection};
-pub(crate) use receive::{Begin, Field, ReceiveSettings};
+pub(crate) use receive::{Begin, DeadLetters, Field, ReceiveSettings};
 pub use reference::DEFAULT_TOML;
 pub use released::{Config, SinkName, SourceSection, StreamSection, load};
 pub(crate) use scratch::SCRATCH_STREAM;

@@ -9,7 +9,7 @@ use postbox_sinks::connector::{RelayContext, SinkOptions, check_range};
 use postbox_sinks::internal::schemas::RegistryOptions;
 use postbox_sinks::registry::{SinkTable, SinkType};
 use postbox_sources::admin::ErrorMatch;
-use postbox_sources::internal::queue::Policy;
+use postbox_sources::internal::queue::{Policy, Recognition};
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
@@ -27,6 +27,8 @@ pub(crate) struct ReceiveSettings {
     #[serde(deserialize_with = "event_types")]
     event_types: Option<Vec<String>>,
     handler_commit: Option<HandlerCommit>,
+    pub(crate) recognition: Option<Recognition>,
+    pub(crate) dead_letters: Option<DeadLetters>,
     pub(crate) source: Option<String>,
     pub(crate) group: Option<String>,
     pub(crate) begin: Begin,
@@ -52,6 +54,8 @@ impl Default for ReceiveSettings {
             topics: Vec::new(),
             event_types: None,
             handler_commit: None,
+            recognition: None,
+            dead_letters: None,
             source: None,
             group: None,
             begin: Begin::Oldest,
@@ -88,6 +92,13 @@ enum Order {
 enum Dead {
     Block,
     Skip,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum DeadLetters {
+    Apply,
+    Ignore,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
@@ -135,6 +146,18 @@ pub(crate) enum Field {
     Key,
     Topic,
     Position,
+}
+
+impl std::fmt::Display for Field {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Field::Header(name) => write!(f, "header:{name}"),
+            Field::Json(path) => write!(f, "json:{path}"),
+            Field::Key => f.write_str("key"),
+            Field::Topic => f.write_str("topic"),
+            Field::Position => f.write_str("position"),
+        }
+    }
 }
 
 impl<'de> Deserialize<'de> for Field {
@@ -226,9 +249,18 @@ impl ReceiveSettings {
 
     /// Whether an event that a route sends to this topic reaches the consumer. A queue's bindings are not known.
     pub(crate) fn may_receive(&self, topic: &str) -> bool {
+        self.topics.is_empty() || !self.reads_groups() || self.topic_for(topic).is_some()
+    }
+
+    /// The first entry of `topics` that matches.
+    pub(crate) fn topic_for(&self, topic: &str) -> Option<&str> {
         let matches =
-            |pattern: &String| pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic);
-        self.topics.is_empty() || !self.reads_groups() || self.topics.iter().any(matches)
+            |pattern: &&str| *pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic);
+        self.topics.iter().map(String::as_str).find(matches)
+    }
+
+    pub(crate) fn requires_sequence(&self) -> bool {
+        self.order == Order::Sequence
     }
 
     pub(crate) fn policy(&self) -> Policy {
@@ -238,9 +270,11 @@ impl ReceiveSettings {
             backoff_max: self.retry.pause_max,
             lease: self.lease,
             dead_blocks: self.dead == Dead::Block,
-            requires_sequence: self.order == Order::Sequence,
+            requires_sequence: self.requires_sequence(),
             refuses_commit: self.handler_commit.map(|commit| commit == HandlerCommit::Refuse),
             event_types: self.event_types.clone(),
+            recognition: self.recognition,
+            id_field: self.fields.event_id.as_ref().map(Field::to_string).unwrap_or_default(),
         }
     }
 
@@ -305,7 +339,7 @@ impl ReceiveSettings {
     }
 
     /// Otherwise a topic is a queue or a subscription.
-    fn reads_groups(&self) -> bool {
+    pub(crate) fn reads_groups(&self) -> bool {
         ["kafka", "nats", "queue", "redis"].contains(&self.origin())
     }
 

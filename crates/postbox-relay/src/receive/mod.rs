@@ -1,13 +1,16 @@
 //! Moves messages from a broker into a consumer's queue.
 //!
 //! One receiver per consumer is active, under a lease in the consumer's database (`receiver`). For each topic, its `pump`
-//! fetches a batch, `decode`s it, commits it to the `store`, and only then acknowledges it. `sink` fills the same queue
-//! straight from a stream.
+//! fetches a batch, `decode`s it, commits it to the `store` with its position, and only then acknowledges it. `sink` fills
+//! the same queue straight from a stream.
 
+mod check;
 mod decode;
 mod health;
 mod pump;
 mod receiver;
+mod reread;
+mod seek;
 mod sink;
 mod store;
 

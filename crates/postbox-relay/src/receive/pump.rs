@@ -1,10 +1,13 @@
 //! Moves one topic's messages into the queue: fetch, store, acknowledge. While the database or the schema registry is
 //! unavailable, the pump keeps its batch and fetches no other, so the broker counts no further delivery.
+//!
+//! Each reader starts from the stored position. If that changes behind its back, the pump opens a new reader.
 
 use super::decode;
-use super::receiver::{LeaseLost, RETRY_INTERVAL, Receiver, Term};
+use super::receiver::{Commit, LeaseLost, RETRY_INTERVAL, Receiver, Term};
+use postbox_engine::SourceError;
 use postbox_sinks::internal::receive::{Fetched, Reader};
-use postbox_sources::internal::queue::{Fate, QueueEvent};
+use postbox_sources::internal::queue::{Checkpoint, Fate, QueueEvent, Recognition, TopicProgress};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,6 +17,8 @@ const BROKER_TIMEOUT: Duration = Duration::from_secs(45);
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The messages of each batch that a legacy consumer also reads by the new rules, until it has warned.
+const COMPARED_MESSAGES: usize = 32;
 
 pub(super) struct Pump<'a> {
     receiver: &'a Receiver,
@@ -22,18 +27,34 @@ pub(super) struct Pump<'a> {
     stopped: watch::Receiver<bool>,
     backoff: Duration,
     must_not_reopen: bool,
+    recognition: Recognition,
+    has_warned_of_recognition: bool,
+    /// `None` if the queue stores no positions yet.
+    revision: Option<i64>,
+    /// After the last stored batch.
+    position: Option<String>,
+    /// A warning to store with the next batch.
+    notice: Option<String>,
 }
 
 /// Why a reader is closed.
 enum End {
     Stopped,
     LeaseLost,
+    /// The database was restored or migrated, or an operator has moved the consumer.
+    PositionChanged,
     Broker(String),
 }
 
 impl From<LeaseLost> for End {
     fn from(LeaseLost: LeaseLost) -> End {
         End::LeaseLost
+    }
+}
+
+impl From<String> for End {
+    fn from(error: String) -> End {
+        End::Broker(error)
     }
 }
 
@@ -44,16 +65,32 @@ impl<'a> Pump<'a> {
         topic: &'a str,
         stopped: watch::Receiver<bool>,
     ) -> Pump<'a> {
-        Pump { receiver, term, topic, stopped, backoff: BACKOFF_MIN, must_not_reopen: false }
+        Pump {
+            receiver,
+            term,
+            topic,
+            stopped,
+            backoff: BACKOFF_MIN,
+            must_not_reopen: false,
+            recognition: Recognition::default(),
+            has_warned_of_recognition: false,
+            revision: None,
+            position: None,
+            notice: None,
+        }
     }
 
     /// Returns at the stop signal, after the batch that it is storing.
     pub(super) async fn run(mut self) -> Result<(), LeaseLost> {
         loop {
-            let Err(end) = self.read().await;
+            let Err(end) = Box::pin(self.read()).await;
             match end {
                 End::Stopped => return Ok(()),
                 End::LeaseLost => return Err(LeaseLost),
+                End::PositionChanged => {
+                    self.receiver.renew(self.term).await?;
+                    tracing::info!(consumer = %self.receiver.name, topic = self.topic, "the stored position has changed");
+                }
                 End::Broker(error) => self.report(&error),
             }
             let pause = if self.must_not_reopen { Duration::MAX } else { self.backoff };
@@ -79,27 +116,113 @@ impl<'a> Pump<'a> {
         while !self.has_room().await? {
             receiver.topic_health(topic, |health| health.error = None);
         }
-        let subscription = receiver.subscription(topic, term.has_read(topic));
+
+        self.recognition = self.query(|| receiver.store.call(|inlet| async move { inlet.recognition().await })).await?;
+        let progress = self.progress().await?;
+        let mut subscription = receiver.subscription(topic, term.has_read(topic), progress.as_ref());
+        if progress.is_none() && self.revision.is_none() {
+            subscription.position = self.position.clone();
+        }
+        self.position.clone_from(&subscription.position);
+        self.revision = progress.as_ref().map(|progress| progress.revision);
+
         let mut reader = self.unless_stopped(limited(receiver.broker.open(&subscription))).await??;
+        self.start(&mut *reader, progress.as_ref()).await?;
         receiver.note_opened(term, topic).await?;
+
         let end = self.pump(&mut *reader).await;
         self.must_not_reopen = reader.must_not_reopen();
         end
     }
 
+    async fn progress(&mut self) -> Result<Option<TopicProgress>, End> {
+        let Pump { receiver, topic, .. } = *self;
+        let broker = receiver.settings.origin();
+        self.query(|| receiver.store.call(|inlet| async move { inlet.progress(topic, broker).await })).await
+    }
+
+    /// Stores what the reader has found, before moving the group erases the evidence.
+    async fn start(&mut self, reader: &mut dyn Reader, progress: Option<&TopicProgress>) -> Result<(), End> {
+        let mut opening = reader.opening();
+        if !reader.can_rewind() {
+            opening.gaps.extend(progress.and_then(|progress| self.lost_commits(progress)));
+        }
+        if opening.is_group_ahead {
+            self.warn(self.receiver.group_ahead_warning());
+        }
+        self.store(opening.gaps.into_iter().map(Fetched::Gap).collect(), reader.position()).await?;
+
+        limited(reader.start()).await?;
+        if reader.position() != self.position {
+            self.store(Vec::new(), reader.position()).await?;
+        }
+        Ok(())
+    }
+
+    /// Only the receiver that was active during a failover knows whether that has lost anything.
+    fn lost_commits(&self, progress: &TopicProgress) -> Option<String> {
+        let finding = match self.receiver.commits().get(self.topic) {
+            Some(last) if last.revision > progress.revision => "has lost commits",
+            Some(last) if last.term == self.term.id => return None,
+            _ if progress.is_from_other_database => "was restored or has failed over",
+            _ => return None,
+        };
+        Some(format!("the consumer's database {finding}, and the broker cannot deliver acknowledged messages again"))
+    }
+
+    fn warn(&mut self, warning: String) {
+        tracing::warn!(consumer = %self.receiver.name, topic = self.topic, "{warning}");
+        self.notice = Some(warning);
+    }
+
     async fn pump(&mut self, reader: &mut dyn Reader) -> Result<std::convert::Infallible, End> {
         let mut next_inspection = Instant::now();
+        let mut is_acknowledged = true;
+
         loop {
-            if self.has_room().await? {
+            // A full queue still takes what the broker has already sent. Without an acknowledgement, it sends no more.
+            let has_room = self.has_room().await?;
+            if has_room || reader.is_congested() {
                 let batch = self.unless_stopped(limited(reader.fetch())).await??;
-                if !batch.is_empty() {
-                    self.store(batch).await?;
-                    limited(reader.acknowledge()).await?;
+                let position = reader.position();
+                if !batch.is_empty() || position != self.position {
+                    self.store(batch, position).await?;
+                    is_acknowledged = false;
                 }
             }
+            if has_room && !std::mem::replace(&mut is_acknowledged, true) {
+                limited(reader.acknowledge()).await?;
+            }
+
             if Instant::now() >= next_inspection {
+                self.verify_revision().await?;
                 self.inspect(reader).await?;
                 next_inspection = Instant::now() + INSPECTION_INTERVAL;
+            }
+        }
+    }
+
+    /// An idle topic has no batch that would notice a change.
+    async fn verify_revision(&mut self) -> Result<(), End> {
+        let progress = self.progress().await?;
+        if progress.as_ref().map(|progress| progress.revision) != self.revision {
+            return Err(End::PositionChanged);
+        }
+
+        // This records that a failover has lost nothing.
+        if progress.is_some_and(|progress| progress.is_from_other_database) {
+            self.store(Vec::new(), self.position.clone()).await?;
+        }
+        Ok(())
+    }
+
+    /// Repeats a query until it succeeds.
+    async fn query<T, F: Future<Output = Result<T, SourceError>>>(&mut self, call: impl Fn() -> F) -> Result<T, End> {
+        loop {
+            let result = self.unless_stopped(call()).await?;
+            match self.receiver.note(self.topic, result) {
+                Some(found) => return Ok(found),
+                None => self.unless_stopped(sleep(RETRY_INTERVAL)).await?,
             }
         }
     }
@@ -113,25 +236,53 @@ impl<'a> Pump<'a> {
         Ok(has_room)
     }
 
-    async fn store(&mut self, batch: Vec<Fetched>) -> Result<(), End> {
-        let Pump { receiver, term, topic, .. } = *self;
+    async fn decode(&mut self, batch: Vec<Fetched>) -> Result<Vec<QueueEvent>, End> {
+        let receiver = self.receiver;
+        let rules = receiver.rules(self.topic, self.recognition);
         let bodies = loop {
-            match self.unless_stopped(receiver.decode_bodies(&batch)).await? {
+            match self.unless_stopped(receiver.decode_bodies(&batch, rules)).await? {
                 Ok(bodies) => break bodies,
                 Err(error) => self.report(&error),
             }
             self.unless_stopped(sleep(RETRY_INTERVAL)).await?;
         };
-        let events = batch.into_iter().zip(bodies);
-        let events =
-            Vec::from_iter(events.map(|(fetched, body)| decode::event_with(topic, fetched, body, &receiver.settings)));
+
+        if !self.has_warned_of_recognition
+            && let Some(warning) =
+                receiver.recognition_warning(&batch[..batch.len().min(COMPARED_MESSAGES)], &bodies, rules)
+        {
+            self.has_warned_of_recognition = true;
+            self.warn(warning);
+        }
+        Ok(batch.into_iter().zip(bodies).map(|(fetched, body)| decode::event(fetched, body, rules)).collect())
+    }
+
+    async fn store(&mut self, batch: Vec<Fetched>, position: Option<String>) -> Result<(), End> {
+        let Pump { receiver, term, topic, .. } = *self;
+        let events = self.decode(batch).await?;
+        let notice = self.notice.take();
+        let checkpoint = self.revision.map(|revision| Checkpoint {
+            topic,
+            broker: receiver.settings.origin(),
+            revision,
+            position: position.as_deref(),
+            notice: notice.as_deref(),
+        });
+
         loop {
-            match receiver.note(topic, receiver.store.add(Some(term.id), &events).await) {
+            match receiver.note(topic, receiver.store.add(Some(term.id), checkpoint, &events).await) {
                 Some(true) => break,
-                Some(false) => return Err(End::LeaseLost),
+                Some(false) => return Err(End::PositionChanged),
                 None => self.unless_stopped(sleep(RETRY_INTERVAL)).await?,
             }
         }
+
+        self.position = position;
+        if let Some(revision) = &mut self.revision {
+            *revision += 1;
+            receiver.commits().insert(topic.into(), Commit { term: term.id, revision: *revision });
+        }
+
         let mut reasons = events.iter().filter_map(reason_of_death);
         if let Some(error) = reasons.next() {
             tracing::warn!(consumer = %receiver.name, topic, events = 1 + reasons.count(), error, "stored messages as dead");
@@ -162,9 +313,9 @@ impl<'a> Pump<'a> {
     }
 }
 
-async fn limited<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, End> {
+pub(super) async fn limited<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let silent = |_| Err("the broker does not respond; hint: check the network and the broker's log".into());
-    timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(silent).map_err(End::Broker)
+    timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(silent)
 }
 
 fn reason_of_death(event: &QueueEvent) -> Option<&str> {

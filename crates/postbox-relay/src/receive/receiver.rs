@@ -1,6 +1,6 @@
 //! One consumer's receiver: it stands by, acquires the lease, and runs a pump for each topic while it holds the lease.
 
-use super::decode;
+use super::decode::{self, Rules};
 use super::health::{Health, TopicHealth, Trouble};
 use super::pump::Pump;
 use super::store::Store;
@@ -9,10 +9,10 @@ use crate::failure::{Failure, with_causes};
 use crate::identity;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceError;
-use postbox_sinks::connector::Diagnosis;
-use postbox_sinks::internal::receive::{self as broker, Fetched, Start, Subscription};
+use postbox_sinks::internal::receive::{self as broker, EXCESS_BYTES_MAX, Fetched, Start, Subscription};
 use postbox_sinks::internal::schemas::{Decoded, Decoder, RegistryOptions};
-use postbox_sources::internal::queue::Fate;
+use postbox_sources::internal::queue::{Recognition, TopicProgress};
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,7 +22,6 @@ use uuid::Uuid;
 /// The longest wait before a standby asks for the lease again, and before a failed call is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3);
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name under which the lease's errors are kept, beside those of the topics.
 const LEASE_TASK: &str = "";
 
@@ -30,12 +29,21 @@ pub(crate) struct Receiver {
     pub(crate) name: String,
     pub(super) settings: ReceiveSettings,
     pub(super) broker: Box<dyn broker::Receiver>,
-    registry: Option<Box<dyn Decoder>>,
+    pub(super) registry: Option<Box<dyn Decoder>>,
     pub(super) store: Store,
     pub(crate) owner: String,
-    lease: Duration,
+    pub(super) lease: Duration,
     drain_timeout: Duration,
     health: Mutex<Health>,
+    /// By topic. They outlive a term, because a restore can end that.
+    commits: Mutex<HashMap<String, Commit>>,
+}
+
+/// The last checkpoint that this process has stored.
+#[derive(Clone, Copy)]
+pub(super) struct Commit {
+    pub(super) term: Uuid,
+    pub(super) revision: i64,
 }
 
 /// One period of holding the lease.
@@ -64,7 +72,7 @@ impl Receiver {
             .iter()
             .try_for_each(|topic| broker.validate_topic(topic))
             .map_err(|why| invalid(".topics", &why))?;
-        if !broker.has_groups() && (section.group.is_some() || section.begin == Begin::Now) {
+        if broker.log().is_none() && (section.group.is_some() || section.begin == Begin::Now) {
             let problem =
                 format!("{} delivers whatever the queue holds, so `group` and `begin` do not apply", section.origin());
             return Err(invalid("", &problem).remedy("remove the keys, and give each consumer a queue of its own"));
@@ -80,6 +88,7 @@ impl Receiver {
             lease: settings.relay.lease,
             drain_timeout: settings.relay.drain_timeout,
             health: Mutex::default(),
+            commits: Mutex::default(),
         })
     }
 
@@ -88,31 +97,12 @@ impl Receiver {
         self.health().trouble()
     }
 
-    /// The lines of `postbox check` about the broker.
-    pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
-        let mut results = Vec::new();
-        for topic in &self.settings.topics {
-            let found = timeout(DIAGNOSIS_TIMEOUT, self.broker.diagnose(&self.subscription(topic, false))).await;
-            let found = found.unwrap_or_else(|_| Err("the broker does not respond; hint: check the network".into()));
-            for mut line in found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]) {
-                line.message = format!("topic {topic}: {}", line.message);
-                results.push(line);
-            }
-        }
-        if let Some(registry) = &self.registry {
-            results.push(
-                registry.check().await.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")),
-            );
-        }
-        results
-    }
-
     /// What the schema registry makes of each message. The error says why the registry is unavailable.
-    pub(super) async fn decode_bodies(&self, batch: &[Fetched]) -> Result<Vec<Decoded>, String> {
+    pub(super) async fn decode_bodies(&self, batch: &[Fetched], rules: Rules<'_>) -> Result<Vec<Decoded>, String> {
         let mut bodies = vec![Decoded::Unchanged; batch.len()];
         let Some(registry) = &self.registry else { return Ok(bodies) };
         for (fetched, decoded) in batch.iter().zip(&mut bodies) {
-            if let Some((body, header)) = decode::encoded_parts(fetched) {
+            if let Some((body, header)) = decode::encoded_parts(fetched, rules) {
                 *decoded = registry.decode(&body, header).await?;
             }
         }
@@ -164,7 +154,9 @@ impl Receiver {
         };
         *self.health() = Health { has_started: true, ..Health::default() };
         match outcome {
-            Err(LeaseLost) => tracing::warn!(consumer = %self.name, "another receiver has taken over"),
+            Err(LeaseLost) => {
+                tracing::warn!(consumer = %self.name, "another receiver has taken over, or the database was restored")
+            }
             // If the release fails, the lease expires.
             Ok(()) => drop(
                 timeout(RENEWAL_INTERVAL_MAX, self.store.call(|inlet| async move { inlet.release(term.id).await }))
@@ -182,7 +174,7 @@ impl Receiver {
         }
     }
 
-    async fn renew(&self, term: &Term) -> Result<(), LeaseLost> {
+    pub(super) async fn renew(&self, term: &Term) -> Result<(), LeaseLost> {
         let renewal = async {
             let topics = &term.topics.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let report = &self.health().report_without(LEASE_TASK);
@@ -191,33 +183,6 @@ impl Receiver {
             Ok(is_held && self.decode_again(term).await?)
         };
         if self.note(LEASE_TASK, renewal.await) == Some(false) { Err(LeaseLost) } else { Ok(()) }
-    }
-
-    /// Decodes some of the undecodable messages that an operator has retried, with today's configuration. Returns whether
-    /// the lease is still held.
-    async fn decode_again(&self, term: &Term) -> Result<bool, SourceError> {
-        let started = Instant::now();
-        while started.elapsed() < self.lease / 6 {
-            let messages = self.store.call(|inlet| async move { inlet.rereads().await }).await?;
-            if messages.is_empty() {
-                break;
-            }
-            let originals = Vec::from_iter(messages.iter().map(|message| decode::original(&message.event)));
-            // While the registry is unavailable, the messages wait for a later renewal.
-            let Ok(Ok(bodies)) = timeout(self.lease / 6, self.decode_bodies(&originals)).await else { break };
-            let events =
-                Vec::from_iter(messages.iter().zip(originals).zip(bodies).map(|((stored, original), body)| {
-                    decode::event_with(&stored.event.topic, original, body, &self.settings)
-                }));
-            let error = |n: usize| if let Fate::Undecodable(error) = &events[n].fate { Some(&**error) } else { None };
-            let outcomes = &Vec::from_iter(messages.iter().enumerate().map(|(n, message)| (message, error(n))));
-            let decoded = Vec::from_iter((0..events.len()).filter(|n| error(*n).is_none()).map(|n| events[n].clone()));
-            if !decoded.is_empty() && !self.store.add(Some(term.id), &decoded).await? {
-                return Ok(false);
-            }
-            self.store.call(|inlet| async move { inlet.finish_rereads(outcomes).await }).await?;
-        }
-        Ok(true)
     }
 
     /// Records that the broker has the consumer's position from now on.
@@ -230,14 +195,31 @@ impl Receiver {
         self.renew(term).await
     }
 
-    pub(super) fn subscription(&self, topic: &str, has_read: bool) -> Subscription {
+    pub(super) fn subscription(&self, topic: &str, has_read: bool, progress: Option<&TopicProgress>) -> Subscription {
         let start = match self.settings.begin {
             _ if has_read => Start::Resume,
             Begin::Oldest => Start::Oldest,
             Begin::Now => Start::Now,
         };
-        let group = self.settings.group.clone().unwrap_or_else(|| self.name.clone());
-        Subscription { topic: topic.into(), group, start, batch_max: self.settings.batch_max, reservation: self.lease }
+
+        Subscription {
+            topic: topic.into(),
+            group: self.settings.group.clone().unwrap_or_else(|| self.name.clone()),
+            start,
+            position: progress.and_then(|progress| progress.position.clone()),
+            stores_position: progress.is_some(),
+            batch_max: self.settings.batch_max,
+            message_bytes_max: self.settings.event_bytes_max + EXCESS_BYTES_MAX,
+            reservation: self.lease,
+        }
+    }
+
+    pub(super) fn rules<'a>(&'a self, topic: &'a str, recognition: Recognition) -> Rules<'a> {
+        Rules { settings: &self.settings, recognition, topic }
+    }
+
+    pub(super) fn commits(&self) -> MutexGuard<'_, HashMap<String, Commit>> {
+        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps a task's database error for the health reports, and logs it once.

@@ -1,7 +1,7 @@
 //! `sink = "queue"`: delivers a stream straight into the queues of the consumers that have `from = "queue"`. Events pass
 //! through the receiver's decoder, so a handler sees the same event as behind a broker.
 
-use super::decode;
+use super::decode::{self, Rules};
 use super::store::Store;
 use crate::config::{ReceiveSettings, Settings};
 use crate::failure::{Failure, with_causes};
@@ -9,7 +9,8 @@ use async_trait::async_trait;
 use postbox_engine::{Headers, Limits, Message, SendError, SendErrorKind, Sink, SourceError};
 use postbox_sinks::connector::{Connector, Destinations, Diagnosis};
 use postbox_sinks::internal::receive::{BATCH_BYTES, Fetched, Incoming};
-use postbox_sources::internal::queue::{Fate, QueueEvent};
+use postbox_sinks::internal::schemas::Decoded;
+use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -55,13 +56,15 @@ impl QueueSink {
         self.require_consumer(&message.destination)?;
         let wanting =
             self.consumers.iter().enumerate().filter(|(_, (section, _))| section.may_receive(&message.destination));
-        let decode = |(n, (section, _)): (usize, &(ReceiveSettings, Store))| match decode::event(
-            &message.destination,
-            fetched(message),
-            section,
-        ) {
-            QueueEvent { fate: Fate::Undecodable(error), .. } => Err(SendError::new(SendErrorKind::Rejected, error)),
-            event => Ok((n, event)),
+        let decode = |(n, (settings, _)): (usize, &(ReceiveSettings, Store))| {
+            // Both kinds of recognition read postbox's own messages alike.
+            let rules = Rules { settings, recognition: Recognition::Whole, topic: &message.destination };
+            match decode::event(fetched(message), Decoded::Unchanged, rules) {
+                QueueEvent { fate: Fate::Undecodable(error), .. } => {
+                    Err(SendError::new(SendErrorKind::Rejected, error))
+                }
+                event => Ok((n, event)),
+            }
         };
         wanting.map(decode).collect()
     }
@@ -71,7 +74,7 @@ impl QueueSink {
         for ((_, store), events) in self.consumers.iter().zip(batches).filter(|(_, events)| !events.is_empty()) {
             if !store.has_room().await.map_err(unavailable)? {
                 return Err(SendError::new(SendErrorKind::Unavailable, store.full_message()));
-            } else if !store.add(None, events).await.map_err(unavailable)? {
+            } else if !store.add(None, None, events).await.map_err(unavailable)? {
                 return Err(SendError::new(
                     SendErrorKind::Unavailable,
                     "the consumer's row was deleted; hint: run `postbox migrate`",
@@ -94,7 +97,7 @@ fn fetched(message: &Message) -> Fetched {
     headers.push("aggregate_type", event.aggregate_type().as_bytes());
     message.headers.iter().for_each(|(name, value)| headers.push(name, value));
     let (key, body) = (Some(event.aggregate_id().into()), message.body().map(<[u8]>::to_vec));
-    Fetched::Message(Incoming { topic: None, key, headers, body, position: Some(message.id_text()) })
+    Fetched::Message(Incoming { key, headers, body, position: Some(message.id_text()), ..Incoming::default() })
 }
 
 impl Sink for QueueSink {

@@ -2,7 +2,7 @@
 
 use crate::config::{ConfigError, Settings};
 use postbox_engine::{SourceError, SourceErrorKind};
-use postbox_sources::internal::queue::{Inlet, Policy, Queue, QueueEvent};
+use postbox_sources::internal::queue::{Checkpoint, Inlet, Policy, Queue, QueueEvent};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -16,7 +16,7 @@ const COUNT_COST_FACTOR: u32 = 10;
 const COUNT_INTERVAL_FULL: Duration = Duration::from_millis(250);
 
 pub(super) struct Store {
-    queue: Arc<Queue>,
+    pub(super) queue: Arc<Queue>,
     consumer: String,
     policy: Policy,
     events_max: u64,
@@ -63,9 +63,14 @@ impl Store {
         })
     }
 
-    /// Returns false if `term` no longer holds the lease.
-    pub(super) async fn add(&self, term: Option<Uuid>, events: &[QueueEvent]) -> Result<bool, SourceError> {
-        let added = self.call(|inlet| async move { inlet.store(term, events).await }).await;
+    /// Returns false if `term` no longer holds the lease, or the topic is not at the checkpoint's revision.
+    pub(super) async fn add(
+        &self,
+        term: Option<Uuid>,
+        checkpoint: Option<Checkpoint<'_>>,
+        events: &[QueueEvent],
+    ) -> Result<bool, SourceError> {
+        let added = self.call(|inlet| async move { inlet.store(term, checkpoint, events).await }).await;
         self.size_bound.fetch_add(events.len() as u64, Relaxed);
         added
     }

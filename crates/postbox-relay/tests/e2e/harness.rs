@@ -325,8 +325,13 @@ impl Running {
 
     /// The process's current resident set size.
     pub(crate) fn resident_bytes(&self) -> usize {
+        self.memory("VmRSS")
+    }
+
+    /// A size from the process's status file, in bytes.
+    pub(crate) fn memory(&self, name: &str) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS")).unwrap();
+        let line = status.lines().find(|line| line.starts_with(name)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
     }
 

@@ -91,6 +91,7 @@ impl AmqpConfig {
                 AddressType::Topic => "topic",
             }),
             has_sessions: self.sessions,
+            valve: None,
         })
     }
 

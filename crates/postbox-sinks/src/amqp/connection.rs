@@ -3,6 +3,7 @@
 use super::producer::Producer;
 use crate::link::Endpoint;
 use crate::outcome::unavailable;
+use crate::valve::Valve;
 use async_trait::async_trait;
 use fe2o3_amqp::Session;
 use fe2o3_amqp::connection::{ConnectionHandle, OpenError};
@@ -32,6 +33,8 @@ pub(super) struct Broker {
     pub(super) address_type: Option<&'static str>,
     /// Whether a receiver must lock a session of Service Bus before it gets messages.
     pub(super) has_sessions: bool,
+    /// Set for a reader's connection.
+    pub(super) valve: Option<Arc<Valve>>,
 }
 
 pub(super) struct Connection {
@@ -71,10 +74,12 @@ impl Endpoint for Broker {
 
     async fn connect(&self) -> Result<Connection, String> {
         let unreachable = |error: std::io::Error| format!("{error}; hint: check the address, the network and TLS");
-        let tcp = TcpStream::connect((&*self.host, self.port)).await.map_err(unreachable)?;
+        let mut tcp = TcpStream::connect((&*self.host, self.port)).await.map_err(unreachable)?;
         tcp.set_nodelay(true).map_err(unreachable)?;
         let stream = tcp.as_fd().try_clone_to_owned().map_err(unreachable)?.into();
         let socket = Socket { stream, is_closed: false.into() };
+        self.valve.iter().try_for_each(|valve| valve.install(&mut tcp)).map_err(unreachable)?;
+
         let builder = fe2o3_amqp::Connection::builder()
             .container_id(unique_name())
             .hostname(&*self.virtual_host)

@@ -1,7 +1,8 @@
 //! Converts between postbox's messages and AMQP's, in a way that keeps an event's headers from steering the broker.
 
+use super::encoded::Encoded;
 use super::errors::too_large;
-use crate::internal::receive::Incoming;
+use crate::internal::receive::{Fetched, Incoming};
 use crate::portable;
 use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Body, Data, Header, MessageId, Properties};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
@@ -60,42 +61,62 @@ pub(super) fn encode(message: &Message, bytes_max: usize) -> Result<messaging::M
     })
 }
 
-/// The client hides the link capabilities that would reveal a RabbitMQ stream sooner.
-pub(super) fn is_from_stream(message: &messaging::Message<Body<Value>>) -> bool {
+/// A RabbitMQ stream adds this annotation, and a message keeps it when it is forwarded to a queue.
+pub(super) fn has_stream_offset(message: &messaging::Message<Body<Encoded>>) -> bool {
     message.message_annotations.iter().flat_map(|all| all.0.keys()).any(|key| *key == "x-stream-offset".into())
 }
 
-pub(super) fn decode(message: messaging::Message<Body<Value>>) -> Result<Incoming, String> {
+pub(super) fn decode(message: messaging::Message<Body<Encoded>>) -> Fetched {
     let mut headers = Headers::with_capacity(256);
     for (name, value) in message.application_properties.into_iter().flat_map(|all| all.0) {
         if let Some(bytes) = bytes_of(value.into()) {
             headers.push(&name, &bytes);
         }
     }
-    let mut key = None;
-    // postbox repeats its own headers in the properties.
-    if let Some(properties) = message.properties.filter(|_| headers.get("event_id").is_none()) {
-        let named = [
-            ("message_id", properties.message_id.map(id_text)),
-            ("type", properties.subject),
-            ("content-type", properties.content_type.map(|symbol| symbol.0)),
-            ("content-encoding", properties.content_encoding.map(|symbol| symbol.0)),
-            ("correlation_id", properties.correlation_id.map(id_text)),
-        ];
-        for (name, value) in named {
-            if let Some(value) = value.filter(|_| headers.get(name).is_none()) {
-                headers.push(name, value.as_bytes());
+
+    let standard = message.properties.unwrap_or_default();
+    let named = [
+        ("message_id", standard.message_id.map(id_text)),
+        ("type", standard.subject),
+        ("content-type", standard.content_type.map(|symbol| symbol.0)),
+        ("content-encoding", standard.content_encoding.map(|symbol| symbol.0)),
+        ("correlation_id", standard.correlation_id.map(id_text)),
+    ];
+    let mut properties = Headers::with_capacity(160);
+    for (name, value) in named {
+        value.iter().for_each(|value| properties.push(name, value.as_bytes()));
+    }
+
+    let incoming =
+        Incoming { key: standard.group_id.map(String::into_bytes), headers, properties, ..Incoming::default() };
+    match body_bytes(message.body) {
+        Ok(body) => Fetched::Message(Incoming { body, ..incoming }),
+        Err(encoded) => Fetched::Unreadable(
+            Incoming { body: Some(encoded), ..incoming },
+            "the client cannot decode its body, which is stored in AMQP's encoding".into(),
+        ),
+    }
+}
+
+/// The error has the encoded values.
+fn body_bytes(body: Body<Encoded>) -> Result<Option<Vec<u8>>, Vec<u8>> {
+    match body {
+        Body::Empty => Ok(None),
+        Body::Data(sections) => {
+            let mut sections = sections.into_iter().map(|Data(bytes)| bytes.into_vec());
+            let mut bytes = sections.next().unwrap_or_default();
+            sections.for_each(|section| bytes.extend(section));
+            Ok(Some(bytes))
+        }
+        Body::Value(value) => value.0.decode().map(bytes_of).ok_or(value.0.0),
+        Body::Sequence(lists) => {
+            let encoded = Vec::from_iter(lists.into_iter().flat_map(|list| list.0));
+            match encoded.iter().map(Encoded::decode).collect() {
+                Some(values) => Ok(bytes_of(Value::List(values))),
+                None => Err(encoded.into_iter().flat_map(|value| value.0).collect()),
             }
         }
-        key = properties.group_id.map(String::into_bytes);
     }
-    let body = match message.body {
-        Body::Data(sections) => Some(sections.into_iter().flat_map(|Data(bytes)| bytes.into_vec()).collect()),
-        Body::Value(value) => bytes_of(value.0),
-        Body::Sequence(lists) => bytes_of(Value::List(lists.into_iter().flat_map(|list| list.0).collect())),
-        Body::Empty => None,
-    };
-    Ok(Incoming { key, headers, body, ..Incoming::default() })
 }
 
 fn id_text(id: MessageId) -> String {

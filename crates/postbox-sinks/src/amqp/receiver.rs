@@ -4,11 +4,13 @@
 //! sessions that have messages, and releases them after the acknowledgement.
 
 use super::connection::{Broker, Connection, unique_name};
+use super::encoded::Encoded;
 use super::errors::{self, TIMEOUT};
 use super::message;
 use crate::connector::Diagnosis;
 use crate::internal::receive::{BATCH_BYTES, Fetched, Reader, Receiver, Subscription};
 use crate::link::Endpoint;
+use crate::valve::Valve;
 use async_trait::async_trait;
 use fe2o3_amqp::link::delivery::DeliveryInfo;
 use fe2o3_amqp::link::{CreditMode, RecvError};
@@ -16,30 +18,42 @@ use fe2o3_amqp::session::SessionHandle;
 use fe2o3_amqp::types::definitions::SenderSettleMode;
 use fe2o3_amqp::types::messaging::{Body, DistributionMode, Source};
 use fe2o3_amqp::types::primitives::{Symbol, Value};
-use futures_util::FutureExt;
 use futures_util::future::join_all;
+use serde_amqp::described::Described;
+use serde_amqp::descriptor::Descriptor;
+use std::sync::Arc;
 use std::time::Duration;
 
 const WAIT: Duration = Duration::from_secs(1);
 const CLOSE_WAIT: Duration = Duration::from_secs(10);
-/// The broker sends at most this many messages per fetch, whatever their size.
+/// The broker sends at most this many messages per fetch.
 const CREDIT_MAX: usize = 1_000;
+/// The same for all sessions together. They have no valve, because locking one needs a reply from behind the deliveries.
+const SESSIONS_CREDIT_MAX: usize = 256;
 /// Each has a link and an AMQP session of its own.
 const LOCKED_SESSIONS_MAX: usize = 32;
 /// A null value asks Service Bus for any session that has messages.
 const SESSION_FILTER: &str = "com.microsoft:session-filter";
+const STREAM_OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
 
 /// A receiving link, with the messages that it has fetched.
 pub(super) struct Consumer {
     link: fe2o3_amqp::Receiver,
     _session: SessionHandle<()>,
     unsettled: Vec<DeliveryInfo>,
+    /// What the last fetch has left of its credit.
+    credit: usize,
     has_unreadable_message: bool,
+    has_stream_offset: bool,
 }
 
 pub(super) struct QueueReader {
     consumers: Vec<Consumer>,
     connection: Connection,
+    valve: Arc<Valve>,
+    /// Set until the address is known not to be a stream.
+    unverified: Option<(Broker, String)>,
+    must_not_reopen: bool,
     /// For a queue with sessions: its address.
     with_sessions: Option<String>,
     /// How many sessions the next fetch asks for.
@@ -51,10 +65,6 @@ pub(super) struct QueueReader {
 impl Receiver for Broker {
     fn validate_topic(&self, address: &str) -> Result<(), String> {
         message::validate_address(address)
-    }
-
-    fn has_groups(&self) -> bool {
-        false
     }
 
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
@@ -82,11 +92,27 @@ fn next_session(address: &str) -> Source {
     Source::builder().address(address).add_to_filter_using_legacy_format(SESSION_FILTER, Value::Null).build()
 }
 
+/// The client hides the link capabilities that would tell, but only a stream cares whether an offset is valid.
+async fn is_stream(broker: &Broker, address: &str) -> Result<bool, String> {
+    let accepts = async |offset: &str| {
+        let connection = broker.open_connection().await?;
+        let filter = Described {
+            descriptor: Descriptor::Name(STREAM_OFFSET_FILTER.into()),
+            value: Value::String(offset.into()),
+        };
+        let filter = Source::builder().add_to_filter(STREAM_OFFSET_FILTER, filter).build().filter;
+
+        let attached = Consumer::attach(&connection, Source { filter, ..queue(&connection, address) }).await;
+        Ok::<_, String>(attached.is_ok())
+    };
+    Ok(!Box::pin(accepts("nowhere")).await? && Box::pin(accepts("next")).await?)
+}
+
 impl Consumer {
     /// `None` if the source asks for a session, and none has messages. The link gets no message before its first fetch.
     pub(super) async fn attach(connection: &Connection, source: Source) -> Result<Option<Consumer>, String> {
         let mut session = connection.session().await.map_err(|error| error.message)?;
-        let asks_for_session = source.filter.is_some();
+        let asks_for_session = source.filter.iter().flat_map(|all| all.keys()).any(|name| name.0 == SESSION_FILTER);
         let mut link = fe2o3_amqp::Receiver::builder()
             .name(unique_name())
             .source(source)
@@ -112,7 +138,14 @@ impl Consumer {
                 "the address copies its messages, and keeps no position for a consumer; hint: use a queue".into()
             );
         }
-        Ok(Some(Consumer { link, _session: session, unsettled: Vec::new(), has_unreadable_message: false }))
+        Ok(Some(Consumer {
+            link,
+            _session: session,
+            unsettled: Vec::new(),
+            credit: 0,
+            has_unreadable_message: false,
+            has_stream_offset: false,
+        }))
     }
 
     /// The address as the broker has named it.
@@ -122,48 +155,46 @@ impl Consumer {
 
     /// The link has credit only during a fetch. Service Bus would otherwise deliver a message to a paused receiver again
     /// whenever its lock expires, and dead-letter it after ten deliveries.
-    async fn fetch(&mut self, count_max: usize, bytes_max: usize) -> Result<Vec<Fetched>, String> {
-        let count_max = count_max.clamp(1, CREDIT_MAX);
+    async fn fetch(&mut self, valve: &Valve, count_max: usize, bytes_max: usize) -> Result<Vec<Fetched>, String> {
+        // Behind a closed valve, the messages of the last credit are still on their way.
+        self.credit = if valve.is_closed() { self.credit } else { count_max }.clamp(1, CREDIT_MAX);
+
         // The next receive tells why a link has ended.
-        _ = self.link.set_credit(count_max as u32).await;
-        let batch = self.receive(count_max, bytes_max).await?;
+        _ = self.link.set_credit(self.credit as u32).await;
+        let batch = self.receive(valve, bytes_max).await?;
         _ = self.link.set_credit(0).await;
         Ok(batch)
     }
 
-    async fn receive(&mut self, count_max: usize, bytes_max: usize) -> Result<Vec<Fetched>, String> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut next = tokio::time::timeout(WAIT, Box::pin(self.link.recv::<Body<Value>>())).await.ok();
+    async fn receive(&mut self, valve: &Valve, bytes_max: usize) -> Result<Vec<Fetched>, String> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut next = tokio::time::timeout(WAIT, valve.next(Box::pin(self.link.recv::<Body<Encoded>>()))).await.ok();
+
         while let Some(delivery) = next {
-            if delivery.as_ref().is_err_and(errors::is_idle_session) && batch.is_empty() {
-                break;
-            }
-            let (info, message) = delivery.map_err(|error| self.explain(&error))?.into_parts();
-            if message::is_from_stream(&message) {
-                // A new link would start after this message, and look healthy until the next one.
-                self.has_unreadable_message = true;
-                return Err(
-                    "the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into()
-                );
-            }
-            let incoming = message::decode(message)?;
-            bytes += incoming.body.as_ref().map_or(0, Vec::len);
+            let (info, message) = match delivery {
+                Ok(delivery) => delivery.into_parts(),
+                Err(error) if errors::is_idle_session(&error) && batch.is_empty() => break,
+                Err(RecvError::MessageDecode(_)) => {
+                    self.has_unreadable_message = true;
+                    break;
+                }
+                Err(error) => return Err(lost(&error)),
+            };
+            self.has_stream_offset |= message::has_stream_offset(&message);
             self.unsettled.push(info);
-            batch.push(Fetched::Message(incoming));
-            let has_room = bytes < bytes_max && batch.len() < count_max;
-            next = has_room.then(|| tokio::task::unconstrained(self.link.recv()).now_or_never()).flatten();
+            self.credit -= 1;
+
+            let fetched = message::decode(message);
+            if let Fetched::Message(message) | Fetched::Unreadable(message, _) = &fetched {
+                bytes += message.bytes();
+            }
+            batch.push(fetched);
+
+            let has_room = bytes < bytes_max && self.credit > 0;
+            next = has_room.then(|| valve.try_next(self.link.recv())).flatten();
         }
         Ok(batch)
-    }
-
-    fn explain(&mut self, error: &RecvError) -> String {
-        self.has_unreadable_message = matches!(error, RecvError::MessageDecode(_));
-        if self.has_unreadable_message {
-            return "a message is not valid AMQP; the receiver does not try again, because each try counts as a delivery of \
-                    the messages near it; hint: move that message out of the queue, and restart the receiver"
-                .into();
-        }
-        lost(error)
     }
 
     async fn close(self) {
@@ -178,21 +209,66 @@ fn lost(error: &dyn std::fmt::Display) -> String {
 
 impl QueueReader {
     pub(super) async fn open(broker: &Broker, address: &str, batch_max: usize) -> Result<QueueReader, String> {
-        let connection = broker.open_connection().await?;
-        let mut consumers = Vec::new();
-        if !broker.has_sessions {
-            consumers.extend(Consumer::attach(&connection, queue(&connection, address)).await?);
+        if broker.has_sessions {
+            let reader = QueueReader::new(broker.open_connection().await?, batch_max.min(SESSIONS_CREDIT_MAX));
+            return Ok(QueueReader { with_sessions: Some(address.into()), ..reader });
         }
-        let with_sessions = broker.has_sessions.then(|| address.into());
-        Ok(QueueReader { consumers, connection, with_sessions, sessions_wanted: 1, batch_max })
+
+        let valve = Arc::new(Valve::new());
+        let connection = Broker { valve: Some(valve.clone()), ..broker.clone() }.open_connection().await?;
+        let consumers = Vec::from_iter(Consumer::attach(&connection, queue(&connection, address)).await?);
+
+        let unverified = Some((broker.clone(), address.into()));
+        Ok(QueueReader { consumers, valve, unverified, ..QueueReader::new(connection, batch_max) })
     }
 
     pub(super) fn of(consumer: Consumer, connection: Connection, batch_max: usize) -> QueueReader {
-        QueueReader { consumers: vec![consumer], connection, with_sessions: None, sessions_wanted: 1, batch_max }
+        QueueReader { consumers: vec![consumer], ..QueueReader::new(connection, batch_max) }
+    }
+
+    fn new(connection: Connection, batch_max: usize) -> QueueReader {
+        QueueReader {
+            consumers: Vec::new(),
+            connection,
+            valve: Arc::new(Valve::new()),
+            unverified: None,
+            must_not_reopen: false,
+            with_sessions: None,
+            sessions_wanted: 1,
+            batch_max,
+        }
+    }
+
+    /// A new link to a stream would start after its last message, and look healthy until the next one.
+    async fn refuse_stream(&mut self) -> Result<(), String> {
+        let has_offset = self.consumers.iter().any(|consumer| consumer.has_stream_offset);
+        let Some((broker, address)) = self.unverified.take_if(|_| has_offset) else { return Ok(()) };
+
+        if is_stream(&broker, &address).await? {
+            self.must_not_reopen = true;
+            return Err(
+                "the queue is a stream, which keeps no position for a consumer; hint: use a quorum queue".into()
+            );
+        }
+        Ok(())
+    }
+
+    /// Closing the links settles the messages before the unreadable one.
+    async fn refuse_unreadable_message(&mut self) -> Result<(), String> {
+        if !self.consumers.iter().any(|consumer| consumer.has_unreadable_message) {
+            return Ok(());
+        }
+
+        self.must_not_reopen = true;
+        self.close_links().await;
+        Err("the client cannot decode the properties or annotations of the queue's first message; the receiver does not try \
+             again, because each try counts as a delivery of the messages near it; hint: move that message out of the \
+             queue, and restart the receiver"
+            .into())
     }
 
     async fn lock_sessions(&mut self, address: &str) -> Result<(), String> {
-        self.release_sessions().await;
+        self.close_links().await;
         let attaches = (0..self.sessions_wanted).map(|_| Consumer::attach(&self.connection, next_session(address)));
         for attached in join_all(attaches).await {
             self.consumers.extend(attached?);
@@ -204,7 +280,7 @@ impl QueueReader {
         Ok(())
     }
 
-    async fn release_sessions(&mut self) {
+    async fn close_links(&mut self) {
         join_all(self.consumers.drain(..).map(Consumer::close)).await;
     }
 }
@@ -212,15 +288,20 @@ impl QueueReader {
 #[async_trait]
 impl Reader for QueueReader {
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
+        self.refuse_unreadable_message().await?;
         if let Some(address) = self.with_sessions.clone() {
             self.lock_sessions(&address).await?;
         }
         let shares = self.consumers.len().max(1);
         let (count_max, bytes_max) = (self.batch_max / shares, BATCH_BYTES / shares);
         let mut batch = Vec::new();
-        for fetched in join_all(self.consumers.iter_mut().map(|consumer| consumer.fetch(count_max, bytes_max))).await {
+        for fetched in
+            join_all(self.consumers.iter_mut().map(|consumer| consumer.fetch(&self.valve, count_max, bytes_max))).await
+        {
             batch.extend(fetched?);
         }
+
+        self.refuse_stream().await?;
         Ok(batch)
     }
 
@@ -228,8 +309,10 @@ impl Reader for QueueReader {
         for Consumer { link, unsettled, .. } in &mut self.consumers {
             link.accept_all(unsettled.drain(..)).await.map_err(|error| lost(&error))?;
         }
+
+        self.refuse_unreadable_message().await?;
         if self.with_sessions.is_some() {
-            self.release_sessions().await;
+            self.close_links().await;
         }
         Ok(())
     }
@@ -238,7 +321,11 @@ impl Reader for QueueReader {
         Ok(None) // each broker has its own management protocol
     }
 
+    fn is_congested(&self) -> bool {
+        self.valve.is_closed() && self.consumers.iter().any(|consumer| consumer.credit > 0)
+    }
+
     fn must_not_reopen(&self) -> bool {
-        self.consumers.iter().any(|consumer| consumer.has_unreadable_message)
+        self.must_not_reopen
     }
 }

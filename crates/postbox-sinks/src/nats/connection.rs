@@ -129,6 +129,12 @@ impl Connection {
         self.domain.as_ref().map_or("$JS.API".into(), |domain| format!("$JS.{domain}.API"))
     }
 
+    /// Ends at the first loss of the connection after this call.
+    pub(super) fn interruption(&self) -> impl Future<Output = ()> + use<> {
+        let mut events = self.events.subscribe();
+        async move { while !matches!(events.recv().await, Ok(Event::Disconnected | Event::Closed) | Err(_)) {} }
+    }
+
     pub(super) fn jetstream(&self) -> async_nats::jetstream::Context {
         async_nats::jetstream::with_prefix(self.client.clone(), &self.api_prefix())
     }

@@ -63,14 +63,13 @@ pub(super) fn decode(PubsubMessage { data, mut attributes, message_id, ordering_
     if !packed.is_empty() {
         headers.push(PACKED, packed.as_bytes());
     }
-    // postbox's own key also has the aggregate's type.
-    let is_aggregate_id = !ordering_key.is_empty() && !attributes.contains_key("event_id");
+
     Incoming {
-        topic: None,
-        key: is_aggregate_id.then(|| ordering_key.into_bytes()),
+        key: (!ordering_key.is_empty()).then(|| ordering_key.into_bytes()),
         headers,
         body: Some(data),
         position: Some(message_id),
+        ..Incoming::default()
     }
 }
 

@@ -32,10 +32,6 @@ impl Receiver for Service {
         self.project.subscription(subscription).map(drop)
     }
 
-    fn has_groups(&self) -> bool {
-        false
-    }
-
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
         let puller = Puller::open(self, &subscription.topic, subscription.batch_max).await?;
         puller.settings().await?;

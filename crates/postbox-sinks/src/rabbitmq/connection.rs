@@ -3,6 +3,7 @@
 //! A broken connection is replaced by the next call. A blocked connection is kept, because only that connection learns
 //! when the server's alarm ends, and each new one would leave another copy of a batch in the server's buffers.
 
+use crate::valve::Valve;
 use futures_util::StreamExt;
 use lapin::options::ConfirmSelectOptions;
 use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
@@ -14,7 +15,7 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -27,12 +28,13 @@ const CHANNELS_MAX: usize = 32;
 pub(super) struct Endpoint {
     uri: AMQPUri,
     tls: Option<RustlsConnector>,
+    pub(super) valve: Option<Arc<Valve>>,
     current: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
 
 impl Endpoint {
     pub(super) fn new(uri: AMQPUri, tls: Option<RustlsConnector>) -> Endpoint {
-        Endpoint { uri, tls, current: tokio::sync::Mutex::default() }
+        Endpoint { uri, tls, valve: None, current: tokio::sync::Mutex::default() }
     }
 
     /// Returns the open connection, or connects.
@@ -61,15 +63,19 @@ impl Endpoint {
     async fn connect(&self) -> lapin::Result<Connection> {
         let socket = Socket::default();
         let (handle, tls) = (socket.stream.clone(), self.tls.clone());
+        let valve = self.valve.as_ref().map(Arc::downgrade);
         let amqp = lapin::Connection::connector(
             self.uri.clone(),
             lapin::runtime::default_runtime()?,
             async move |uri, runtime| {
                 let host = uri.authority.host.trim_matches(['[', ']']);
                 let address = runtime.to_socket_addrs((host.to_owned(), uri.authority.port));
-                let stream = AsyncTcpStream::connect(&runtime, address).await?;
-                if let AsyncTcpStream::Plain(plain) = &stream {
+                let mut stream = AsyncTcpStream::connect(&runtime, address).await?;
+                if let AsyncTcpStream::Plain(plain) = &mut stream {
                     _ = handle.set(plain.get_ref().as_fd().try_clone_to_owned()?.into());
+                    if let Some(valve) = valve.as_ref().and_then(Weak::upgrade) {
+                        valve.install(plain.get_mut())?;
+                    }
                 }
                 match &tls {
                     Some(tls) => Ok(stream.into_rustls(tls, host).await?),

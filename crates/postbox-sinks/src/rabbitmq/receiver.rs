@@ -7,6 +7,7 @@ use super::connection::{Connection, reply_code};
 use super::message::is_short_string;
 use crate::connector::Diagnosis;
 use crate::internal::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
+use crate::valve::Valve;
 use async_trait::async_trait;
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery;
@@ -19,8 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const WAIT: Duration = Duration::from_secs(1);
-/// The server sends this many messages ahead, whatever their size. Quorum queues allow 2,000.
-const PREFETCH_MAX: usize = 1_000;
+/// The server sends this many messages ahead. It must never shrink: a quorum queue redelivers in the order of the returns, so
+/// a consumer that takes only some of the returned messages, and then crashes, would reorder them.
+const PREFETCH: u16 = 1_000;
 /// A stream adds this header to its messages, and they keep it when they are forwarded to another queue.
 const STREAM_OFFSET: &str = "x-stream-offset";
 
@@ -34,8 +36,16 @@ struct Session {
 
 struct RabbitMqReader {
     session: Session,
+    valve: Arc<Valve>,
+    /// For requests, whose replies would wait behind the deliveries.
+    control: Session,
     deliveries: Consumer,
-    last_tag: Option<u64>,
+    batch_max: usize,
+    /// Tags count the channel's deliveries.
+    last_tag: u64,
+    acknowledged_tag: u64,
+    /// The next fetch fails with this, so that the messages before it are stored first.
+    error: Option<String>,
     /// Whether RabbitMQ has confirmed that the queue has no other consumer.
     is_alone: bool,
     has_unreadable_message: bool,
@@ -50,17 +60,16 @@ impl Receiver for RabbitMqConfig {
         is_name.then_some(()).ok_or_else(|| "a queue's name has 1 to 255 bytes and no NUL".into())
     }
 
-    fn has_groups(&self) -> bool {
-        false
-    }
-
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
-        let session = Session::open(self, subscription).await?;
-        if session.declared().await.map_err(explain)?.consumer_count() > 0 {
+        let control = Session::open(self, subscription, None).await?;
+        if control.declared().await.map_err(explain)?.consumer_count() > 0 {
             return Err(shared_queue());
         }
-        let (channel, prefetch) = (&session.channel, subscription.batch_max.min(PREFETCH_MAX) as u16);
-        channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(explain)?;
+
+        let valve = Arc::new(Valve::new());
+        let session = Session::open(self, subscription, Some(valve.clone())).await?;
+        let channel = &session.channel;
+        channel.basic_qos(PREFETCH, BasicQosOptions::default()).await.map_err(explain)?;
         let consume = channel.basic_consume(
             session.queue.clone(),
             "postbox".into(),
@@ -71,8 +80,13 @@ impl Receiver for RabbitMqConfig {
 
         Ok(Box::new(RabbitMqReader {
             session,
+            valve,
+            control,
             deliveries,
-            last_tag: None,
+            batch_max: subscription.batch_max,
+            last_tag: 0,
+            acknowledged_tag: 0,
+            error: None,
             is_alone: false,
             has_unreadable_message: false,
             is_stream: None,
@@ -80,7 +94,7 @@ impl Receiver for RabbitMqConfig {
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
-        let queue = Session::open(self, subscription).await?.declared().await.map_err(explain)?;
+        let queue = Session::open(self, subscription, None).await?.declared().await.map_err(explain)?;
         if queue.consumer_count() > 1 {
             return Err(shared_queue());
         }
@@ -94,8 +108,15 @@ impl Receiver for RabbitMqConfig {
 
 impl Session {
     /// Each session has its own connection.
-    async fn open(config: &RabbitMqConfig, subscription: &Subscription) -> Result<Session, String> {
-        let connection = config.endpoint()?.connection().await.map_err(|error| error.message)?;
+    async fn open(
+        config: &RabbitMqConfig,
+        subscription: &Subscription,
+        valve: Option<Arc<Valve>>,
+    ) -> Result<Session, String> {
+        let mut endpoint = config.endpoint()?;
+        endpoint.valve = valve;
+
+        let connection = endpoint.connection().await.map_err(|error| error.message)?;
         let channel = connection.plain_channel().await.map_err(explain)?;
         Ok(Session { connection, channel, queue: subscription.topic.as_str().into() })
     }
@@ -124,7 +145,7 @@ impl Session {
 impl RabbitMqReader {
     async fn refuse_stream(&mut self) -> Result<(), String> {
         if self.is_stream.is_none() {
-            self.is_stream = Some(self.session.is_stream().await.map_err(|error| self.explain_closed(error))?);
+            self.is_stream = Some(self.control.is_stream().await.map_err(|error| self.explain_closed(error))?);
         }
 
         if self.is_stream == Some(true) {
@@ -140,18 +161,21 @@ impl RabbitMqReader {
         if !self.has_unreadable_message {
             return explain(error);
         }
-        "a message has a property or a header name that is not UTF-8, and cannot be read; the receiver does not try again, \
-         because each try counts as a delivery of the messages near it; hint: move that message out of the queue, and \
-         restart the receiver"
-            .into()
+
+        format!(
+            "message {} from the head of the queue has a property or a header name that is not UTF-8; the receiver does not \
+             try again, because each try counts as a delivery of the messages near it; hint: move that message out of the \
+             queue, and restart the receiver",
+            self.last_tag - self.acknowledged_tag + 1
+        )
     }
 
     /// Finds the cause of a closed connection, which only the subscription reports.
-    fn explain_closed(&mut self, mut error: lapin::Error) -> String {
+    fn explain_closed(&mut self, error: lapin::Error) -> String {
         while let Some(Some(delivery)) = self.deliveries.next().now_or_never() {
-            if let Err(cause) = delivery {
-                error = cause;
-                break;
+            match delivery {
+                Ok(delivery) => self.last_tag = delivery.delivery_tag,
+                Err(cause) => return self.explain(cause),
             }
         }
         self.explain(error)
@@ -161,36 +185,59 @@ impl RabbitMqReader {
 #[async_trait]
 impl Reader for RabbitMqReader {
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
+
         while !self.is_alone && self.inspect().await?.is_none() {
             self.refuse_stream().await?; // a stream does not count its consumers
             tokio::time::sleep(WAIT / 10).await;
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut next = tokio::time::timeout(WAIT, self.deliveries.next()).await.ok();
+
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut next = tokio::time::timeout(WAIT, self.valve.next(self.deliveries.next())).await.ok();
         while let Some(delivery) = next {
             let ended = "RabbitMQ has ended the subscription; hint: check that the queue exists, and the server's log";
-            let delivery = delivery.ok_or(ended)?.map_err(|error| self.explain(error))?;
+            let delivery = match delivery.ok_or(ended)? {
+                Ok(delivery) => delivery,
+                Err(error) => {
+                    self.error = Some(self.explain(error));
+                    break;
+                }
+            };
             if delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET)) {
                 self.refuse_stream().await?;
             }
 
-            bytes += delivery.data.len();
-            self.last_tag = Some(delivery.delivery_tag);
-            batch.push(Fetched::Message(incoming(delivery)));
-            next = (bytes < BATCH_BYTES).then(|| self.deliveries.next().now_or_never()).flatten();
+            self.last_tag = delivery.delivery_tag;
+            let message = incoming(delivery);
+            bytes += message.bytes();
+            batch.push(Fetched::Message(message));
+
+            let has_room = bytes < BATCH_BYTES && batch.len() < self.batch_max;
+            next = has_room.then(|| self.valve.try_next(self.deliveries.next())).flatten();
         }
         Ok(batch)
     }
 
     async fn acknowledge(&mut self) -> Result<(), String> {
-        let Some(tag) = self.last_tag.take() else { return Ok(()) };
-        let acknowledged = self.session.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await;
-        acknowledged.map_err(|error| self.explain_closed(error))
+        if self.last_tag == self.acknowledged_tag {
+            return Ok(());
+        }
+
+        let acknowledged = self.session.channel.basic_ack(self.last_tag, BasicAckOptions { multiple: true }).await;
+        acknowledged.map_err(|error| self.explain_closed(error))?;
+        self.acknowledged_tag = self.last_tag;
+        Ok(())
     }
 
     async fn inspect(&mut self) -> Result<Option<u64>, String> {
-        let queue = self.session.declared().await.map_err(|error| self.explain_closed(error))?;
+        let queue = self.control.declared().await.map_err(|error| self.explain_closed(error))?;
         match queue.consumer_count() {
+            0 if !self.session.channel.status().connected() => {
+                Err(self.explain_closed(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()))
+            }
             0 => Ok(None), // the reply of a quorum queue that is busy or has no leader
             1 => {
                 self.is_alone = true;
@@ -198,6 +245,10 @@ impl Reader for RabbitMqReader {
             }
             _ => Err(shared_queue()),
         }
+    }
+
+    fn is_congested(&self) -> bool {
+        self.valve.is_closed()
     }
 
     /// A new reader of a stream would start after its last message, and look healthy until the next one.
@@ -219,22 +270,20 @@ fn incoming(Delivery { properties, data, .. }: Delivery) -> Incoming {
             },
         }
     }
-    // postbox repeats its own headers in the properties.
-    if headers.get("event_id").is_none() {
-        let named = [
-            ("message_id", properties.message_id()),
-            ("type", properties.kind()),
-            ("content-type", properties.content_type()),
-            ("content-encoding", properties.content_encoding()),
-            ("correlation_id", properties.correlation_id()),
-        ];
-        for (name, value) in named {
-            if let Some(value) = value.as_ref().filter(|_| headers.get(name).is_none()) {
-                headers.push(name, value.as_str().as_bytes());
-            }
-        }
+
+    let named = [
+        ("message_id", properties.message_id()),
+        ("type", properties.kind()),
+        ("content-type", properties.content_type()),
+        ("content-encoding", properties.content_encoding()),
+        ("correlation_id", properties.correlation_id()),
+    ];
+    let mut properties = Headers::with_capacity(160);
+    for (name, value) in named {
+        value.iter().for_each(|value| properties.push(name, value.as_str().as_bytes()));
     }
-    Incoming { headers, body: Some(data), ..Incoming::default() }
+
+    Incoming { headers, properties, body: Some(data), ..Incoming::default() }
 }
 
 fn json(value: &AMQPValue) -> serde_json::Value {

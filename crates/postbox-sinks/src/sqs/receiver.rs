@@ -1,6 +1,8 @@
 //! Reads a queue for `postbox receive`. A FIFO queue withholds a group's later messages until the earlier ones are
 //! deleted, so concurrent requests cannot reorder them. A standard queue keeps no order.
 
+mod reply;
+
 use super::SqsSink;
 use super::service::Sqs;
 use super::wrappers;
@@ -14,6 +16,7 @@ use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName, QueueAttributeName};
 use futures_util::future::{join_all, try_join_all};
 use postbox_engine::Headers;
+use reply::Reply;
 use std::collections::HashMap;
 
 /// The limit of SQS for one request.
@@ -26,8 +29,10 @@ struct SqsReader {
     client: Client,
     url: String,
     subscription: Subscription,
-    /// How many requests the next fetch makes. None means that the queue was empty.
+    /// How many requests the next round makes. None means that the queue was empty.
     requests: usize,
+    /// Of the current round.
+    unread: Vec<Reply>,
     receipts: Vec<String>,
 }
 
@@ -35,10 +40,6 @@ struct SqsReader {
 impl Receiver for SqsSink {
     fn validate_topic(&self, queue: &str) -> Result<(), String> {
         Sqs::validate(queue)
-    }
-
-    fn has_groups(&self) -> bool {
-        false
     }
 
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
@@ -67,7 +68,14 @@ impl Receiver for SqsSink {
 async fn reader(sink: &SqsSink, subscription: &Subscription) -> Result<SqsReader, String> {
     let client = sink.client().await.map_err(|error| error.message)?.0.clone();
     let url = limited(Sqs.look_up(&client, &subscription.topic)).await.map_err(explain)?;
-    Ok(SqsReader { client, url, subscription: subscription.clone(), requests: 1, receipts: Vec::new() })
+    Ok(SqsReader {
+        client,
+        url,
+        subscription: subscription.clone(),
+        requests: 1,
+        unread: Vec::new(),
+        receipts: Vec::new(),
+    })
 }
 
 impl SqsReader {
@@ -76,12 +84,12 @@ impl SqsReader {
         limited(Box::pin(async { Ok(request.send().await?.attributes.unwrap_or_default()) })).await
     }
 
-    async fn receive(&self, wait_seconds: i32) -> Result<Vec<Message>, Fault> {
+    async fn receive(&self, wait_seconds: i32) -> Reply {
         let request = self.client.receive_message().queue_url(&self.url).wait_time_seconds(wait_seconds);
         let request = request.max_number_of_messages(self.subscription.batch_max.min(MESSAGES_MAX) as i32);
         let request = request.visibility_timeout(self.subscription.reservation.as_secs().max(1) as i32);
         let request = request.message_system_attribute_names(MessageSystemAttributeName::MessageGroupId);
-        Ok(Box::pin(request.message_attribute_names("All").send()).await?.messages.unwrap_or_default())
+        Box::pin(Reply::to(request.message_attribute_names("All"))).await
     }
 
     async fn delete(&self, receipts: &[String]) -> Result<(), Fault> {
@@ -100,22 +108,36 @@ impl SqsReader {
 #[async_trait]
 impl Reader for SqsReader {
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
-        let wait_seconds = if self.requests == 0 { IDLE_WAIT_SECONDS } else { i32::from(self.requests == 1) };
-        let replies = join_all((0..self.requests.max(1)).map(|_| self.receive(wait_seconds))).await;
-        // A message that is not returned here would use up one of its deliveries.
-        if let Some(Err(fault)) = replies.first().filter(|_| replies.iter().all(Result::is_err)) {
-            return Err(explain(fault.clone()));
+        if self.unread.is_empty() {
+            let wait_seconds = if self.requests == 0 { IDLE_WAIT_SECONDS } else { i32::from(self.requests == 1) };
+            let requests = Vec::from_iter((0..self.requests.max(1)).map(|_| self.receive(wait_seconds)));
+            self.unread = join_all(requests).await;
         }
-        let messages = Vec::from_iter(replies.into_iter().flatten().flatten());
-        let bytes: usize = messages.iter().map(|message| message.body().map_or(0, str::len)).sum();
+
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut failure = None;
+        while let Some(reply) = self.unread.pop_if(|_| bytes < BATCH_BYTES) {
+            for mut message in reply.read().await.map_err(|fault| failure = Some(fault)).unwrap_or_default() {
+                self.receipts.extend(message.receipt_handle.take());
+                let message = wrappers::unwrap(incoming(message));
+                bytes += message.bytes();
+                batch.push(Fetched::Message(message));
+            }
+        }
+
+        // A message that is not returned here would use up one of its deliveries.
+        if let Some(fault) = failure.filter(|_| batch.is_empty()) {
+            return Err(explain(fault));
+        }
+
         let limit = REQUESTS_MAX.min(self.subscription.batch_max / MESSAGES_MAX).max(1);
-        self.requests = match messages.len() {
+        self.requests = match batch.len() {
             0 => usize::from(self.requests > 1),
             count if bytes > BATCH_BYTES => (count / MESSAGES_MAX / 2).max(1),
             count => (2 * count / MESSAGES_MAX).clamp(1, limit),
         };
-        self.receipts = messages.iter().filter_map(|message| message.receipt_handle.clone()).collect();
-        Ok(messages.into_iter().map(|message| Fetched::Message(wrappers::unwrap(incoming(message)))).collect())
+        Ok(batch)
     }
 
     async fn acknowledge(&mut self) -> Result<(), String> {
@@ -141,11 +163,11 @@ fn incoming(Message { message_id, body, attributes, message_attributes, .. }: Me
     }
     let group = attributes.and_then(|mut all| all.remove(&MessageSystemAttributeName::MessageGroupId));
     Incoming {
-        topic: None,
         key: group.map(String::into_bytes),
         headers,
         body: body.map(String::into_bytes),
         position: message_id,
+        ..Incoming::default()
     }
 }
 

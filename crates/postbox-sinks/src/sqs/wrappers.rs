@@ -45,16 +45,14 @@ struct OwnDetail {
 
 /// A message that has postbox's headers was delivered as it is. A bus may deliver through a topic.
 pub(super) fn unwrap(message: Incoming) -> Incoming {
-    let message = [from_topic, from_bus].iter().fold(message, |message, open| {
+    [from_topic, from_bus].iter().fold(message, |message, open| {
         let body = message.body.as_deref().filter(|_| message.headers.get("event_id").is_none());
         // serde would also read a struct from an array.
         match body.filter(|body| body.trim_ascii_start().starts_with(b"{")).and_then(open) {
             Some(inner) => Incoming { key: message.key, ..inner },
             None => message,
         }
-    });
-    // postbox's group id is not the aggregate id, which has a header.
-    Incoming { key: message.key.filter(|_| message.headers.get("event_id").is_none()), ..message }
+    })
 }
 
 fn from_topic(body: &[u8]) -> Option<Incoming> {

@@ -1,6 +1,6 @@
 //! An ActiveMQ Artemis broker from Maven, and queues on it. `resources/artemis.xml` has its addresses.
 
-use super::target::{Target, bare_headers, decode};
+use super::target::{Foreign, Target, bare_headers, decode};
 use crate::services::shared::{Shared, keep_running};
 use crate::services::supervisor::{ServerSpec, Supervisor};
 use crate::services::{cache, free_port};
@@ -120,6 +120,22 @@ impl Target for Queue {
 
     fn keeps_order(&self) -> bool {
         true
+    }
+
+    async fn send_foreign(&self, message: &Foreign) -> Result<()> {
+        let value = |bytes: &Vec<u8>| {
+            String::from_utf8(bytes.clone()).map_or(SimpleValue::Binary(bytes.clone().into()), SimpleValue::String)
+        };
+        let headers = message.headers.iter().map(|(name, bytes)| (name.clone(), value(bytes)));
+        let message = Message::builder()
+            .header(Header { durable: true, ..Header::default() })
+            .properties(Properties { group_id: Some(message.key.clone()), ..Properties::default() })
+            .application_properties(ApplicationProperties(headers.collect()))
+            .data(message.body.clone());
+
+        let settled = Box::pin(self.client.lock().await.sender.send(message.build())).await?;
+        ensure!(settled.is_accepted(), "the queue {} refused a message", self.name);
+        Ok(())
     }
 
     async fn received(&self) -> Result<Vec<Received>> {

@@ -1,7 +1,7 @@
 //! An SQS queue, an SNS topic or an EventBridge bus on an emulator. A topic and a bus are read through a queue.
 
 use super::emulators::Emulator;
-use super::target::{Target, bare_headers, decode, in_flight};
+use super::target::{Foreign, Target, bare_headers, decode, in_flight};
 use crate::sink_suite::Received;
 use anyhow::{Context, Result, ensure};
 use aws_sdk_eventbridge::types::{PutEventsRequestEntry, Target as RuleTarget};
@@ -209,6 +209,26 @@ impl Target for AwsTarget {
 
     fn keeps_order(&self) -> bool {
         self.name.ends_with(".fifo")
+    }
+
+    async fn send_foreign(&self, message: &Foreign) -> Result<()> {
+        let mut request = self
+            .sqs
+            .send_message()
+            .queue_url(&self.queue_url)
+            .message_group_id(&message.key)
+            .message_deduplication_id(uuid::Uuid::now_v7().to_string())
+            .message_body(std::str::from_utf8(&message.body)?);
+
+        for (name, value) in &message.headers {
+            let attribute = aws_sdk_sqs::types::MessageAttributeValue::builder();
+            let attribute = match std::str::from_utf8(value) {
+                Ok(text) if !text.contains('\0') => attribute.data_type("String").string_value(text),
+                _ => attribute.data_type("Binary").binary_value(value.clone().into()),
+            };
+            request = request.message_attributes(name, attribute.build()?);
+        }
+        Ok(Box::pin(request.send()).await.map(drop)?)
     }
 
     async fn received(&self) -> Result<Vec<Received>> {

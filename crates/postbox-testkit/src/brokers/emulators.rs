@@ -58,7 +58,7 @@ pub(super) fn elasticmq_jars() -> Result<PathBuf> {
 fn start_elasticmq() -> Result<Emulator> {
     let jars = elasticmq_jars()?;
     let (port, classes) = (free_port()?, format!("{}/*", jars.display()));
-    let java = "java -Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
+    let java = "java -Xmx2g -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
                 -Dlogback.configurationFile={folder}/logback.xml -cp";
     let command = Vec::from_iter(java.split(' ').chain([&*classes, "org.elasticmq.server.Main"]));
     let mut server = Supervisor::in_folder("ElasticMQ", &command, Vec::new())?;

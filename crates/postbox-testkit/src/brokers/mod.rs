@@ -13,7 +13,7 @@ pub mod rabbitmq;
 pub mod redis;
 mod target;
 
-pub use target::{Target, decode};
+pub use target::{Foreign, Target, decode};
 
 use anyhow::{Result, bail};
 use aws::AwsTarget;

@@ -1,6 +1,6 @@
 //! Google's fake of Pub/Sub, from its Go client, and topics on it. `resources/pubsub.go` runs it.
 
-use super::target::{Target, bare_headers, decode};
+use super::target::{Foreign, Target, bare_headers, decode};
 use crate::services::shared::{Shared, keep_running};
 use crate::services::supervisor::Supervisor;
 use crate::services::{Certificates, cache, free_ports};
@@ -110,6 +110,15 @@ impl Target for Topic {
 
     fn keeps_order(&self) -> bool {
         true
+    }
+
+    async fn send_foreign(&self, message: &Foreign) -> Result<()> {
+        let attributes =
+            BTreeMap::from_iter(message.headers.iter().map(|(name, value)| (name, String::from_utf8_lossy(value))));
+        let body = BASE64_STANDARD.encode(&message.body);
+        self.control(json!({ "verb": "publish", "key": message.key, "body": body, "messages": [attributes] }))
+            .await
+            .map(drop)
     }
 
     async fn received(&self) -> Result<Vec<Received>> {

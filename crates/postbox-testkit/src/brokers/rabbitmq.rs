@@ -2,7 +2,7 @@
 //!
 //! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
 
-use super::target::{Target, bare_headers, decode, in_flight};
+use super::target::{Foreign, Target, bare_headers, decode, in_flight};
 use crate::services::shared::{Address, Shared, keep_running};
 use crate::services::supervisor::{ServerSpec, Supervisor, listens};
 use crate::services::{Certificates, cache, free_port, free_ports};
@@ -250,21 +250,6 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Publishes an empty message as another producer, whose headers may have names that postbox avoids.
-    pub async fn publish_headers(&self, headers: &[(&str, &str)]) -> Result<()> {
-        let mut table = FieldTable::default();
-        for &(name, value) in headers {
-            table.insert(name.into(), AMQPValue::LongString(value.into()));
-        }
-
-        let properties = lapin::BasicProperties::default().with_headers(table);
-        self.channel
-            .basic_publish("".into(), self.name.as_str().into(), Default::default(), b"", properties)
-            .await?
-            .await?;
-        Ok(())
-    }
-
     /// Declares a new quorum queue on the shared node.
     pub async fn shared() -> Result<Queue> {
         let server = tokio::task::spawn_blocking(RabbitMq::shared).await??;
@@ -298,6 +283,14 @@ impl Target for Queue {
 
     fn keeps_order(&self) -> bool {
         true
+    }
+
+    async fn send_foreign(&self, message: &Foreign) -> Result<()> {
+        let mut table = FieldTable::default();
+        for (name, value) in &message.headers {
+            table.insert(name.as_str().into(), AMQPValue::LongString(value.clone().into()));
+        }
+        self.publish(&message.body, BasicProperties::default().with_delivery_mode(2).with_headers(table)).await
     }
 
     async fn received(&self) -> Result<Vec<Received>> {

@@ -24,6 +24,27 @@ pub trait Target: Send + Sync {
     /// Sends `count` messages over 1,000 aggregates with the bare client library, as fast as it can. The messages have
     /// the sink's usual headers, and are acknowledged at the same level.
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()>;
+    /// Sends one message to a queue, as another producer.
+    async fn send_foreign(&self, _: &Foreign) -> Result<()> {
+        bail!("{} is not a queue", self.topic())
+    }
+}
+
+/// Another producer's message.
+#[derive(Clone, Debug, Default)]
+pub struct Foreign {
+    /// For the brokers that order by a key or a group.
+    pub key: String,
+    pub headers: Vec<(String, Vec<u8>)>,
+    pub body: Vec<u8>,
+}
+
+impl Foreign {
+    #[must_use]
+    pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Foreign {
+        self.headers.push((name.into(), value.as_ref().into()));
+        self
+    }
 }
 
 /// Recovers an event from a broker's headers and body, as the manual tells consumers to.

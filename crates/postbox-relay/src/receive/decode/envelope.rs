@@ -1,8 +1,10 @@
 //! Takes a message out of its wrapping: postbox's format for brokers without arbitrary headers and bodies, a structured
 //! CloudEvent, or Kafka Connect's JSON. Afterwards, every CloudEvents attribute is a header `ce_NAME`.
 
+use super::{Rules, TOO_LARGE, decodable_bytes_max};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_sinks::internal::receive::Incoming;
+use postbox_sources::internal::queue::Recognition;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -14,7 +16,7 @@ const ATTRIBUTE_PREFIXES: [&str; 4] = ["ce-", "Ce-", "cloudEvents_", "cloudEvent
 pub(super) struct Opened<'a> {
     pub(super) key: Option<Cow<'a, str>>,
     /// The first value of each name.
-    pub(super) headers: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
+    pub(super) headers: BTreeMap<Cow<'a, str>, Cow<'a, [u8]>>,
     pub(super) body: Option<Cow<'a, [u8]>>,
 }
 
@@ -23,21 +25,44 @@ pub(super) fn text(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string().into(), Cow::Borrowed)
 }
 
-pub(super) fn open(message: &Incoming) -> Result<Opened<'_>, String> {
+/// Whether the message has the identity that postbox's sinks write for every broker except Kafka.
+pub(super) fn is_portable(message: &Incoming) -> bool {
+    let header =
+        |name: &str| message.headers.raw().find(|(other, _)| *other == name.as_bytes()).map(|(_, value)| value);
+    let has = |name| header(name).is_some();
+
+    header("event_id").is_some_and(|id| uuid::Uuid::try_parse_ascii(id).is_ok())
+        && (["event_type", "aggregate_type", "aggregate_id"].into_iter().all(has) || has("postbox_headers"))
+}
+
+pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened<'a>, String> {
+    if message.headers.bytes() > decodable_bytes_max(rules.settings) {
+        return Err(TOO_LARGE.into());
+    }
+
+    // postbox's group ids and AMQP properties only repeat its headers.
+    let is_redundant = ["amqp", "pubsub", "rabbitmq", "sqs"].contains(&rules.settings.origin())
+        && match rules.recognition {
+            Recognition::Whole => is_portable(message),
+            Recognition::Legacy => message.headers.get("event_id").is_some(),
+        };
+    let properties = message.properties.iter().take_while(|_| !is_redundant);
+
     // A binary key may well contain a NUL, which no text column can store.
     let key = |key| {
         Some(text(key)).filter(|key| !key.contains('\0')).unwrap_or_else(|| key.escape_ascii().to_string().into())
     };
-    let body = message.body.as_deref().map(Cow::Borrowed);
-    let mut opened = Opened { key: message.key.as_deref().map(key), headers: BTreeMap::new(), body };
-    for (name, value) in message.headers.iter() {
+    let body = message.body.as_deref().map(Cow::Borrowed).or_else(|| entry_as_json(message, rules).map(Cow::Owned));
+    let mut opened =
+        Opened { key: message.key.as_deref().filter(|_| !is_redundant).map(key), headers: BTreeMap::new(), body };
+    for (name, value) in message.headers.iter().chain(properties) {
         let attribute = ATTRIBUTE_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
         let name = match attribute {
             Some(attribute) => format!("ce_{}", attribute.to_lowercase()).into(),
             None if name.eq_ignore_ascii_case("content-type") => "content-type".into(),
             None => Cow::Borrowed(name),
         };
-        opened.headers.entry(name).or_insert_with(|| text(value));
+        opened.headers.entry(name).or_insert(value.into());
     }
     // Where messages have keys, postbox packs nothing, and these names would be the application's.
     if opened.key.is_none() {
@@ -51,26 +76,33 @@ pub(super) fn open(message: &Incoming) -> Result<Opened<'_>, String> {
     Ok(opened)
 }
 
+/// The body of a Redis entry without the field `payload`.
+pub(super) fn entry_as_json(message: &Incoming, rules: Rules<'_>) -> Option<Vec<u8>> {
+    let fields = message.headers.iter().map(|(name, value)| (name, String::from_utf8_lossy(value)));
+    let json = || serde_json::to_vec(&BTreeMap::from_iter(fields)).expect("a map of strings is valid JSON");
+    (rules.settings.origin() == "redis").then(json)
+}
+
 impl Opened<'_> {
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.get(name).map(|value| &**value)
+    pub(super) fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.headers.get(name).map(|value| text(value))
     }
 
     fn unpack(&mut self) -> Result<(), String> {
         if let Some(packed) = self.headers.remove("postbox_headers") {
-            let packed: BTreeMap<String, String> =
-                serde_json::from_str(&packed).map_err(|_| "its header postbox_headers is not an object of strings")?;
-            self.headers.extend(packed.into_iter().map(|(name, value)| (name.into(), value.into())));
+            let packed: BTreeMap<String, String> = serde_json::from_slice(&packed)
+                .map_err(|_| "its header postbox_headers is not an object of strings")?;
+            self.headers.extend(packed.into_iter().map(|(name, value)| (name.into(), value.into_bytes().into())));
         }
         self.body = match (self.headers.remove("postbox_encoding").as_deref(), self.body.take()) {
             (None, body) => body,
-            (Some("empty"), _) => Some(Vec::new().into()),
-            (Some("base64"), Some(body)) => {
+            (Some(b"empty"), _) => Some(Vec::new().into()),
+            (Some(b"base64"), Some(body)) => {
                 Some(BASE64_STANDARD.decode(body).map_err(|_| "its body is not base64")?.into())
             }
             (Some(_), _) => return Err("its header postbox_encoding is unknown to this release".into()),
         };
-        if self.header("tombstone") == Some("true") && self.body.as_deref().is_none_or(<[u8]>::is_empty) {
+        if self.header("tombstone").as_deref() == Some("true") && self.body.as_deref().is_none_or(<[u8]>::is_empty) {
             self.headers.remove("tombstone");
             self.body = None;
         }
@@ -103,8 +135,10 @@ impl Opened<'_> {
         let (data, binary) = (document.remove("data"), document.remove("data_base64"));
         self.headers.remove("content-type");
         for (name, value) in document.into_iter().filter(|(_, value)| value.get() != "null") {
-            self.headers
-                .insert(format!("ce_{name}").into(), string(value).unwrap_or_else(|| value.get().into()).into());
+            self.headers.insert(
+                format!("ce_{name}").into(),
+                string(value).unwrap_or_else(|| value.get().into()).into_bytes().into(),
+            );
         }
         let is_json = self.header("ce_datacontenttype").is_none_or(|media| media.to_lowercase().contains("json"));
         self.body = match (data, binary) {

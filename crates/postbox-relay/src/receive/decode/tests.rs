@@ -1,8 +1,9 @@
 //! Messages of each producer, and those that cannot be decoded.
 
 use super::*;
-use postbox_engine::{Event, EventParts, Route, Rule};
+use postbox_engine::{Event, EventParts, Headers, Route, Rule};
 use serde_json::json;
+use std::collections::BTreeMap;
 
 const ID: &str = "0193abcd-ef00-7001-8002-10203040506f";
 
@@ -14,16 +15,26 @@ fn message(key: Option<&str>, headers: &[(&str, &str)], body: &str) -> Incoming 
     let mut all = Headers::default();
     headers.iter().for_each(|(name, value)| all.push(name, value.as_bytes()));
     Incoming {
-        topic: None,
         key: key.map(Into::into),
         headers: all,
         body: Some(body.into()),
         position: Some("7".into()),
+        ..Incoming::default()
     }
 }
 
 fn decoded(message: Incoming, config: &str) -> QueueEvent {
-    event("outbox.event.order", Fetched::Message(message), &settings(config))
+    event_of(Fetched::Message(message), config)
+}
+
+fn event_of(fetched: Fetched, config: &str) -> QueueEvent {
+    let settings = &settings(config);
+    let topic = settings.topics.first().map_or("outbox.event.order", String::as_str);
+    event(fetched, Decoded::Unchanged, Rules { settings, recognition: settings.recognition.unwrap_or_default(), topic })
+}
+
+fn is_dead_with(event: &QueueEvent, words: &str) -> bool {
+    matches!(&event.fate, Fate::Undecodable(error) if error.contains(words))
 }
 
 fn payload(event: &QueueEvent) -> &str {
@@ -61,6 +72,7 @@ fn every_envelope_gives_the_same_event() {
                 event_type: "order.placed".into(),
                 aggregate_type: "büro".into(),
                 aggregate_id: Some("42".into()),
+                order_scope: envelope.starts_with("cloudevents").then(|| "order".into()),
                 aggregate_seq: Some(7),
                 schema_version: 2,
                 content_type: content_type.into(),
@@ -110,11 +122,11 @@ fn a_cloudevent_without_a_content_type_is_recognized() {
 #[test]
 fn an_undecodable_message_is_kept_and_decoded_after_a_fix() {
     let body = r#"{"meta": {"id": 123456789012345678901234, "kind": "paid"}, "data": {"sum": 1.10}}"#;
-    let dead = decoded(message(Some("42"), &[("v", "3")], body), "");
+    let dead = decoded(Incoming { position: None, ..message(Some("42"), &[("v", "3")], body) }, "");
     assert!(matches!(&dead.fate, Fate::Undecodable(error) if error.contains("no event id")), "{dead:?}");
     assert_eq!(payload(&dead), body);
     let fields = "fields = { event_id = 'json:meta.id', event_type = 'json:$.meta.kind', schema_version = 'header:v', payload = 'json:data' }";
-    let event = super::event(&dead.topic, original(&dead), &settings(fields));
+    let event = event_of(original(&dead), fields);
     assert_eq!(event, decoded(message(Some("42"), &[("v", "3")], body), fields));
     assert_eq!((&*event.event_type, event.schema_version, payload(&event)), ("paid", 3, r#"{"sum": 1.10}"#));
     assert_ne!(event.event_id, decoded(message(None, &[("v", "3")], &body.replace("234,", "235,")), fields).event_id);
@@ -130,7 +142,94 @@ fn damaged_messages_do_not_take_their_event_id() {
 }
 
 #[test]
-fn a_gap_stays_dead() {
-    let gap = event("order", Fetched::Gap("offsets 1 to 5".into()), &settings(""));
-    assert_eq!(event(&gap.topic, original(&gap), &settings("fields.event_id = 'position'")), gap);
+fn a_gap_and_an_unreadable_body_stay_dead() {
+    for fetched in [Fetched::Gap("offsets 1 to 5".into()), Fetched::Unreadable(message(None, &[], "x"), "odd".into())] {
+        let dead = event_of(fetched, "");
+        assert_eq!(event_of(original(&dead), "fields.event_id = 'position'").fate, dead.fate);
+    }
+}
+
+#[test]
+fn an_id_with_two_readings_names_the_key_that_decides() {
+    let cases = [
+        ("redis", None, &[("id", "42"), ("message_id", "m1")][..]),
+        ("redis", None, &[("id", ID)]),
+        ("kafka", Some("42"), &[("id", "42")]),
+        ("nats", None, &[("id", ID), ("Nats-Msg-Id", "1")]),
+    ];
+    for (from, key, headers) in cases {
+        let with = |keys: &str| decoded(message(key, headers, "{}"), &format!("from = '{from}'\n{keys}"));
+
+        assert!(is_dead_with(&with(""), "\"header:id\""), "{headers:?}");
+        assert_eq!(with("fields.event_id = 'header:id'").event_id, with("recognition = 'legacy'").event_id);
+    }
+
+    let agreeing = message(None, &[("id", ID), ("message_id", &ID.to_uppercase()), ("event_id", "")], "");
+    assert_eq!(decoded(agreeing, "").event_id.to_string(), ID);
+}
+
+/// `postbox-consumer` pins its own ids for the first two messages.
+#[test]
+fn derived_ids_never_change() {
+    let id = |headers: &[(&str, &str)]| {
+        let message = Incoming { position: Some("0:1:1700000000000".into()), ..message(None, headers, "") };
+        decoded(message, "topics = ['orders']\ndead_letters = 'apply'").event_id.to_string()
+    };
+
+    assert_eq!(id(&[]), "b223f912-af37-8117-aad0-100a3fade6b7");
+    assert_eq!(id(&[("ce_source", "/shop/café"), ("ce_id", "A-1")]), "d0ee5ce9-574b-8ce8-ad03-3f7e8bce1d42");
+    assert_eq!(id(&[("ce_source", "/shop"), ("ce_id", ID)]), "6811f5ad-b4f0-8d7c-9279-255de0781c5f");
+    assert_eq!(
+        id(&[("event_id", ID), ("dead-reason", "x"), ("dead-attempts", "1")]),
+        "969f8081-497a-8fb1-b2f6-9905f1177575"
+    );
+}
+
+#[test]
+fn one_key_is_one_lane_unless_the_user_names_the_type() {
+    let lanes = |config: &str| {
+        let formats = [&[("ce_id", "1"), ("ce_source", "/shop")][..], &[("ce_id", "1"), ("ce_source", "/bank")]];
+        formats.map(|headers| decoded(message(Some("42"), headers, ""), config).lane())
+    };
+
+    assert_eq!(lanes(""), [decoded(message(Some("42"), &[("id", ID)], ""), "").lane(); 2]);
+    for config in ["fields.aggregate_type = 'header:ce_source'", "order = 'sequence'", "recognition = 'legacy'"] {
+        assert_ne!(lanes(config)[0], lanes(config)[1], "{config}");
+    }
+}
+
+#[test]
+fn a_dead_letter_keeps_its_id_only_where_its_event_cannot_arrive() {
+    let headers = [("event_id", ID), ("dead-reason", "x"), ("dead-attempts", "1"), ("dead-topic", "events.order")];
+    let with = |config: &str| decoded(message(None, &headers, ""), config);
+
+    assert_eq!(with("from = 'nats'\ntopics = ['events.dead']").event_id.to_string(), ID);
+    assert!(is_dead_with(&with("from = 'nats'\ntopics = ['events.>']\nrecognition = 'legacy'"), "dead_letters"));
+    assert!(is_dead_with(&with("from = 'rabbitmq'\ntopics = ['billing']"), "dead_letters"));
+    assert_eq!(with("dead_letters = 'ignore'").fate, Fate::Ignore);
+    assert!(with("dead_letters = 'apply'").headers.contains(ID));
+}
+
+#[test]
+fn binary_headers_and_keys_survive_a_retry() {
+    let bytes = b"\x01\0\xff\\x00";
+    let mut arrived = Incoming { key: Some(bytes.into()), ..message(None, &[("a\0", "\0")], "") };
+    arrived.headers.push(ID_HEADER, bytes);
+
+    let dead = decoded(arrived, "fields.event_id = 'header:missing'");
+    assert!(!dead.headers.contains("u0000"), "{}", dead.headers);
+
+    let Fetched::Message(retried) = original(&dead) else { panic!("{dead:?}") };
+    assert_eq!([retried.key.as_deref(), retried.headers.get(ID_HEADER)], [Some(&bytes[..]); 2]);
+    assert_eq!(decoded(retried, &format!("fields.payload = 'header:{ID_HEADER}'")).payload.unwrap(), bytes);
+}
+
+#[test]
+fn a_huge_field_is_kept_as_the_payload_until_the_limit_is_raised() {
+    let field = "x".repeat(25 << 20);
+    let dead = decoded(Incoming { body: None, ..message(None, &[("data", &field)], "") }, "");
+    assert!(is_dead_with(&dead, "event_bytes_max") && dead.headers.len() < 100);
+
+    let event = event_of(original(&dead), "event_bytes_max = '32MB'\nfields.aggregate_id = 'position'");
+    assert!(event.fate == Fate::Apply && event.headers.len() > field.len());
 }

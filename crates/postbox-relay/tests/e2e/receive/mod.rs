@@ -1,13 +1,13 @@
-//! Consumers: the queue's rules on both databases, the Rust worker, the conformance suite of all receivers, and the
+//! Consumers: the queue's rules on both databases, the Rust worker, the receivers of all brokers, and the
 //! commands for operators.
 
+#[cfg(feature = "server-tests")]
+mod brokers;
 mod dispatch;
 mod erase;
 #[cfg(feature = "server-tests")]
 mod operations;
 mod queue;
-#[cfg(feature = "server-tests")]
-mod suite;
 mod worker;
 
 use crate::harness::{Folder, Running, until};

@@ -16,6 +16,8 @@ super::on_both! {
     early_events_are_not_overtaken_when_sequence_order_ends
     an_oversized_event_is_dead_in_its_place
     misuse_is_refused
+    an_event_that_outlasts_its_inbox_row_is_queued_once
+    thousands_of_early_events_are_released_in_order
 }
 
 fn an_aggregate_is_leased_once_and_others_pass_it(server: Server) {
@@ -116,6 +118,36 @@ fn early_events_are_not_overtaken_when_sequence_order_ends(server: Server) {
     relay.stderr.wait_for("has early events");
     shop.events("retry", &["--state", "early"]);
     assert_eq!(shop.apply(3), "a2 a3 a4");
+}
+
+fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
+    let shop = Shop::direct(server, PATIENT);
+    let relay = shop.folder.relay(&[]);
+    shop.deliver("a1");
+    relay.stop();
+    shop.sql("UPDATE postbox.queue SET received_at = '2020-01-01'; DELETE FROM postbox.inbox");
+
+    shop.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    let _relay = shop.folder.relay(&[]);
+    until("the replay is dropped", || shop.status()["duplicates"] == 1);
+    assert_eq!([shop.apply(1), shop.take(10).events], ["a1", ""]);
+}
+
+/// On MySQL, that takes several steps.
+fn thousands_of_early_events_are_released_in_order(server: Server) {
+    let shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
+    let numbers = |state: &str| {
+        shop.sql(&format!("SELECT aggregate_seq FROM postbox.queue WHERE state = '{state}' ORDER BY id")).concat()
+    };
+    let later = Vec::from_iter((2..=15_000).filter(|n| *n != 10_001).map(|n| n.to_string()));
+
+    let _relay = shop.folder.relay(&[]);
+    shop.deliver(&format!("a{}", later.join(" a")));
+    shop.deliver("a1");
+    until("those before the gap are released", || numbers("new").len() == 10_000);
+
+    shop.events("retry", &["--state", "early"]);
+    assert_eq!(numbers("new")[1..], later);
 }
 
 fn an_oversized_event_is_dead_in_its_place(server: Server) {

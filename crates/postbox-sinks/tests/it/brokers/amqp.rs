@@ -5,7 +5,7 @@ use postbox_engine::SendErrorKind::{PlaceUnavailable, Rejected, Unavailable};
 use postbox_engine::Sink;
 use postbox_sinks::amqp::{AmqpConfig, AmqpSink};
 use postbox_sinks::connector::SinkOptions;
-use postbox_sinks::internal::receive::{Reader, Start, Subscription};
+use postbox_sinks::internal::receive::{Fetched, Reader, Subscription};
 use postbox_testkit::brokers::Target;
 use postbox_testkit::run_rule;
 use std::time::Duration;
@@ -21,8 +21,7 @@ fn sink(url: &str, options: &str) -> AmqpSink {
 /// How many messages a receiver gets at first.
 async fn reader(url: &str, address: &str) -> Result<Box<dyn Reader>, String> {
     let reservation = Duration::from_secs(10);
-    let subscription =
-        Subscription { topic: address.into(), group: String::new(), start: Start::Oldest, batch_max: 10, reservation };
+    let subscription = Subscription { topic: address.into(), batch_max: 10, reservation, ..Subscription::default() };
     config(url, "").receiver().unwrap().open(&subscription).await
 }
 
@@ -38,6 +37,39 @@ async fn next_batch(reader: &mut dyn Reader) -> Result<usize, String> {
     }
 }
 
+/// Neither a body that the client misreads nor a stream's annotation may stop the messages behind it.
+async fn passes_odd_messages(url: &str, address: &str) {
+    use fe2o3_amqp::types::messaging::{self, Message, MessageAnnotations};
+    use fe2o3_amqp::types::primitives::{LazyValue, Symbol};
+    const MAP_WITH_EMPTY_ARRAY: &[u8] = b"\xc1\x0c\x04\xa1\x01a\xe0\x02\x00\xa1\xa1\x01b\x41";
+    const MAP: &[u8] = b"\xc1\x05\x02\xa1\x01b\x41";
+    let several_frames = "x".repeat(600_000);
+
+    let mut connection = Box::pin(fe2o3_amqp::Connection::open("producer", url)).await.unwrap();
+    let mut session = fe2o3_amqp::Session::begin(&mut connection).await.unwrap();
+    let target = messaging::Target::builder().address(address).capabilities(vec![Symbol::from("queue")]).build();
+    let mut sender =
+        Box::pin(fe2o3_amqp::Sender::builder().name("odd").target(target).attach(&mut session)).await.unwrap();
+
+    for encoded in [MAP_WITH_EMPTY_ARRAY, MAP, &serde_amqp::to_vec(&several_frames).unwrap()] {
+        let annotations = MessageAnnotations::builder().insert("x-stream-offset", 7_i64).build();
+        let value: LazyValue = serde_amqp::from_slice(encoded).unwrap();
+        Box::pin(sender.send(Message::builder().message_annotations(annotations).value(value).build())).await.unwrap();
+    }
+
+    let mut reader = reader(url, address).await.unwrap();
+    let mut all = Vec::new();
+    while all.len() < 3 {
+        all.extend(reader.fetch().await.unwrap());
+    }
+
+    let [Fetched::Unreadable(first, _), Fetched::Message(second), Fetched::Message(third)] = &all[..] else {
+        panic!("{all:?}")
+    };
+    let bodies = [first, second, third].map(|message| message.body.as_deref().unwrap());
+    assert_eq!(bodies, [MAP_WITH_EMPTY_ARRAY, br#"{"b":true}"#, several_frames.as_bytes()]);
+}
+
 mod artemis {
     use super::*;
     use postbox_testkit::brokers::artemis::{Artemis, Queue, url};
@@ -48,6 +80,14 @@ mod artemis {
         let port = queue.port;
         Proxied::new(queue, port, Some(1 << 20), |port| sink(&url(port), "message_bytes_max = '1MB'"))
     }));
+
+    #[test]
+    fn odd_messages_stop_no_others() {
+        run_rule(async {
+            let queue = Box::pin(Queue::shared()).await.unwrap();
+            Box::pin(passes_odd_messages(&url(queue.port), &queue.topic())).await;
+        });
+    }
 
     #[test]
     fn an_address_that_would_drop_the_message_holds_it() {
@@ -209,6 +249,16 @@ mod rabbitmq_4_full_tier {
             let outcomes = futures_util::future::join_all(batch.chunks(75).map(|part| sink.send(part))).await.concat();
             assert_eq!(outcomes, vec![Ok(()); 300]);
             assert_eq!(arrived(&queue).await.len(), 300);
+        });
+    }
+
+    #[test]
+    fn odd_messages_stop_no_others() {
+        run_rule(async {
+            for kind in ["classic", "quorum"] {
+                let (server, queue) = queue(kind, FieldTable::default()).await;
+                Box::pin(passes_odd_messages(&url(server.port), &queue.topic())).await;
+            }
         });
     }
 

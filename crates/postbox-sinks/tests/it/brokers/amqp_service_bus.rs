@@ -11,7 +11,7 @@ use postbox_engine::SendErrorKind::{Doubtful, PlaceUnavailable, Rejected, Unavai
 use postbox_engine::Sink;
 use postbox_sinks::amqp::{AmqpConfig, AmqpSink};
 use postbox_sinks::connector::SinkOptions;
-use postbox_sinks::internal::receive::{Fetched, Start, Subscription};
+use postbox_sinks::internal::receive::{Fetched, Subscription};
 use postbox_testkit::run_rule;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -123,13 +123,8 @@ fn each_aggregate_is_a_session_and_is_received_in_order() {
         }
         assert_eq!(Vec::from_iter(sessions.lock().unwrap().keys()), ["order/a", "order/b", "order/c"]);
         let reservation = std::time::Duration::from_secs(10);
-        let subscription = Subscription {
-            topic: "orders".into(),
-            group: String::new(),
-            start: Start::Oldest,
-            batch_max: 4,
-            reservation,
-        };
+        let subscription =
+            Subscription { topic: "orders".into(), batch_max: 4, reservation, ..Subscription::default() };
         let mut reader = config.receiver().unwrap().open(&subscription).await.unwrap();
         let mut received = BTreeMap::<Vec<u8>, Vec<u8>>::new();
         while received.values().flatten().count() < 15 {

@@ -58,8 +58,12 @@ impl Queue {
                 statements += &format!("{call} {schema}.queue_resolve({name}, {lane}, {}, 'discard');", row.int(1));
             }
         }
-        self.query(ACTION, format!("BEGIN; {lock}; {statements} DELETE FROM {rows} AND state = 'discarded'; COMMIT"))
-            .await?;
+
+        statements += &format!("DELETE FROM {rows} AND state = 'discarded'");
+        if self.has_pieces().await? {
+            statements += &format!("; {}", self.delete_orphans_sql(consumer));
+        }
+        self.query(ACTION, format!("BEGIN; {lock}; {statements}; COMMIT")).await?;
         Ok(())
     }
 }

@@ -12,6 +12,8 @@ pub struct QueueEvent {
     pub aggregate_type: String,
     /// `None` if the event belongs to no aggregate, and is therefore unordered.
     pub aggregate_id: Option<String>,
+    /// Takes the type's place in the lane, if the aggregate id alone orders the topic.
+    pub order_scope: Option<String>,
     pub aggregate_seq: Option<i64>,
     pub schema_version: i32,
     pub content_type: String,
@@ -36,12 +38,17 @@ pub enum Fate {
 
 impl QueueEvent {
     /// Identifies the aggregate. Queues store the result, so this rule must never change.
-    pub(super) fn lane(&self) -> Uuid {
+    pub fn lane(&self) -> Uuid {
         let Some(id) = self.aggregate_id.as_ref().filter(|_| !matches!(self.fate, Fate::Undecodable(_))) else {
             return self.event_id;
         };
-        let digest = Sha256::new_with_prefix(&self.aggregate_type).chain_update([0]).chain_update(id).finalize();
+        let scope = self.order_scope.as_ref().unwrap_or(&self.aggregate_type);
+        let digest = Sha256::new_with_prefix(scope).chain_update([0]).chain_update(id).finalize();
         Uuid::from_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.headers.len() + self.payload.as_ref().map_or(0, Vec::len)
     }
 
     /// Whether the event is dropped because the consumer does not list its type. An event without a type is kept, because

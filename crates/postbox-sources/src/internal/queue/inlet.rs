@@ -1,15 +1,22 @@
 //! The connection through which events enter one consumer's queue, and the lease that keeps a single receiver active.
 
-use super::{MIGRATE_HINT, Queue, QueueEvent, postgres, with_grant_hint};
+use super::postgres::Bulk;
+use super::topics::CheckpointSql;
+use super::{Checkpoint, MIGRATE_HINT, Queue, QueueEvent, Recognition, with_grant_hint};
 use crate::error::refused;
-use crate::postgres::{Session, connect_admin};
 use crate::sql::{Connection, Dialect, Row};
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use uuid::Uuid;
+
+/// A larger batch takes several transactions, and a larger event one of its own.
+const PART_BYTES: usize = 8 << 20;
+/// On MySQL, workers wait for each transaction, so it stays short.
+const MYSQL_PART_EVENTS: usize = 1_000;
 
 /// How a consumer's events are ordered and retried.
 #[derive(Clone, Debug)]
@@ -25,6 +32,10 @@ pub struct Policy {
     pub refuses_commit: Option<bool>,
     /// `None` means all types.
     pub event_types: Option<Vec<String>>,
+    /// `None` keeps what is stored.
+    pub recognition: Option<Recognition>,
+    /// The key `fields.event_id`, or empty.
+    pub id_field: String,
 }
 
 /// What the active receiver tells operators.
@@ -38,6 +49,8 @@ pub struct Report {
 pub struct Reread {
     /// Has the topic, headers and payload of the message.
     pub event: QueueEvent,
+    /// The payload was not read.
+    pub is_too_large: bool,
     id: i64,
 }
 
@@ -45,10 +58,22 @@ pub struct Reread {
 pub struct Inlet {
     pub(super) queue: Arc<Queue>,
     pub(super) connection: Connection,
-    /// PostgreSQL only: a second connection, which sends batches in the binary protocol.
-    bulk: OnceCell<Session>,
+    /// PostgreSQL only.
+    bulk: OnceCell<Bulk>,
+    pub(super) has_topics: AtomicBool,
+    pub(super) identity: OnceCell<String>,
     pub(super) consumer: String,
     pub(super) policy: Policy,
+}
+
+/// The events of one transaction, and what must hold for it.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'a> {
+    pub(super) events: &'a [QueueEvent],
+    pub(super) term: Option<Uuid>,
+    pub(super) checkpoint: Option<&'a CheckpointSql>,
+    /// Earlier parts only test the checkpoint's condition.
+    pub(super) is_last: bool,
 }
 
 impl Inlet {
@@ -59,6 +84,8 @@ impl Inlet {
             queue: queue.clone(),
             connection,
             bulk: OnceCell::new(),
+            has_topics: false.into(),
+            identity: OnceCell::new(),
             consumer: consumer.into(),
             policy: policy.clone(),
         };
@@ -89,15 +116,19 @@ impl Inlet {
         let Policy { attempts_max, backoff, backoff_max, lease, dead_blocks, .. } = &self.policy;
         let (schema, name) = (&self.queue.schema, self.name());
         let [backoff, backoff_max, lease] = [backoff, backoff_max, lease].map(Duration::as_millis);
-        let or_keep = match self.queue.dialect {
-            Dialect::Postgres => "ON CONFLICT DO NOTHING",
-            Dialect::MySql => "ON DUPLICATE KEY UPDATE consumer = consumer",
-        };
+        let or_keep = self.queue.or_keep_sql();
+
+        let mut columns = "consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks".to_owned();
+        let mut values = format!("{name}, {attempts_max}, {backoff}, {backoff_max}, {lease}, {dead_blocks}");
+        if self.has_topics().await? {
+            columns += ", recognition";
+            values += &format!(", '{}'", self.policy.recognition.unwrap_or_default().name());
+        }
+
         let mut statements = vec![
             format!("INSERT INTO {schema}.queue_receiver (consumer) VALUES ({name}) {or_keep}"),
             format!(
-                "INSERT INTO {schema}.queue_consumer (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks)
-                 VALUES ({name}, {attempts_max}, {backoff}, {backoff_max}, {lease}, {dead_blocks}) {or_keep}"
+                "INSERT INTO {schema}.queue_consumer ({columns}) VALUES ({values}) {or_keep}"
             ),
             format!(
                 "UPDATE {schema}.queue_consumer
@@ -107,6 +138,9 @@ impl Inlet {
             ),
         ];
         statements.extend(self.worker_policy_sql().await?);
+        if self.queue.dialect == Dialect::MySql && self.has_topics().await? {
+            statements.push(self.queue.delete_orphans_sql(&self.consumer));
+        }
         self.transaction("register the consumer", statements).await.map(drop)
     }
 
@@ -138,6 +172,10 @@ impl Inlet {
     /// The consumer's name as a literal.
     pub(super) fn name(&self) -> String {
         self.queue.dialect.literal(&self.consumer)
+    }
+
+    pub(super) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        self.connection.query(action, sql).await.map_err(with_grant_hint)
     }
 
     async fn transaction(&self, action: &'static str, statements: Vec<String>) -> Result<Vec<Row>, SourceError> {
@@ -207,16 +245,50 @@ impl Inlet {
     }
 
     /// Adds the events that the consumer has not received before, durably and in order. Returns false, and adds nothing
-    /// further, if `term` is set and no longer holds the lease.
-    pub async fn store(&self, term: Option<Uuid>, events: &[QueueEvent]) -> Result<bool, SourceError> {
+    /// further, if `term` no longer holds the lease, or the topic is not at the checkpoint's revision.
+    pub async fn store(
+        &self,
+        term: Option<Uuid>,
+        checkpoint: Option<Checkpoint<'_>>,
+        mut events: &[QueueEvent],
+    ) -> Result<bool, SourceError> {
+        let checkpoint = match checkpoint {
+            Some(_) if !self.has_topics().await? => return Ok(false),
+            Some(checkpoint) => Some(self.checkpoint_sql(checkpoint).await?),
+            None => None,
+        };
+
+        loop {
+            let (first, rest) = events.split_at(self.part_length(events));
+            let part = Part { events: first, term, checkpoint: checkpoint.as_ref(), is_last: rest.is_empty() };
+
+            let is_stored = self.store_part(part).await?;
+            if !is_stored || part.is_last {
+                return Ok(is_stored);
+            }
+            events = rest;
+        }
+    }
+
+    fn part_length(&self, events: &[QueueEvent]) -> usize {
+        let count_max = if self.queue.dialect == Dialect::MySql { MYSQL_PART_EVENTS } else { usize::MAX };
+        let mut bytes = 0;
+        let fitting = events.iter().take(count_max).take_while(|event| {
+            bytes += event.bytes();
+            bytes <= PART_BYTES
+        });
+        fitting.count().max(1).min(events.len())
+    }
+
+    async fn store_part(&self, part: Part<'_>) -> Result<bool, SourceError> {
         let Some(url) = self.queue.server.postgres_url() else {
             #[cfg(feature = "mysql")]
-            return Box::pin(super::mysql::store(self, term, events)).await;
+            return Box::pin(super::mysql::store(self, part)).await;
             #[cfg(not(feature = "mysql"))]
             unreachable!("this build has only PostgreSQL");
         };
-        let session = self.bulk.get_or_try_init(|| Box::pin(connect_admin(url))).await?;
-        postgres::store(self, session, term, events).await
+        let bulk = self.bulk.get_or_try_init(|| Box::pin(Bulk::connect(url))).await?;
+        Box::pin(bulk.store(self, part)).await
     }
 
     /// The number of events in the queue, counted up to `limit`.
@@ -231,11 +303,14 @@ impl Inlet {
     }
 
     /// Some of the messages that wait to be decoded again, in the order of their arrival.
-    pub async fn rereads(&self) -> Result<Vec<Reread>, SourceError> {
+    pub async fn rereads(&self, bytes_max: usize) -> Result<Vec<Reread>, SourceError> {
         const ACTION: &str = "read retried messages";
         let (queue, rows) = (&self.queue, format!("{}.queue WHERE consumer = {}", self.queue.schema, self.name()));
         let sql = format!(
-            "SELECT id, {}, coalesce(octet_length(payload), 0) FROM {rows} AND state = 'reread' ORDER BY id LIMIT 1000",
+            "SELECT id, {}, coalesce(octet_length(payload), 0) + octet_length(concat(headers))
+             FROM {rows} AND state = 'reread'
+             ORDER BY id
+             LIMIT 1000",
             queue.uuid_text_sql("lane")
         );
         let (mut bytes, mut lanes) = (0, Vec::new());
@@ -250,7 +325,10 @@ impl Inlet {
             return Ok(Vec::new());
         }
         let sql = format!(
-            "SELECT id, {}, topic, event_type, headers, {} FROM {rows} AND lane IN ({}) AND state = 'reread' ORDER BY id",
+            "SELECT id, {}, topic, event_type, headers, CASE WHEN octet_length(payload) <= {bytes_max} THEN {} END,
+               coalesce(octet_length(payload), 0)
+             FROM {rows} AND lane IN ({}) AND state = 'reread'
+             ORDER BY id",
             queue.uuid_text_sql("event_id"),
             queue.payload_sql(),
             lanes.join(", ")
@@ -264,7 +342,7 @@ impl Inlet {
                 payload: queue.payload(row, 5),
                 ..QueueEvent::default()
             };
-            Reread { event, id: row.int(0) }
+            Reread { event, is_too_large: row.int(6) as usize > bytes_max, id: row.int(0) }
         };
         Ok(self.connection.query(ACTION, sql).await?.iter().map(reread).collect())
     }

@@ -8,13 +8,18 @@ mod inlet;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod operations;
+mod pieces;
 mod postgres;
+mod recognition;
 mod status;
+mod topics;
 mod workers;
 
 pub use event::{Fate, QueueEvent};
 pub use inlet::{Inlet, Policy, Report, Reread};
+pub use recognition::Recognition;
 pub use status::ConsumerStatus;
+pub use topics::{Checkpoint, Seek, TopicProgress};
 pub use workers::{Running, Work, WorkerStatus};
 
 use crate::admin::find_part;
@@ -92,6 +97,23 @@ impl Queue {
 
     async fn has_workers(&self) -> Result<bool, SourceError> {
         Ok(!self.query("read the queue's version", self.has_workers_sql()).await?.is_empty())
+    }
+
+    /// The same for the third version.
+    fn has_topics_sql(&self) -> String {
+        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 3", self.schema)
+    }
+
+    pub async fn has_topics(&self) -> Result<bool, SourceError> {
+        Ok(!self.query("read the queue's version", self.has_topics_sql()).await?.is_empty())
+    }
+
+    /// Ends an `INSERT` that leaves an existing row as it is.
+    fn or_keep_sql(&self) -> &'static str {
+        match self.dialect {
+            Dialect::Postgres => "ON CONFLICT DO NOTHING",
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE consumer = consumer",
+        }
     }
 
     /// The statement that closes a consumer's ended leases. `name` is a literal.

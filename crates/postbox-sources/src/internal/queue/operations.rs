@@ -31,6 +31,12 @@ impl Queue {
         let call = if dialect == Dialect::Postgres { "SELECT" } else { "CALL" };
         let rows =
             format!("{} AND state IN {}", self.selected(&act.selection, filter).await?, dialect.literals(act.states()));
+
+        let is_mysql_retry = act.verb == Verb::Retry && self.has_pieces().await?;
+        if is_mysql_retry {
+            self.join_pieces(&rows).await?;
+        }
+
         let mut done = Done::default();
         for consumer in
             self.consumers.iter().filter(|name| act.selection.stream.as_ref().is_none_or(|only| only == *name))
@@ -49,18 +55,26 @@ impl Queue {
             loop {
                 // An event that returns to its lane gets a higher id, so it is not selected twice.
                 let sql = format!(
-                    "SELECT {}, id FROM {rows} AND consumer = {name} AND id > {after} AND id <= {last_id} ORDER BY id LIMIT {PAGE}",
+                    "SELECT {}, id, state
+                     FROM {rows} AND consumer = {name} AND id > {after} AND id <= {last_id}
+                     ORDER BY id
+                     LIMIT {PAGE}",
                     self.uuid_text_sql("lane")
                 );
                 let page = self.query("select the events", sql).await?;
                 let Some(last) = page.last() else { break };
                 after = last.int(1);
-                let mut events =
-                    Vec::from_iter(page.iter().filter_map(|row| Some((row.text(0).parse().ok()?, row.int(1)))));
+                let mut events = Vec::from_iter(
+                    page.iter().filter_map(|row| Some((row.text(0).parse().ok()?, row.int(1), row.text(2)))),
+                );
                 events.sort_unstable();
                 for piece in events.chunks(PIECE) {
-                    let calls = piece.iter().map(|(lane, id)| {
-                        format!("{call} {schema}.queue_resolve({name}, {}, {id}, '{verb}');", self.uuid_sql(*lane))
+                    let calls = piece.iter().map(|(lane, id, state)| {
+                        let event = format!("{name}, {}, {id}", self.uuid_sql(*lane));
+                        match is_mysql_retry && state == "early" {
+                            true => format!("CALL {schema}.queue_retry_early({event});"),
+                            false => format!("{call} {schema}.queue_resolve({event}, '{verb}');"),
+                        }
                     });
                     let changed =
                         self.query("change the events", format!("BEGIN; {} COMMIT", String::from_iter(calls)));

@@ -149,6 +149,10 @@ impl Queue {
             let what = "warning: this version of the queue cannot guard handlers or show workers".into();
             findings.push(Finding { remedy: Some(MIGRATE_HINT.into()), ..finding(true, what) });
         }
+        if !self.has_topics().await? {
+            let what = "warning: this version of the queue stores no positions, so a restore loses events".into();
+            findings.push(Finding { remedy: Some(MIGRATE_HINT.into()), ..finding(true, what) });
+        }
         if self.dialect == Dialect::Postgres {
             findings.extend(self.old_transaction().await?);
         }

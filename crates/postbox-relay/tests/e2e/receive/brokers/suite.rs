@@ -1,101 +1,19 @@
 //! The conformance suite that every receiver passes, and the cases of single brokers.
 
-use super::{Server, Shop};
+use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::harness::until;
 use crate::monitoring::{not_ready, ready};
-use postbox_testkit::brokers::{self, Target};
-use postbox_testkit::services::Kafka;
+use postbox_testkit::brokers;
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
-macro_rules! suite {
-    ($($broker:ident)*) => {$(
-        mod $broker {
-            suite!(@tests $broker:
-                keeps_every_field_and_drops_duplicates
-                a_batch_that_was_never_stored_keeps_its_place
-                a_full_queue_pauses_reading
-                a_missing_topic_is_named_everywhere
-            );
-        }
-    )*};
-    (@tests $broker:ident: $($test:ident)*) => {$(
-        #[test]
-        fn $test() {
-            super::$test(stringify!($broker));
-        }
-    )*};
-}
+const REFUSE_EVENTS: &str =
+    "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''frozen for the audit''; END';
+    CREATE TRIGGER no BEFORE INSERT ON postbox.queue FOR EACH ROW EXECUTE FUNCTION no()";
 
-suite!(amqp kafka nats pubsub rabbitmq redis sqs);
-
-/// A new topic, and a shop whose stream writes to it and whose consumer reads it.
-struct Scene {
-    shop: Shop,
-    sink: &'static str,
-    topic: String,
-    options: String,
-    _target: Option<Box<dyn Target>>,
-    runtime: Runtime,
-}
-
-impl Scene {
-    fn new(sink: &'static str, consumer: &str) -> Scene {
-        let runtime = Runtime::new().unwrap();
-        let target = (sink != "kafka").then(|| runtime.block_on(brokers::target(sink)).unwrap());
-        let (topic, options) = target.as_ref().map_or_else(kafka_topic, |target| (target.topic(), target.options()));
-        let mut shop = Shop::direct(Server::Postgres, "");
-        for (name, value) in target.iter().flat_map(|target| target.environment()) {
-            shop.folder = shop.folder.env(name, &value);
-        }
-        let scene = Scene { shop, sink, topic, options, _target: target, runtime };
-        scene.configure(&scene.topic, consumer);
-        scene
-    }
-
-    fn configure(&self, topic: &str, consumer: &str) {
-        let Scene { sink, options, .. } = self;
-        let from = if ["sns", "eventbridge"].contains(sink) { "sqs" } else { sink };
-        self.shop.configure(
-            &format!("sink = '{sink}'\nroutes = [{{ topic = '{}' }}]\n[stream.main.{sink}]\n{options}", self.topic),
-            &format!(
-                "from = '{from}'\ntopics = ['{topic}']\nlease = '1h'\n{consumer}\n[receive.billing.{from}]\n{options}"
-            ),
-        );
-        // The same stream without the consumer, so that a relay starts no receiver.
-        let config = std::fs::read_to_string(self.shop.folder.file("postbox.toml")).unwrap();
-        let (source, rest) = config.split_once("[sources.billing]").unwrap();
-        let stream = rest.split_once("[stream.main]").unwrap().1.split_once("[receive.billing]").unwrap().0;
-        std::fs::write(self.shop.folder.file("relay.toml"), format!("{source}[stream.main]{stream}")).unwrap();
-    }
-
-    /// Sends what the outbox has to the broker.
-    fn relay(&self) {
-        let folder = &self.shop.folder;
-        let relay = folder.relay(&["--config", "relay.toml"]);
-        relay.stderr.wait_for("lease acquired");
-        until("the outbox is drained", || {
-            let status = &folder.json(&["status", "--json", "--config", "relay.toml"])[0];
-            ["pending", "replay", "retry", "dead"].iter().all(|count| status[count] == 0)
-        });
-        relay.stop();
-    }
-
-    fn send(&self, names: &str) {
-        self.shop.publish(names);
-        self.relay();
-    }
-}
-
-fn kafka_topic() -> (String, String) {
-    let topic = crate::kafka::topic_name();
-    Kafka::shared().create_topic(&topic, 3, &[]).unwrap();
-    (topic, format!("brokers = '{}'\n", Kafka::shared().bootstrap()))
-}
-
-fn numbered(numbers: std::ops::RangeInclusive<u32>) -> String {
-    Vec::from_iter(numbers.map(|number| format!("a{number}"))).join(" ")
-}
+on_brokers!(keeps_every_field_and_drops_duplicates);
+on_brokers!(a_batch_that_was_never_stored_keeps_its_place);
+on_brokers!(a_full_queue_pauses_reading);
+on_brokers!(a_missing_topic_is_named_everywhere);
 
 /// The events are in the broker before the consumer exists.
 fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
@@ -151,10 +69,7 @@ fn eventbridge_keeps_every_field() {
 fn a_batch_that_was_never_stored_keeps_its_place(sink: &'static str) {
     let scene = Scene::new(sink, "batch_max = 4");
     let shop = &scene.shop;
-    shop.sql(
-        "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''frozen for the audit''; END';
-         CREATE TRIGGER no BEFORE INSERT ON postbox.queue FOR EACH ROW EXECUTE FUNCTION no()",
-    );
+    shop.sql(REFUSE_EVENTS);
     scene.send(&numbered(1..=12));
     let first = shop.receiver();
     not_ready(&first, "database", &["frozen for the audit"]);
@@ -185,17 +100,13 @@ fn a_missing_topic_is_named_everywhere(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let missing = postbox_testkit::unique_name("missing");
     if sink == "redis" {
-        redis_command(&scene, &format!("SET {missing} 1"));
+        scene.redis::<()>(&format!("SET {missing} 1"));
     }
     scene.configure(&format!("{missing}', '{}", scene.topic), "");
     let receiver = scene.shop.receiver();
     not_ready(&receiver, "broker", &[&format!("topic {missing}")]);
     scene.send("a1");
     assert_eq!(scene.shop.apply(1), "a1", "the other topic is read");
-}
-
-fn redis_command(scene: &Scene, command: &str) {
-    scene.runtime.block_on(brokers::redis::Redis::shared().unwrap().run::<()>(command)).unwrap();
 }
 
 #[test]
@@ -220,7 +131,7 @@ fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
     assert_eq!(shop.apply(1), "a1");
     receiver.stop();
     scene.send("b1 c1");
-    redis_command(&scene, &format!("XTRIM {} MAXLEN 1", scene.topic));
+    scene.redis::<()>(&format!("XTRIM {} MAXLEN 1", scene.topic));
     let _receiver = shop.receiver();
     shop.apply(1);
     assert_eq!([shop.take(1).events, shop.states()], ["", "postbox.gap:dead"]);
@@ -239,7 +150,7 @@ fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
         ready(&receiver);
         receiver.stop();
         scene.send("a1 a2");
-        redis_command(&scene, &command.replace("{}", &scene.topic));
+        scene.redis::<()>(&command.replace("{}", &scene.topic));
         let receiver = shop.receiver();
         until("the gap is stored", || shop.states().matches("postbox.gap:dead").count() == states);
         receiver.stop();
@@ -249,7 +160,6 @@ fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
 #[test]
 fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
     use async_nats::jetstream::stream::{Config, ConsumerLimits};
-    let scene = Scene::new("nats", "");
     let server = brokers::nats::Nats::start_version("2.10.26").unwrap();
     for inactive_threshold in [0, 60].map(std::time::Duration::from_secs) {
         let config = Config {
@@ -257,11 +167,7 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
             ..Config::default()
         };
         let create = brokers::nats::Stream::create(server.port, async_nats::ConnectOptions::new(), config);
-        let stream = scene.runtime.block_on(create).unwrap();
-        let shop = Shop::direct(Server::Postgres, "");
-        let (topic, options, runtime) = (stream.topic(), stream.options(), Runtime::new().unwrap());
-        let scene = Scene { shop, sink: "nats", topic, options, _target: None, runtime };
-        scene.configure(&scene.topic, "");
+        let scene = Scene::at("nats", "", create);
         scene.send(&numbered(1..=30));
         let receiver = scene.shop.receiver();
         if inactive_threshold.is_zero() {
@@ -281,12 +187,8 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
 
     for server in [RabbitMq::shared().unwrap(), &version_4] {
         for kind in ["classic", "quorum", "stream"] {
-            let runtime = Runtime::new().unwrap();
             let topic = postbox_testkit::unique_name("order");
-            let queue = runtime.block_on(server.queue(&topic, kind, Default::default())).unwrap();
-            let shop = Shop::direct(Server::Postgres, "");
-            let scene = Scene { shop, sink: "rabbitmq", topic, options: queue.options(), _target: None, runtime };
-            scene.configure(&scene.topic, "");
+            let scene = Scene::at("rabbitmq", "", server.queue(&topic, kind, Default::default()));
 
             let receiver = scene.shop.receiver();
             until("the queue is open or refused", || {
@@ -294,8 +196,7 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
                 status["backlog"] == 0 || status["stall"].is_string()
             });
 
-            let headers = [("message_id", "1"), ("x-stream-offset", "7")];
-            scene.runtime.block_on(queue.publish_headers(&headers)).unwrap();
+            scene.produce(&[foreign("a1").header("x-stream-offset", "7")]);
             scene.send("a2");
 
             if kind == "stream" {
@@ -303,7 +204,7 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
             } else {
                 until("both events are received", || scene.shop.received() == 2);
                 assert_eq!(scene.shop.sql("SELECT max(headers ->> 'x-stream-offset') FROM postbox.queue"), [["7"]]);
-                assert_eq!(scene.shop.states(), ":pending a2:pending");
+                assert_eq!(scene.shop.states(), "a1:pending a2:pending");
             }
         }
     }
@@ -312,16 +213,12 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
 /// Each connection would count as a delivery of the good message too.
 #[test]
 fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
-    let (shop, server) = (Shop::direct(Server::Postgres, ""), brokers::rabbitmq::RabbitMq::start().unwrap());
-    let runtime = Runtime::new().unwrap();
-    let queue = runtime.block_on(server.queue("order", "quorum", Default::default())).unwrap();
+    let server = brokers::rabbitmq::RabbitMq::start().unwrap();
+    let scene = Scene::at("rabbitmq", "", server.queue("order", "quorum", Default::default()));
     let publish = "rabbit_basic:publish({resource, <<\"/\">>, exchange, <<>>}, <<\"order\">>, [{correlation_id, <<255>>}], <<>>).";
     server.control(&["eval", publish]).unwrap();
-    let scene =
-        Scene { shop, sink: "rabbitmq", topic: queue.topic(), options: queue.options(), _target: None, runtime };
-    scene.configure(&scene.topic, "");
     let receiver = scene.shop.receiver();
-    not_ready(&receiver, "broker", &["is not UTF-8", "does not try again"]);
+    not_ready(&receiver, "broker", &["message 1 from the head", "is not UTF-8", "does not try again"]);
     server.control(&["purge_queue", "order"]).unwrap();
     scene.send("a1");
     assert_eq!(scene.shop.received(), 0);
@@ -330,33 +227,30 @@ fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
     assert_eq!(scene.shop.apply(1), "a1");
 }
 
+/// A quorum queue redelivers in the order of the returns.
 #[test]
-fn kafka_records_that_were_deleted_unread_leave_a_dead_event() {
-    use rdkafka::admin::{AdminClient, AdminOptions};
-    let scene = Scene::new("kafka", "");
-    let (shop, receiver) = (&scene.shop, scene.shop.receiver());
-    ready(&receiver);
-    receiver.stop();
-    scene.send("a1 a2");
-    let admin: AdminClient<_> =
-        rdkafka::ClientConfig::new().set("bootstrap.servers", Kafka::shared().bootstrap()).create().unwrap();
-    let mut ends = rdkafka::TopicPartitionList::new();
-    (0..3).for_each(|partition| ends.add_partition_offset(&scene.topic, partition, rdkafka::Offset::End).unwrap());
-    scene.runtime.block_on(admin.delete_records(&ends, &AdminOptions::new())).unwrap();
-    scene.send("a3");
-    let _receiver = shop.receiver();
-    assert_eq!([shop.apply(1), shop.take(1).events, shop.states()], ["a3", "", "postbox.gap:dead"]);
-    assert!(shop.sql("SELECT error FROM postbox.queue")[0][0].contains("offsets 0 to 1"));
+fn rabbitmq_keeps_order_through_crashes_with_a_lower_batch_max() {
+    let scene = Scene::new("rabbitmq", "");
+    scene.shop.sql(REFUSE_EVENTS);
+    scene.write(&numbered(1..=30));
+
+    for batch_max in [20, 5] {
+        scene.configure(&scene.topic, &format!("batch_max = {batch_max}"));
+        let receiver = scene.shop.receiver();
+        receiver.stderr.wait_for("frozen for the audit");
+        receiver.kill();
+    }
+
+    scene.shop.sql("DROP TRIGGER no ON postbox.queue");
+    scene.receives(&numbered(1..=30));
 }
 
 #[test]
 fn undecodable_redis_entries_are_applied_after_their_fields_are_named() {
     for server in [Server::Postgres, Server::MySql] {
-        let mut scene = Scene::new("redis", "");
-        scene.shop = Shop::direct(server, "");
-        scene.configure(&scene.topic, "");
+        let scene = Scene::on(server, "redis", "");
         for number in [1, 2, 1] {
-            redis_command(&scene, &format!("XADD {} * number {number} kind a{number} order a", scene.topic));
+            scene.redis::<()>(&format!("XADD {} * id 7 number {number} kind a{number} order a", scene.topic));
         }
         let (shop, receiver) = (&scene.shop, scene.shop.receiver());
         until("all are dead", || shop.status()["dead"] == 3);

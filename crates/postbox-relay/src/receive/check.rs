@@ -1,0 +1,135 @@
+//! The lines of `postbox check` about a consumer's broker: its topics, its positions, and how recent messages would be read.
+
+use super::decode::{self, Reading, Rules};
+use super::receiver::Receiver;
+use postbox_sinks::connector::Diagnosis;
+use postbox_sinks::internal::receive::{Fetched, Log, Subscription};
+use postbox_sinks::internal::schemas::Decoded;
+use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
+use std::time::Duration;
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const SAMPLES: usize = 3;
+const NAME_CHARS_MAX: usize = 80;
+
+impl Receiver {
+    pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
+        let mut results = Vec::new();
+        for topic in &self.settings.topics {
+            let found = timeout(TIMEOUT, Box::pin(self.diagnose_topic(topic))).await;
+            let found = found.unwrap_or_else(|_| Err("the broker does not respond; hint: check the network".into()));
+
+            for mut line in found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]) {
+                line.message = format!("topic {topic}: {}", line.message);
+                results.push(line);
+            }
+        }
+
+        if let Some(registry) = &self.registry {
+            results.push(
+                registry.check().await.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")),
+            );
+        }
+        results
+    }
+
+    /// The database has its own lines, so its errors are left out here.
+    async fn diagnose_topic(&self, topic: &str) -> Result<Vec<Diagnosis>, String> {
+        let progress =
+            async || self.store.queue.progress(&self.name, topic, self.settings.origin()).await.ok().flatten();
+        let stored = progress().await;
+        let subscription = self.subscription(topic, false, stored.as_ref());
+        let mut results = self.broker.diagnose(&subscription).await?;
+
+        let mut warnings = Vec::from_iter(stored.as_ref().and_then(|stored| stored.notice.clone()));
+        if let Some(stored) = stored.filter(|_| self.broker.log().is_some()) {
+            // A running receiver moves its group after it has raised the revision.
+            let opening = self.broker.open(&subscription).await?.opening();
+            if progress().await.is_some_and(|now| now.revision == stored.revision) {
+                warnings.extend(opening.is_group_ahead.then(|| self.group_ahead_warning()));
+                warnings
+                    .extend(opening.gaps.iter().map(|gap| format!("the receiver will report lost messages: {gap}")));
+            }
+        }
+
+        if let Some(log) = self.broker.log() {
+            match self.samples(log, &subscription, &mut warnings).await {
+                Ok(lines) => results.extend(lines.into_iter().map(Diagnosis::passed)),
+                Err(error) => warnings.push(format!("cannot show recent messages: {error}")),
+            }
+        }
+
+        warnings.sort();
+        warnings.dedup();
+        results.extend(warnings.iter().map(|text| Diagnosis::passed(format!("warning: {text}"))));
+        Ok(results)
+    }
+
+    async fn samples(
+        &self,
+        log: &dyn Log,
+        subscription: &Subscription,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<String>, String> {
+        let stored = self.store.queue.recognition(&self.name).await.unwrap_or_default();
+        let rules = self.rules(&subscription.topic, self.settings.recognition.unwrap_or(stored));
+
+        let batch = Vec::from_iter(log.recent(subscription, SAMPLES).await?.into_iter().map(Fetched::Message));
+        let bodies = self.decode_bodies(&batch, rules).await?;
+        warnings.extend(self.recognition_warning(&batch, &bodies, rules));
+
+        let mut lines = Vec::new();
+        for (fetched, body) in batch.iter().zip(bodies) {
+            let Fetched::Message(message) = fetched else { continue };
+            let name = format!("message {}", message.position.as_deref().unwrap_or_default());
+
+            match decode::read(message, body, rules) {
+                Ok(Reading { event: QueueEvent { fate: Fate::Dead(problem), .. }, .. }) | Err(problem) => {
+                    warnings.push(format!("{name} would be dead: {problem}"));
+                }
+                Ok(reading) => lines.push(format!("{name} {}", describe(&reading))),
+            }
+        }
+        Ok(lines)
+    }
+
+    pub(super) fn group_ahead_warning(&self) -> String {
+        format!(
+            "the broker's group was ahead of the database, as after a restore, so the receiver goes back to the stored \
+             position; hint: a restore needs no action; to skip messages on purpose, preview that with \
+             `postbox seek {} --to end --dry-run`",
+            self.name
+        )
+    }
+
+    /// For a legacy consumer that has not chosen to stay one, if that matters to one of these messages.
+    pub(super) fn recognition_warning(
+        &self,
+        batch: &[Fetched],
+        bodies: &[Decoded],
+        rules: Rules<'_>,
+    ) -> Option<String> {
+        let matters = |(fetched, body): (&Fetched, &Decoded)| matches!(fetched, Fetched::Message(message) if decode::depends_on_recognition(message, body, rules));
+        let is_inherited = rules.recognition == Recognition::Legacy && self.settings.recognition.is_none();
+
+        (is_inherited && batch.iter().zip(bodies).any(matters)).then(|| {
+            format!(
+                "the consumer keeps the ids and the order of release 0.3.0, which can drop or reorder this topic's events; \
+                 hint: set receive.{}.recognition to \"whole\", or to \"legacy\" to keep them",
+                self.name
+            )
+        })
+    }
+}
+
+fn describe(Reading { event, format, id_origin, .. }: &Reading) -> String {
+    let quoted = |name: &str| format!("{:?}", String::from_iter(name.chars().take(NAME_CHARS_MAX)));
+    let order = match &event.aggregate_id {
+        Some(id) => format!("aggregate {} {}", quoted(&event.aggregate_type), quoted(id)),
+        None => "UNORDERED without fields.aggregate_id".into(),
+    };
+    let fate = if event.fate == Fate::Ignore { ", ignored" } else { "" };
+
+    format!("is {format}: id {} from {id_origin}, type {}, {order}{fate}", event.event_id, quoted(&event.event_type))
+}

@@ -1,0 +1,66 @@
+//! Decodes the undecodable messages that an operator has retried, with today's configuration.
+
+use super::decode;
+use super::receiver::{Receiver, Term};
+use postbox_engine::SourceError;
+use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition, Reread};
+use tokio::time::{Instant, timeout};
+
+impl Receiver {
+    /// Takes a part of the lease's time. Returns whether the lease is still held.
+    pub(super) async fn decode_again(&self, term: &Term) -> Result<bool, SourceError> {
+        let bytes_max = decode::decodable_bytes_max(&self.settings);
+        let started = Instant::now();
+
+        while started.elapsed() < self.lease / 6 {
+            let messages = self.store.call(|inlet| async move { inlet.rereads(bytes_max).await }).await?;
+            if messages.is_empty() {
+                break;
+            }
+
+            // While the registry is unavailable, the messages wait for a later renewal.
+            let recognition = self.store.call(|inlet| async move { inlet.recognition().await }).await?;
+            let Ok(Ok(events)) = timeout(self.lease / 6, self.decode_stored(&messages, recognition)).await else {
+                break;
+            };
+
+            let mut decoded = Vec::new();
+            let mut errors = Vec::new();
+            for event in events {
+                if let Fate::Undecodable(error) = event.fate {
+                    errors.push(Some(error));
+                } else {
+                    errors.push(None);
+                    decoded.push(event);
+                }
+            }
+            if !decoded.is_empty() && !self.store.add(Some(term.id), None, &decoded).await? {
+                return Ok(false);
+            }
+
+            let outcomes = &Vec::from_iter(messages.iter().zip(errors.iter().map(Option::as_deref)));
+            self.store.call(|inlet| async move { inlet.finish_rereads(outcomes).await }).await?;
+        }
+        Ok(true)
+    }
+
+    /// The error says why the schema registry is unavailable.
+    async fn decode_stored(&self, messages: &[Reread], recognition: Recognition) -> Result<Vec<QueueEvent>, String> {
+        let mut events = Vec::new();
+        for Reread { event: stored, is_too_large, .. } in messages {
+            if *is_too_large {
+                events.push(QueueEvent {
+                    fate: Fate::Undecodable(decode::reason(decode::TOO_LARGE)),
+                    ..Default::default()
+                });
+                continue;
+            }
+
+            let rules = self.rules(self.settings.topic_for(&stored.topic).unwrap_or(&stored.topic), recognition);
+            let original = decode::original(stored);
+            let body = self.decode_bodies(std::slice::from_ref(&original), rules).await?.remove(0);
+            events.push(decode::event(original, body, rules));
+        }
+        Ok(events)
+    }
+}

@@ -1,0 +1,24 @@
+//! Finds the positions for `postbox seek`. The active receiver notices them, and moves the broker's group.
+
+use super::pump::limited;
+use super::receiver::Receiver;
+use crate::failure::Failure;
+use postbox_sinks::internal::receive::{Move, Target};
+
+impl Receiver {
+    pub(crate) async fn locate(&self, topic: &str, target: Target) -> Result<Move, Failure> {
+        let broker = self.settings.origin();
+        let Some(log) = self.broker.log() else {
+            return Err(Failure::usage(format!("consumer {} has no position in {broker}", self.name))
+                .remedy("use the broker's own tools, or resend events with `postbox reconcile --consumer`"));
+        };
+        let Some(progress) = self.store.queue.progress(&self.name, topic, broker).await? else {
+            return Err(
+                Failure::failed("this version of the queue stores no positions").remedy("run `postbox migrate queue`")
+            );
+        };
+
+        let found = limited(log.locate(&self.subscription(topic, false, Some(&progress)), target)).await;
+        found.map_err(|error| Failure::failed(format!("topic {topic}: {error}")))
+    }
+}

@@ -1,0 +1,83 @@
+//! Moves a consumer to another position in its topics.
+
+use super::sources::Service;
+use crate::failure::Failure;
+use crate::receive::Receiver;
+use postbox_sinks::internal::receive::Target;
+use postbox_sources::internal::queue::Seek;
+
+pub(crate) struct SeekRequest {
+    pub(crate) consumer: String,
+    /// Empty for all topics.
+    pub(crate) topics: Vec<String>,
+    pub(crate) target: Target,
+    pub(crate) allows_repeats: bool,
+    pub(crate) who: String,
+    pub(crate) why: Option<String>,
+}
+
+pub(crate) struct SeekPlan {
+    seek: Seek,
+    pub(crate) preview: Vec<String>,
+}
+
+impl Service {
+    pub(crate) async fn plan_seek(&self, request: SeekRequest) -> Result<SeekPlan, Failure> {
+        let SeekRequest { consumer, topics, target, allows_repeats, who, why } = request;
+        self.settings.only_receivers(std::slice::from_ref(&consumer))?;
+        let section = &self.settings.receive[&consumer];
+
+        if let Some(unknown) = topics.iter().find(|topic| !section.topics.contains(topic)) {
+            return Err(Failure::usage(format!("consumer {consumer} has no topic {unknown:?}"))
+                .remedy(format!("use one of: {}", section.topics.join(", "))));
+        }
+        let topics = if topics.is_empty() { &section.topics } else { &topics };
+
+        let place = match target {
+            Target::Start => "the start".into(),
+            Target::End => "the end".into(),
+            Target::Time(millis) => jiff::Timestamp::from_millisecond(millis).unwrap_or_default().to_string(),
+        };
+        let mut preview = vec![format!("This moves consumer {consumer} to {place}.")];
+
+        let name = consumer.clone();
+        let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
+        let mut positions = Vec::new();
+        for topic in topics {
+            let found = receiver.locate(topic, target).await?;
+            preview.extend(found.preview.iter().map(|line| format!("  topic {topic}: {line}")));
+            positions.push((topic.clone(), found.position));
+        }
+
+        if !allows_repeats {
+            self.require_same_ids(&consumer, target).await?;
+        }
+
+        let words = format!("{} to {place}", topics.join(", "));
+        Ok(SeekPlan { seek: Seek { consumer, broker: section.origin(), positions, words, who, why }, preview })
+    }
+
+    async fn require_same_ids(&self, consumer: &str, target: Target) -> Result<(), Failure> {
+        let since = match target {
+            Target::Start => 0,
+            Target::Time(millis) => millis * 1_000,
+            Target::End => return Ok(()),
+        };
+
+        let section = &self.settings.receive[consumer];
+        let changed = self.queue(self.settings.queue_of(section))?.ids_changed_at(consumer, &section.policy()).await?;
+        let Some(changed) = changed.filter(|changed| *changed > since) else { return Ok(()) };
+
+        let changed = jiff::Timestamp::from_microsecond(changed).unwrap_or_default();
+        Err(Failure::failed(format!(
+            "`fields.event_id` or `recognition` of consumer {consumer} changed at {changed}, so earlier events could be \
+             applied again under new ids"
+        ))
+        .remedy("give a later time, or add --allow-repeats if that does no harm"))
+    }
+
+    pub(crate) async fn seek(&self, plan: &SeekPlan) -> Result<(), Failure> {
+        let database = self.settings.queue_of(&self.settings.receive[&plan.seek.consumer]);
+        Ok(self.queue(database)?.seek(&plan.seek).await?)
+    }
+}

@@ -1,0 +1,247 @@
+//! What other producers and operators do to a scene's topic, with the brokers' own clients.
+
+use super::{Scene, foreign};
+use crate::harness::{DEADLINE, until};
+use postbox_testkit::brokers::{Foreign, nats, redis::url};
+use postbox_testkit::services::Kafka;
+use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
+/// A connection in the plain protocol, because the client library cannot send every header.
+pub(super) struct Nats(BufReader<TcpStream>);
+
+impl Nats {
+    pub(super) fn request(&mut self, subject: &str, message: &Foreign) -> Value {
+        let lines = message.headers.iter().flat_map(|(name, value)| [name.as_bytes(), b": ", value, b"\r\n"].concat());
+        let headers = [b"NATS/1.0\r\n", &*Vec::from_iter(lines), b"\r\n"].concat();
+        let inbox = postbox_testkit::unique_name("inbox");
+        let sizes = format!("{} {}", headers.len(), headers.len() + message.body.len());
+
+        let command = format!("SUB {inbox} {inbox}\r\nHPUB {subject} {inbox} {sizes}\r\n");
+        self.0.get_mut().write_all(&[command.as_bytes(), &headers, &message.body, b"\r\n"].concat()).unwrap();
+
+        let mut lines = (&mut self.0).lines().map(Result::unwrap);
+        lines.find(|line| line.starts_with('{')).unwrap().parse().unwrap()
+    }
+
+    fn try_api(&mut self, operation: &str, body: &Value) -> Value {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.request(&format!("$JS.API.{operation}"), &Foreign { body: body.into(), ..Foreign::default() })
+    }
+
+    pub(super) fn api(&mut self, operation: &str, body: &Value) {
+        let reply = self.try_api(operation, body);
+        assert!(reply["error"].is_null(), "{operation}: {reply}");
+    }
+}
+
+impl Scene {
+    fn port(&self) -> u16 {
+        self.options.rsplit(':').next().unwrap().trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()
+    }
+
+    pub(super) fn nats(&self) -> Nats {
+        let mut socket = TcpStream::connect(("127.0.0.1", self.port())).unwrap();
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+
+        let login = json!({ "user": "relay", "pass": nats::PASSWORD, "headers": true, "verbose": false });
+        socket.write_all(format!("CONNECT {login}\r\n").as_bytes()).unwrap();
+        Nats(BufReader::new(socket))
+    }
+
+    pub(super) fn nats_stream(&self) -> &str {
+        self.topic.trim_start_matches("allowed.")
+    }
+
+    /// Makes the stream also store the subjects below the topic, and returns their pattern.
+    pub(super) fn add_subjects(&self) -> String {
+        let name = self.nats_stream();
+        let pattern = format!("{}.>", self.topic);
+        self.nats().api(&format!("STREAM.UPDATE.{name}"), &json!({ "name": name, "subjects": [self.topic, pattern] }));
+        pattern
+    }
+
+    fn durable(&self) -> String {
+        format!("billing-{}", self.topic.replace('.', "_"))
+    }
+
+    fn redis_connection(&self) -> redis::Connection {
+        redis::Client::open(url(self.port())).unwrap().get_connection().unwrap()
+    }
+
+    /// `KEY` stands for the topic.
+    pub(super) fn redis<T: redis::FromRedisValue>(&self, command: &str) -> T {
+        let command = command.replace("KEY", &self.topic);
+        redis::Cmd::new().arg(Vec::from_iter(command.split(' '))).query(&mut self.redis_connection()).unwrap()
+    }
+
+    /// Tests share the server, so each has a group that is named like its topic.
+    pub(super) fn kafka(&self) -> ClientConfig {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", Kafka::shared().bootstrap()).set("group.id", &self.topic);
+        config
+    }
+
+    fn kafka_admin(&self) -> AdminClient<DefaultClientContext> {
+        self.kafka().create().unwrap()
+    }
+
+    /// Waits until each partition has a leader.
+    fn kafka_offsets(&self, choose: impl Fn(i64, i64) -> i64) -> TopicPartitionList {
+        let client: BaseConsumer = self.kafka().set("isolation.level", "read_uncommitted").create().unwrap();
+        let mut offsets = TopicPartitionList::new();
+
+        for partition in client.fetch_metadata(Some(&self.topic), DEADLINE).unwrap().topics()[0].partitions() {
+            until("the partition has a leader", || {
+                let Ok((first, end)) = client.fetch_watermarks(&self.topic, partition.id(), DEADLINE) else {
+                    return false;
+                };
+                offsets.add_partition_offset(&self.topic, partition.id(), Offset::Offset(choose(first, end))).is_ok()
+            });
+        }
+        offsets
+    }
+
+    /// The key `a` goes to the first partition, `b` to the second, and so on.
+    pub(super) fn produce_with(&self, producer: &FutureProducer, messages: &[Foreign]) {
+        let send = |message: &Foreign| {
+            let headers = message.headers.iter().map(|(key, value)| Header { key, value: Some(value) });
+            let record = FutureRecord::to(&self.topic)
+                .partition(i32::from(message.key.as_bytes()[0] - b'a'))
+                .key(&message.key)
+                .headers(headers.fold(OwnedHeaders::new(), OwnedHeaders::insert))
+                .payload(&message.body);
+            producer.send_result(record).map_err(|(error, _)| error).unwrap()
+        };
+
+        for delivery in Vec::from_iter(messages.iter().map(send)) {
+            self.runtime.block_on(delivery).unwrap().map_err(|(error, _)| error).unwrap();
+        }
+    }
+
+    pub(super) fn kafka_producer(&self, key: &str, value: &str) -> FutureProducer {
+        let mut config = self.kafka();
+        config
+            .set("enable.idempotence", "true")
+            .set("message.max.bytes", "1000000000")
+            .set(key, value)
+            .create()
+            .unwrap()
+    }
+
+    pub(super) fn produce(&self, messages: &[Foreign]) {
+        match self.sink {
+            "kafka" => self.produce_with(&self.kafka_producer("compression.type", "lz4"), messages),
+            "nats" => {
+                let mut nats = self.nats();
+                messages.iter().for_each(|message| assert!(nats.request(&self.topic, message)["error"].is_null()));
+            }
+            "redis" => {
+                let mut connection = self.redis_connection();
+                for Foreign { headers, body, .. } in messages {
+                    let mut add = redis::cmd("XADD");
+                    add.arg(&self.topic).arg("*").arg(headers).arg("payload").arg(body).exec(&mut connection).unwrap();
+                }
+            }
+            _ => {
+                let queue = self.target.as_ref().unwrap();
+                messages.iter().for_each(|message| self.runtime.block_on(queue.send_foreign(message)).unwrap());
+            }
+        }
+    }
+
+    /// Produces messages such as `a1 a2 b1`.
+    pub(super) fn write(&self, names: &str) {
+        self.produce(&Vec::from_iter(names.split(' ').map(foreign)));
+    }
+
+    /// Deletes all but the last `keep` messages of each partition.
+    pub(super) fn trim(&self, keep: usize) {
+        match self.sink {
+            "kafka" => {
+                let starts = self.kafka_offsets(|first, end| first.max(end - keep as i64));
+                self.runtime.block_on(self.kafka_admin().delete_records(&starts, &AdminOptions::new())).unwrap();
+            }
+            "nats" => self.nats().api(&format!("STREAM.PURGE.{}", self.nats_stream()), &json!({ "keep": keep })),
+            _ => self.redis(&format!("XTRIM KEY MAXLEN {keep}")),
+        }
+    }
+
+    pub(super) fn recreate(&self) {
+        match self.sink {
+            "kafka" => {
+                let admin = self.kafka_admin();
+                self.runtime
+                    .block_on(admin.delete_topics(&[&self.topic], &AdminOptions::new()))
+                    .unwrap()
+                    .remove(0)
+                    .unwrap();
+                until("the topic is gone", || {
+                    let all = admin.inner().fetch_metadata(None, DEADLINE).unwrap();
+                    all.topics().iter().all(|topic| topic.name() != self.topic)
+                });
+                Kafka::shared().create_topic(&self.topic, 3, &[]).unwrap();
+            }
+            "nats" => {
+                let name = self.nats_stream();
+                self.nats().api(&format!("STREAM.DELETE.{name}"), &Value::Null);
+                self.nats().api(&format!("STREAM.CREATE.{name}"), &json!({ "name": name, "subjects": [self.topic] }));
+            }
+            _ => self.redis("DEL KEY"),
+        }
+    }
+
+    pub(super) fn set_partitions(&self, count: usize) {
+        let admin = self.kafka_admin();
+        let more = [NewPartitions::new(&self.topic, count)];
+        self.runtime.block_on(admin.create_partitions(&more, &AdminOptions::new())).unwrap().remove(0).unwrap();
+        until("the partitions exist", || self.kafka_offsets(|_, end| end).count() == count);
+    }
+
+    /// Returns whether the group existed.
+    pub(super) fn delete_group(&self) -> bool {
+        match self.sink {
+            "kafka" => {
+                self.runtime.block_on(self.kafka_admin().delete_groups(&[&self.topic], &AdminOptions::new())).unwrap()
+                    [0]
+                .is_ok()
+            }
+            "nats" => {
+                let operation = format!("CONSUMER.DELETE.{}.{}", self.nats_stream(), self.durable());
+                self.nats().try_api(&operation, &Value::Null)["success"] == true
+            }
+            _ => self.redis("EXISTS KEY") && self.redis("XGROUP DESTROY KEY billing"),
+        }
+    }
+
+    /// Creates or moves the group, at the end or else at the start. No receiver may be running.
+    pub(super) fn place_group(&self, at_end: bool) {
+        self.delete_group();
+        match self.sink {
+            "kafka" => {
+                let offsets = self.kafka_offsets(|first, end| if at_end { end } else { first });
+                let client: BaseConsumer = self.kafka().create().unwrap();
+                until("the coordinator is ready", || client.commit(&offsets, CommitMode::Sync).is_ok());
+            }
+            "nats" => {
+                let stream = self.nats_stream();
+                let config = json!({
+                    "durable_name": self.durable(),
+                    "filter_subject": self.topic,
+                    "ack_policy": "explicit",
+                    "deliver_policy": if at_end { "new" } else { "all" },
+                });
+                let operation = format!("CONSUMER.DURABLE.CREATE.{stream}.{}", self.durable());
+                self.nats().api(&operation, &json!({ "stream_name": stream, "config": config }));
+            }
+            _ => self.redis(&format!("XGROUP CREATE KEY billing {} MKSTREAM", if at_end { "$" } else { "0" })),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The ids, the order and the headers of other producers' messages.
+
+use super::{Scene, anonymous, foreign, on_brokers};
+use crate::harness::until;
+use crate::monitoring::not_ready;
+use postbox_testkit::brokers::Foreign;
+
+const ID: &str = "0193abcd-ef00-7001-8002-10203040506f";
+
+on_brokers!(no_message_takes_the_id_of_another);
+on_brokers!(the_brokers_key_keeps_the_order: amqp kafka pubsub sqs);
+on_brokers!(a_binary_header_survives: amqp kafka nats rabbitmq redis sqs);
+on_brokers!(check_shows_recent_messages: kafka nats redis);
+
+fn no_message_takes_the_id_of_another(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let shop = &scene.shop;
+    let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
+    let own =
+        |name| anonymous(name).header("event_id", ID).header("event_type", name).header("aggregate_type", "order");
+    scene.produce(&[
+        foreign("a1").header("id", "42"),
+        foreign("a2").header("id", "42"),
+        cloudevent("b1", "/shop"),
+        cloudevent("b2", "/bank"),
+        own("c0").header("dead-reason", "too large").header("dead-attempts", "1").header("dead-topic", &scene.topic),
+        own("c1"),
+    ]);
+
+    let receiver = shop.receiver();
+    until("all are stored", || shop.received() == 6);
+    receiver.stop();
+    assert_eq!(shop.states(), ":dead :dead :dead b1:pending b2:pending c1:pending");
+    shop.apply(3);
+
+    let errors = shop.sql("SELECT error FROM postbox.queue").concat().concat();
+    assert!(errors.contains("\"header:message_id\"") && errors.contains("set dead_letters"), "{errors}");
+
+    scene.configure(&scene.topic, "fields.event_id = 'header:message_id'");
+    shop.events("retry", &[]);
+    scene.receives("a1 a2");
+}
+
+/// Only one of the queued events is due at a time.
+fn applies_in_one_lane(scene: &Scene, names: &[&str]) {
+    let shop = &scene.shop;
+    let _receiver = shop.receiver();
+    until("all are stored", || shop.received() == names.len());
+
+    for name in names {
+        let lease = shop.next(1);
+        assert_eq!(shop.take(1).events, "");
+        assert_eq!(shop.end(lease, "complete", ""), *name);
+    }
+}
+
+fn the_brokers_key_keeps_the_order(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let keyed = |name: &str| Foreign { key: "a".into(), body: "{}".into(), ..Foreign::default() }.header("type", name);
+    scene.produce(&[
+        keyed("a1").header("event_id", ID),
+        keyed("a2").header("event_id", "2").header("aggregate_type", "payment"),
+        keyed("a3").header("ce_id", "3").header("ce_source", "/bank"),
+    ]);
+    applies_in_one_lane(&scene, &["a1", "a2", "a3"]);
+}
+
+#[test]
+fn the_subjects_under_a_nats_wildcard_keep_one_order() {
+    let scene = Scene::new("nats", "");
+    scene.configure(&scene.add_subjects(), "fields.aggregate_id = 'json:order'");
+
+    for name in ["placed", "paid"] {
+        let message = Foreign { body: r#"{"order": 7}"#.into(), ..Foreign::default() }.header("type", name);
+        scene.nats().request(&format!("{}.{name}", scene.topic), &message);
+    }
+    applies_in_one_lane(&scene, &["placed", "paid"]);
+}
+
+fn a_binary_header_survives(sink: &'static str) {
+    let scene = Scene::new(sink, "fields.payload = 'header:data'");
+    let binary = foreign("a2").header("data", b"\x01\0\xff").header("trace", b"a\0b");
+    scene.produce(&[foreign("a1").header("data", "1"), binary, foreign("a3").header("data", "3")]);
+
+    let _receiver = scene.shop.receiver();
+    until("all are stored", || scene.shop.received() == 3);
+    let stored = scene.shop.sql(
+        "SELECT encode(payload, 'hex'), headers ->> 'trace', headers ->> 'postbox_base64:trace'
+         FROM postbox.queue
+         WHERE headers ->> 'type' = 'a2'",
+    );
+    assert_eq!(stored, [["0100ff", r"a\x00b", "YQBi"]]);
+    assert_eq!(scene.shop.apply(3), "a1 a2 a3");
+}
+
+fn check_shows_recent_messages(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.produce(&[anonymous("a1"), foreign("a\x1b[2J"), foreign("a3").header("id", "42")]);
+
+    let report = scene.check();
+    for words in [r#"from position, type "a1", aggregate"#, r#"from message_id, type "a\u{1b}[2J""#, "would be dead"] {
+        assert!(report.contains(words), "{report}");
+    }
+    assert!(!scene.delete_group(), "it has created nothing");
+}
+
+#[test]
+fn an_existing_consumer_changes_its_ids_only_on_request_and_with_an_empty_queue() {
+    let scene = Scene::new("redis", "");
+    let shop = &scene.shop;
+    shop.sql("UPDATE postbox.queue_consumer SET recognition = DEFAULT");
+    let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
+
+    scene.produce(&[cloudevent("a1", "/shop")]);
+    let receiver = shop.receiver();
+    until("it keeps its id", || shop.sql("SELECT event_id FROM postbox.queue") == [[ID]]);
+    receiver.stderr.wait_for("receive.billing.recognition");
+    receiver.stop();
+    assert!(scene.check().contains("receive.billing.recognition"));
+
+    scene.configure(&scene.topic, "recognition = 'whole'");
+    scene.produce(&[cloudevent("a2", "/bank")]);
+    let receiver = shop.receiver();
+    not_ready(&receiver, "database", &["once its queue is empty"]);
+    assert_eq!(shop.apply(2), "a1 a2");
+}

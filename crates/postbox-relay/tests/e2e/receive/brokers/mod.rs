@@ -1,0 +1,158 @@
+//! The receivers, on their brokers.
+
+mod backup;
+mod clients;
+mod foreign;
+mod positions;
+mod seeded;
+mod sizes;
+mod suite;
+
+use super::{Server, Shop};
+use crate::harness::until;
+use crate::monitoring::ready;
+use postbox_testkit::brokers::{self, Foreign, Target};
+use postbox_testkit::services::Kafka;
+use std::fmt::Debug;
+use tokio::runtime::Runtime;
+
+/// Runs a function with the name of each broker.
+macro_rules! on_brokers {
+    ($test:ident: $($broker:ident)*) => {
+        mod $test {$(
+            #[test]
+            fn $broker() {
+                super::$test(stringify!($broker));
+            }
+        )*}
+    };
+    ($test:ident) => {
+        on_brokers!($test: amqp kafka nats pubsub rabbitmq redis sqs);
+    };
+}
+use on_brokers;
+
+/// A new topic, and a shop whose stream writes to it and whose consumer reads it.
+struct Scene {
+    shop: Shop,
+    sink: &'static str,
+    topic: String,
+    options: String,
+    target: Option<Box<dyn Target>>,
+    runtime: Runtime,
+}
+
+impl Scene {
+    fn new(sink: &'static str, consumer: &str) -> Scene {
+        Scene::on(Server::Postgres, sink, consumer)
+    }
+
+    fn on(server: Server, sink: &'static str, consumer: &str) -> Scene {
+        let runtime = Runtime::new().unwrap();
+        let target = (sink != "kafka").then(|| runtime.block_on(brokers::target(sink)).unwrap());
+        Scene::assemble(server, sink, consumer, target, runtime)
+    }
+
+    /// For a destination with other settings, or on another server.
+    fn at<T: Target + 'static, E: Debug>(
+        sink: &'static str,
+        consumer: &str,
+        create: impl Future<Output = Result<T, E>>,
+    ) -> Scene {
+        let runtime = Runtime::new().unwrap();
+        let target = Box::new(runtime.block_on(create).unwrap());
+        Scene::assemble(Server::Postgres, sink, consumer, Some(target), runtime)
+    }
+
+    fn assemble(
+        server: Server,
+        sink: &'static str,
+        consumer: &str,
+        target: Option<Box<dyn Target>>,
+        runtime: Runtime,
+    ) -> Scene {
+        let (topic, options) = target.as_ref().map_or_else(kafka_topic, |target| (target.topic(), target.options()));
+        let mut shop = Shop::direct(server, "");
+        for (name, value) in target.iter().flat_map(|target| target.environment()) {
+            shop.folder = shop.folder.env(name, &value);
+        }
+
+        let scene = Scene { shop, sink, topic, options, target, runtime };
+        scene.configure(&scene.topic, consumer);
+        scene
+    }
+
+    fn configure(&self, topic: &str, consumer: &str) {
+        let Scene { sink, options, .. } = self;
+        let from = if ["sns", "eventbridge"].contains(sink) { "sqs" } else { sink };
+        let group = if *sink == "kafka" { format!("group = '{}'\n", self.topic) } else { String::new() };
+        self.shop.configure(
+            &format!("sink = '{sink}'\nroutes = [{{ topic = '{}' }}]\n[stream.main.{sink}]\n{options}", self.topic),
+            &format!(
+                "from = '{from}'\ntopics = ['{topic}']\nlease = '1h'\n{group}{consumer}\n[receive.billing.{from}]\n{options}"
+            ),
+        );
+        // The same stream without the consumer, so that a relay starts no receiver.
+        let config = std::fs::read_to_string(self.shop.folder.file("postbox.toml")).unwrap();
+        let (source, rest) = config.split_once("[sources.billing]").unwrap();
+        let stream = rest.split_once("[stream.main]").unwrap().1.split_once("[receive.billing]").unwrap().0;
+        std::fs::write(self.shop.folder.file("relay.toml"), format!("{source}[stream.main]{stream}")).unwrap();
+    }
+
+    /// Sends what the outbox has to the broker.
+    fn relay(&self) {
+        let folder = &self.shop.folder;
+        let relay = folder.relay(&["--config", "relay.toml"]);
+        relay.stderr.wait_for("lease acquired");
+        until("the outbox is drained", || {
+            let status = &folder.json(&["status", "--json", "--config", "relay.toml"])[0];
+            ["pending", "replay", "retry", "dead"].iter().all(|count| status[count] == 0)
+        });
+        relay.stop();
+    }
+
+    fn send(&self, names: &str) {
+        self.shop.publish(names);
+        self.relay();
+    }
+
+    /// Runs a receiver until exactly these events are applied.
+    fn receives(&self, names: &str) {
+        let receiver = self.shop.receiver();
+        assert_eq!(self.shop.apply(names.split(' ').count()), names);
+        ready(&receiver);
+        receiver.stop();
+        assert_eq!(self.shop.take(1).events, "");
+    }
+
+    /// The errors of the gap events, oldest first.
+    fn gaps(&self) -> Vec<String> {
+        self.shop.sql("SELECT error FROM postbox.queue WHERE event_type = 'postbox.gap' ORDER BY id").concat()
+    }
+
+    fn check(&self) -> String {
+        self.shop.folder.ok(&["check"]).stdout
+    }
+}
+
+fn kafka_topic() -> (String, String) {
+    let topic = crate::kafka::topic_name();
+    Kafka::shared().create_topic(&topic, 3, &[("max.message.bytes", "20000000")]).unwrap();
+    (topic, format!("brokers = '{}'\n", Kafka::shared().bootstrap()))
+}
+
+fn numbered(numbers: std::ops::RangeInclusive<u32>) -> String {
+    Vec::from_iter(numbers.map(|number| format!("a{number}"))).join(" ")
+}
+
+/// Another producer's message, without an id. The name is its type, and the name's letter is its aggregate.
+fn anonymous(name: &str) -> Foreign {
+    let key = &name[..1];
+    Foreign { key: key.into(), body: "{}".into(), ..Foreign::default() }
+        .header("type", name)
+        .header("aggregate_id", key)
+}
+
+fn foreign(name: &str) -> Foreign {
+    anonymous(name).header("message_id", name)
+}

@@ -1,0 +1,411 @@
+//! Restores, moves and deletions, in the database and in the broker.
+
+use super::{Scene, Server, foreign, numbered, on_brokers};
+use crate::harness::{DEADLINE, until};
+use crate::monitoring::{not_ready, ready};
+use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use postbox_testkit::brokers::nats::{self, Nats};
+use postbox_testkit::services::{PgVersion, Postgres};
+use rdkafka::producer::Producer;
+use serde_json::json;
+
+const NONE: [&str; 0] = [];
+
+on_brokers!(a_restored_database_rewinds: kafka nats redis);
+on_brokers!(a_restore_from_before_the_first_read_leaves_a_gap: kafka nats redis);
+on_brokers!(a_queue_leaves_a_gap_for_lost_commits: amqp pubsub rabbitmq sqs);
+on_brokers!(a_lost_group_continues_where_it_was: kafka nats redis);
+on_brokers!(a_recreated_topic_is_read_from_its_start: kafka nats redis);
+on_brokers!(only_unread_messages_leave_a_gap: kafka nats redis);
+on_brokers!(a_group_is_adopted_and_moves_the_consumer_only_back: kafka nats redis);
+on_brokers!(seek_previews_and_moves_a_running_receiver: kafka nats redis);
+
+fn a_restored_database_rewinds(sink: &'static str) {
+    rewinds(&Scene::new(sink, ""));
+}
+
+#[test]
+fn a_restored_mysql_database_rewinds() {
+    rewinds(&Scene::on(Server::MySql, "redis", ""));
+}
+
+fn rewinds(scene: &Scene) {
+    let shop = &scene.shop;
+    let receiver = shop.receiver();
+    scene.write(&numbered(1..=50));
+    shop.apply(50);
+    shop.back_up();
+    scene.write(&numbered(51..=100));
+    shop.apply(50);
+
+    shop.lose_commits();
+    assert_eq!(shop.apply(50), numbered(51..=100), "while the topic is idle");
+
+    shop.lose_commits();
+    scene.write(&numbered(101..=150));
+    assert_eq!(shop.apply(100), numbered(51..=150), "before anything newer");
+
+    receiver.stop();
+    shop.lose_commits();
+    scene.receives(&numbered(51..=150));
+    assert_eq!(scene.gaps(), NONE);
+}
+
+fn a_restore_from_before_the_first_read_leaves_a_gap(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.shop.back_up();
+    scene.place_group(false);
+    scene.write("a1");
+    scene.receives("a1");
+
+    scene.shop.lose_commits();
+    let _receiver = scene.shop.receiver();
+    until("the gap is stored", || scene.gaps().concat().contains("postbox seek"));
+
+    scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
+    assert_eq!(scene.shop.apply(1), "a1");
+}
+
+fn a_queue_leaves_a_gap_for_lost_commits(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let shop = &scene.shop;
+    scene.write("a1");
+    scene.receives("a1");
+    shop.back_up();
+
+    let receiver = shop.receiver();
+    scene.write("a2");
+    assert_eq!(shop.apply(1), "a2");
+    assert_eq!(scene.gaps(), NONE);
+
+    shop.lose_commits();
+    until("the running receiver notices", || scene.gaps().concat().contains("has lost commits"));
+    receiver.stop();
+
+    shop.restore();
+    let _receiver = shop.receiver();
+    until("a new receiver notices", || scene.gaps().concat().contains("was restored"));
+    shop.folder.run(&["seek", "billing", "--to", "start"]).failed_with(2, &["has no position"]);
+}
+
+#[test]
+fn full_tier_a_promoted_standby_leaves_a_gap_behind_a_queue() {
+    let primary = Postgres::start(PgVersion::installed()).unwrap();
+    let mut scene = Scene::new("rabbitmq", "");
+    let mut gaps_on = |server: &Postgres| {
+        scene.shop.url = server.url("postgres");
+        scene.configure(&scene.topic, "");
+        scene.shop.folder.ok(&["migrate"]);
+
+        let receiver = scene.shop.receiver();
+        ready(&receiver);
+        receiver.stop();
+        scene.shop.status()["dead"].clone()
+    };
+    assert_eq!(gaps_on(&primary), 0);
+
+    let standby = primary.standby(None).unwrap();
+    standby.execute("postgres", "SELECT pg_promote()").unwrap();
+    assert_eq!([gaps_on(&standby), gaps_on(&standby)], [1, 1]);
+}
+
+fn a_lost_group_continues_where_it_was(sink: &'static str) {
+    let scene = Scene::new(sink, "begin = 'now'");
+    scene.write("a1");
+    let receiver = scene.shop.receiver();
+    ready(&receiver);
+    receiver.stop();
+
+    for name in ["a2", "a3"] {
+        assert!(scene.delete_group());
+        scene.write(name);
+        scene.receives(name);
+    }
+    assert_eq!(scene.gaps(), NONE);
+}
+
+/// The new topic has passed the old position when the receiver wakes up.
+fn a_recreated_topic_is_read_from_its_start(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let receiver = scene.shop.receiver();
+    scene.write(&numbered(1..=20));
+    scene.shop.apply(20);
+
+    receiver.signal("STOP");
+    scene.recreate();
+    scene.write(&numbered(21..=70));
+    receiver.signal("CONT");
+
+    assert_eq!(scene.shop.apply(50), numbered(21..=70));
+    assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
+}
+
+#[test]
+fn a_recreated_redis_stream_may_repeat_its_ids() {
+    let scene = Scene::new("redis", "");
+    for name in ["a1", "a2"] {
+        scene.recreate();
+        scene.redis::<()>(&format!("XADD KEY 1-0 type {name}"));
+        scene.receives(name);
+    }
+}
+
+fn only_unread_messages_leave_a_gap(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    for (written, kept, gaps) in [("a1 a2", "a2", 0), ("a3", "a3", 0), ("a4 a5 a6", "a6", 1), ("a7", "a7", 1)] {
+        scene.write(written);
+        scene.trim(1);
+        scene.receives(kept);
+        assert_eq!(scene.gaps().len(), gaps, "{:?}", scene.gaps());
+    }
+
+    scene.write("a8");
+    scene.trim(0);
+    let _receiver = scene.shop.receiver();
+    until("an empty topic has its gap too", || scene.gaps().len() == 2);
+}
+
+#[test]
+fn redis_counts_its_gaps_after_a_deletion() {
+    let scene = Scene::new("redis", "");
+    let add =
+        |numbers: [u32; 3]| numbers.map(|n| scene.redis::<()>(&format!("XADD KEY {n}-0 type a{n} aggregate_id a")));
+    add([1, 2, 3]);
+    scene.receives("a1 a2 a3");
+
+    add([4, 5, 6]);
+    scene.redis::<()>("XDEL KEY 2-0 5-0");
+    scene.receives("a4 a6");
+
+    add([7, 8, 9]);
+    scene.trim(1);
+    scene.receives("a9");
+
+    let gaps = scene.gaps();
+    assert!(gaps.len() == 2 && gaps[0].contains("entries: 1,") && gaps[1].contains("entries: 2,"), "{gaps:?}");
+}
+
+fn a_group_is_adopted_and_moves_the_consumer_only_back(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.write("a1");
+    scene.place_group(true);
+    scene.write("a2");
+    scene.receives("a2");
+    assert!(!scene.check().contains("ahead"));
+
+    scene.write("a3");
+    scene.place_group(true);
+    assert!(scene.check().contains("postbox seek billing --to end"));
+    scene.receives("a3");
+    assert!(scene.check().contains("postbox seek billing --to end"), "the report outlasts the group's return");
+
+    scene.place_group(false);
+    scene.receives("a1");
+    assert_eq!(scene.gaps(), NONE);
+}
+
+fn seek_previews_and_moves_a_running_receiver(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let shop = &scene.shop;
+    let seek = |to: &str, flag: &str| shop.folder.ok(&["seek", "billing", "--to", to, flag]).stderr;
+    scene.write("a1");
+    scene.receives("a1");
+
+    scene.write("a2");
+    assert!(seek("end", "--dry-run").contains("SKIPS"));
+    shop.folder.run(&["seek", "billing", "--to", "end"]).failed_with(2, &["--yes"]);
+    shop.folder.run(&["seek", "billing", "--to", "2999-01-01"]).failed_with(2, &["in the future"]);
+    let between = jiff::Timestamp::now().to_string();
+    scene.write("a3");
+
+    seek("end", "--yes");
+    scene.write("a4");
+    let _receiver = shop.receiver();
+    assert_eq!(shop.apply(1), "a4");
+
+    for (to, name) in [(&*between, "a3"), ("start", "a2")] {
+        assert!(seek(to, "--yes").contains("reads messages again"));
+        assert_eq!(shop.apply(1), name);
+    }
+    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(shop.sql("SELECT count(*) FROM postbox.queue_operation WHERE verb = 'seek'"), [["3"]]);
+}
+
+#[test]
+fn seek_does_not_go_back_past_a_change_of_ids_on_postgres_or_mysql() {
+    for server in [Server::Postgres, Server::MySql] {
+        let scene = Scene::on(server, "redis", "");
+        let seek = ["seek", "billing", "--to", "1h", "--yes", "--allow-repeats"];
+        scene.write("a1");
+        scene.receives("a1");
+        scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
+
+        scene.configure(&scene.topic, "fields.event_id = 'position'");
+        scene.shop.folder.run(&seek[..5]).failed_with(1, &["--allow-repeats"]);
+        scene.write("a2");
+        scene.receives("a2");
+        scene.shop.folder.run(&seek[..5]).failed_with(1, &["--allow-repeats"]);
+
+        scene.shop.folder.ok(&seek);
+        scene.receives("a1");
+    }
+}
+
+#[test]
+fn a_restored_redis_stream_that_has_passed_the_position_leaves_a_gap() {
+    let scene = Scene::new("redis", "");
+    let add = |id: u32, name: &str| {
+        scene.redis::<()>(&format!("XADD KEY {id}-0 type {name} message_id {name} aggregate_id a"))
+    };
+    add(1, "a1");
+    scene.receives("a1");
+    scene.redis::<()>("COPY KEY KEY.saved");
+    add(2, "a2");
+    scene.receives("a2");
+
+    scene.redis::<()>("RENAME KEY.saved KEY");
+    add(2, "a3");
+    add(3, "a4");
+    scene.receives("a3 a4");
+    assert_eq!(scene.gaps().len(), 1);
+}
+
+/// The position is what a message 2 leaves behind that the stream has lost. The inbox has forgotten message 1.
+#[test]
+fn a_restored_nats_stream_that_has_passed_the_position_is_read_from_the_cut() {
+    let scene = Scene::new("nats", "");
+    scene.write("a1");
+    scene.receives("a1");
+    scene.shop.sql(
+        r#"UPDATE postbox.queue_topic SET position = position::jsonb || '{"sequence": 2, "checked": 2}';
+           DELETE FROM postbox.inbox"#,
+    );
+
+    scene.delete_group();
+    scene.write("a3 a4");
+    scene.receives("a3 a4");
+    assert_eq!(scene.gaps().len(), 1);
+}
+
+#[test]
+fn a_nats_leaf_node_has_a_position_only_if_every_reply_fits() {
+    let port = postbox_testkit::services::free_port().unwrap();
+    let hub = Nats::start_in_domain("hub", &format!("leafnodes {{ listen: 127.0.0.1:{port} }}")).unwrap();
+    let leaf = format!("leafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{port}\" }}] }}");
+    let leaf = Nats::start_in_domain("leaf", &leaf).unwrap();
+
+    for (max_message_size, positions) in [(-1, "0"), (100_000, "1")] {
+        let config = Config { max_message_size, ..Config::default() };
+        let mut scene = Scene::at("nats", "", nats::Stream::create(hub.port, Default::default(), config));
+        scene.write("a1");
+        scene.options = format!("url = '127.0.0.1:{}'\ndomain = 'hub'", leaf.port);
+        scene.configure(&scene.topic, "");
+
+        scene.receives("a1");
+        assert_eq!(scene.shop.sql("SELECT count(position) FROM postbox.queue_topic"), [[positions]]);
+        assert_eq!(scene.check().contains("or less"), positions == "0");
+    }
+}
+
+/// The group's previous consumer has read uncommitted records.
+#[test]
+fn a_kafka_group_may_be_past_an_open_transaction() {
+    let scene = Scene::new("kafka", "");
+    scene.write("a1");
+    let producer = scene.kafka_producer("transactional.id", &scene.topic);
+    producer.init_transactions(DEADLINE).unwrap();
+    producer.begin_transaction().unwrap();
+    scene.produce_with(&producer, &[foreign("a2")]);
+    scene.place_group(true);
+
+    let receiver = scene.shop.receiver();
+    ready(&receiver);
+    producer.commit_transaction(DEADLINE).unwrap();
+    scene.write("a3");
+    assert_eq!(scene.shop.apply(1), "a3");
+    assert_eq!(scene.gaps(), NONE);
+}
+
+#[test]
+fn a_second_nats_stream_under_the_wildcard_is_reported() {
+    let scene = Scene::new("nats", "");
+    scene.configure(&format!("*.{}", scene.nats_stream()), "");
+    let receiver = scene.shop.receiver();
+    ready(&receiver);
+
+    let name = format!("second-{}", scene.nats_stream());
+    let config = json!({ "name": name, "subjects": [format!("second.{}", scene.nats_stream())] });
+    scene.nats().api(&format!("STREAM.CREATE.{name}"), &config);
+    not_ready(&receiver, "broker", &["several streams", &name]);
+}
+
+#[test]
+fn other_nats_subjects_may_expire_beside_an_idle_consumer() {
+    let scene = Scene::new("nats", "");
+    scene.add_subjects();
+    let _receiver = scene.shop.receiver();
+    scene.write("a1");
+    scene.shop.apply(1);
+
+    scene.nats().request(&format!("{}.other", scene.topic), &foreign("b1"));
+    until("it is passed", || scene.shop.sql("SELECT position::json ->> 'checked' FROM postbox.queue_topic") == [["2"]]);
+    scene.trim(0);
+
+    scene.write("a2");
+    assert_eq!(scene.shop.apply(1), "a2");
+    assert_eq!(scene.gaps(), NONE);
+}
+
+#[test]
+fn a_nats_stream_that_forgets_leaves_a_gap_after_a_restore() {
+    for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
+        let scene = Scene::at("nats", "", nats::Stream::shared(Config { retention, ..Config::default() }));
+        let receiver = scene.shop.receiver();
+        ready(&receiver);
+        receiver.stop();
+        scene.shop.back_up();
+
+        for name in ["a1", "a2"] {
+            scene.write(name);
+            scene.receives(name);
+        }
+        assert_eq!(scene.gaps(), NONE);
+
+        scene.write("a3");
+        scene.shop.lose_commits();
+        scene.receives("a3");
+        assert_eq!(scene.gaps().len(), 1);
+    }
+}
+
+#[test]
+fn the_permissions_of_release_0_3_still_suffice() {
+    let server = Nats::start(&format!(
+        r#"authorization {{ users = [
+             {{ user: relay, password: {0:?} }}
+             {{ user: old, password: {0:?},
+                permissions: {{ publish: ["$JS.API.STREAM.NAMES", "$JS.API.CONSUMER.>", "$JS.ACK.>"] }} }}
+           ] }}"#,
+        nats::PASSWORD
+    ));
+    let server = server.unwrap();
+    let login = async_nats::ConnectOptions::with_user_and_password("relay".into(), nats::PASSWORD.into());
+    let on_nats = Scene::at("nats", "", nats::Stream::create(server.port, login, Config::default()));
+
+    let on_redis = Scene::new("redis", "");
+    on_redis.redis::<()>(
+        "ACL SETUSER old on nopass ~KEY +multi +exec +xgroup +xread +xreadgroup +xpending +xrange +xack +xinfo +type",
+    );
+
+    for (mut scene, user, hint) in [(on_nats, "//relay:", "STREAM.MSG.GET"), (on_redis, "//:", "allow EVAL")] {
+        scene.options = scene.options.replace(user, "//old:");
+        scene.configure(&scene.topic, "");
+
+        for names in [numbered(1..=150), numbered(151..=152)] {
+            scene.write(&names);
+            scene.receives(&names);
+        }
+        assert!(scene.shop.folder.run(&["check"]).stdout.contains(hint));
+        assert_eq!(scene.gaps(), NONE);
+    }
+}

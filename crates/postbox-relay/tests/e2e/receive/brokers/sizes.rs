@@ -1,0 +1,196 @@
+//! Large messages and large backlogs. `RECEIVE_MEGABYTES=2000` lengthens the backlog, in rounds of 400.
+
+use super::{Scene, Server, foreign, numbered, on_brokers};
+use crate::harness::{Running, until};
+use crate::monitoring::{not_ready, ready};
+use postbox_testkit::brokers::nats::{self, Nats};
+use postbox_testkit::brokers::rabbitmq::RabbitMq;
+use postbox_testkit::brokers::{Foreign, redis::Redis};
+use postbox_testkit::services::MariaDb;
+
+const MEMORY_MAX: usize = 256 << 20;
+const ROUND_MEGABYTES: usize = 400;
+
+on_brokers!(full_tier_a_backlog_of_mixed_sizes_needs_little_memory);
+on_brokers!(full_tier_a_huge_message_is_dead_and_whole: kafka redis);
+on_brokers!(a_full_queue_takes_what_the_broker_has_pushed: amqp rabbitmq);
+
+fn sized(name: &str, bytes: usize) -> Foreign {
+    Foreign { body: vec![b'x'; bytes], ..foreign(name) }
+}
+
+/// The pages of the program's file do not count, because the kernel can drop them.
+fn assert_small(receiver: &Running) -> usize {
+    let peak = receiver.memory("VmHWM") - receiver.memory("RssFile");
+    assert!(peak < MEMORY_MAX, "{} MB", peak >> 20);
+    peak
+}
+
+fn full_tier_a_backlog_of_mixed_sizes_needs_little_memory(sink: &'static str) {
+    match sink {
+        "nats" => {
+            let server = Nats::start("max_payload: 17MB").unwrap();
+            let stream = nats::Stream::create(server.port, Default::default(), Default::default());
+            drains_backlogs(&Scene::at(sink, "", stream), 16 << 20);
+        }
+        "rabbitmq" => {
+            let server = RabbitMq::start().unwrap();
+            server.control(&["eval", "application:set_env(rabbit, max_message_size, 20000000)."]).unwrap();
+            drains_backlogs(&Scene::at(sink, "", server.queue("order", "quorum", Default::default())), 16 << 20);
+        }
+        "pubsub" => drains_backlogs(&Scene::new(sink, ""), 9_000_000),
+        "sqs" => drains_backlogs(&Scene::new(sink, ""), 1_000_000),
+        _ => drains_backlogs(&Scene::new(sink, ""), 16 << 20),
+    }
+}
+
+/// Small messages come first, so that no reader expects the large ones. The first receiver of each round is killed.
+fn drains_backlogs(scene: &Scene, largest: usize) {
+    let shop = &scene.shop;
+    let megabytes = std::env::var("RECEIVE_MEGABYTES").map_or(ROUND_MEGABYTES, |text| text.parse().unwrap());
+    let half = ROUND_MEGABYTES << 19;
+    let sizes = [vec![100; 300], vec![largest; half.div_ceil(largest)], vec![600_000; half / 600_000]].concat();
+
+    for round in 0..megabytes / ROUND_MEGABYTES {
+        let before = round * sizes.len();
+        let messages =
+            (before..).zip(&sizes).map(|(n, bytes)| sized(&format!("{}{n}", ["a", "b", "c"][n % 3]), *bytes));
+        let mut messages = Vec::from_iter(messages);
+        if scene.sink == "sqs" {
+            // Each concurrent request needs a group of its own.
+            messages.iter_mut().enumerate().for_each(|(n, message)| message.key = (n / 10).to_string());
+        }
+        scene.produce(&messages);
+
+        let begun = std::time::Instant::now();
+        let peaks = [before + 305, before + sizes.len()].map(|goal| {
+            let receiver = shop.receiver();
+            while let received = shop.received()
+                && received < goal
+            {
+                until("more is received", || shop.received() > received);
+            }
+            assert_small(&receiver) >> 20
+        });
+        eprintln!("{}: round {round} took {:.1?}, with peaks of {peaks:?} MB", scene.sink, begun.elapsed());
+
+        let stored = shop.sql(
+            "SELECT sum(bytes), bool_and(state = 'new' AND number > previous)
+             FROM (
+               SELECT length(payload) AS bytes, state, number, lag(number, 1, -1) OVER (PARTITION BY lane ORDER BY id) AS previous
+               FROM postbox.queue, CAST(substr(event_type, 2) AS int) number
+             ) events",
+        );
+        assert_eq!(stored, [[&((round + 1) * sizes.iter().sum::<usize>()).to_string(), "t"]]);
+    }
+}
+
+fn full_tier_a_huge_message_is_dead_and_whole(sink: &'static str) {
+    let scene = Scene::new(sink, "dead = 'skip'");
+    let messages = [foreign("a1"), sized("a2", 110_000_000), foreign("a3"), sized("a4", 130_000_000), foreign("a5")];
+    match sink {
+        "kafka" => scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &messages[..3]),
+        _ => scene.produce(&messages),
+    }
+
+    let receiver = scene.shop.receiver();
+    assert_eq!(scene.shop.apply(2), "a1 a3");
+    if sink == "kafka" {
+        scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &messages[3..]);
+    }
+    assert_eq!(scene.shop.apply(1), "a5");
+    eprintln!("{sink}: a peak of {} MB", assert_small(&receiver) >> 20);
+    assert!(scene.gaps().concat().contains("was left in the broker"));
+    receiver.stop();
+
+    scene.configure(&scene.topic, "event_bytes_max = '200MB'");
+    scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
+    let _receiver = scene.shop.receiver();
+    until("the hint has worked", || scene.shop.states().contains("a2:dead a4:pending"));
+
+    let whole = "SELECT payload = repeat('x', 110000000)::bytea FROM postbox.queue WHERE event_type = 'a2'";
+    assert_eq!(scene.shop.sql(whole), [["t"]]);
+}
+
+#[test]
+fn full_tier_a_kafka_batch_that_cannot_be_expanded_is_named() {
+    let scene = Scene::new("kafka", "");
+    scene.write("a1");
+    scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &[sized("a2", 300_000_000)]);
+
+    let receiver = scene.shop.receiver();
+    not_ready(&receiver, "broker", &["offsets {0: 1}", "postbox seek"]);
+    assert_small(&receiver);
+
+    scene.shop.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
+    scene.write("a3");
+    assert_eq!(scene.shop.apply(2), "a1 a3");
+}
+
+/// RabbitMQ closes a connection that is not read, and counts a delivery for all of its messages.
+fn a_full_queue_takes_what_the_broker_has_pushed(sink: &'static str) {
+    let scene = Scene::new(sink, "events_max = 1");
+    scene.produce(&Vec::from_iter((1..=60).map(|n| sized(&format!("a{n}"), 1 << 20))));
+
+    let receiver = scene.shop.receiver();
+    not_ready(&receiver, "full", &["is full"]);
+    if sink == "rabbitmq" {
+        until("the rest fits into memory", || scene.shop.received() >= 40);
+    }
+    assert_eq!(scene.shop.apply(60), numbered(1..=60));
+    assert_eq!(scene.shop.status()["duplicates"], 0);
+}
+
+#[test]
+fn full_tier_mysql_keeps_an_event_above_its_packet_size_dead_until_that_is_raised() {
+    let server = MariaDb::start_with(&["--max-allowed-packet=4M"]).unwrap();
+    let mut scene = Scene::on(Server::MySql, "redis", "");
+    scene.shop.database = server.create_database();
+    scene.shop.url = server.url(&scene.shop.database);
+    scene.configure(&scene.topic, "");
+
+    let shop = &scene.shop;
+    let sql = |sql: &str| server.run("root", &format!("USE {}; {sql}", shop.database)).unwrap();
+    let events = || sql("SELECT concat_ws(' ', event_type, state, length(payload)) FROM queue ORDER BY id");
+    shop.folder.ok(&["migrate"]);
+
+    let large = Foreign { body: b"\xff\0'".repeat(2_000_000), ..foreign("a2") }.header("note", "€".repeat(300_000));
+    scene.produce(&[sized("a1", 3_500_000), large, foreign("a3"), sized("b1", 5_000_000)]);
+    let _receiver = shop.receiver();
+    until("all are stored", || events().trim() == "a1 new 3500000\na2 dead 0\na3 new 2\nb1 dead 0");
+    shop.folder.run(&["events", "retry", "--consumer", "billing", "--yes"]).failed_with(1, &["max_allowed_packet"]);
+
+    sql("SET GLOBAL max_allowed_packet = 8 * 1024 * 1024");
+    shop.events("retry", &["--type", "a2"]);
+    let whole = "SELECT payload = repeat(X'ff0027', 2000000) AND length(headers) - char_length(headers) = 600000
+                 FROM queue
+                 WHERE state = 'suspect'";
+    assert_eq!(sql(whole).trim(), "1");
+
+    shop.folder.ok(&["events", "erase", "--aggregate", &format!("{}/b", scene.topic), "--discard", "--yes"]);
+    assert_eq!(sql("SELECT count(*) FROM queue_piece").trim(), "0");
+}
+
+#[test]
+fn an_idle_redis_stream_causes_no_traffic() {
+    let server = Redis::start().unwrap();
+    let scene = Scene::at("redis", "", server.stream());
+    let counter = |name: &str| -> usize {
+        let info: String = scene.redis("INFO all");
+        let digits = info.split_once(name).and_then(|(_, rest)| rest.split([',', '\r']).next());
+        digits.map_or(0, |digits| digits.parse().unwrap())
+    };
+    scene.produce(&[sized("a1", 8 << 20)]);
+
+    let receiver = scene.shop.receiver();
+    until("the entry is received", || scene.shop.received() == 1);
+    ready(&receiver);
+
+    // The test's own queries count too, so it asks the database until two inspections have passed.
+    let bytes = counter("total_net_output_bytes:");
+    let expiry =
+        || scene.shop.sql("SELECT expires_us / 1000000 FROM postbox.queue_receiver")[0][0].parse::<u64>().unwrap();
+    let goal = expiry() + 11;
+    until("the receiver has idled", || expiry() >= goal);
+    assert!(counter("total_net_output_bytes:") - bytes < 100_000);
+}

@@ -1,0 +1,172 @@
+//! Reads all partitions of a topic from a position, and lets the group follow. Every call blocks.
+
+use super::position::{Offsets, Position};
+use super::topic::{Topic, offsets};
+use super::{Error, incoming};
+use crate::internal::receive::{BATCH_BYTES, Fetched, Opening, Subscription};
+use crate::positions::{self, GROUP_CHANGED};
+use rdkafka::Offset;
+use rdkafka::consumer::{CommitMode, Consumer};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::Message;
+use std::time::Duration;
+
+const WAIT: Duration = Duration::from_secs(1);
+/// How much of a log is read again after it was cut back. The inbox may have forgotten older events.
+const REREAD_MILLIS: i64 = 86_400_000;
+
+pub(super) struct Cursor {
+    topic: Topic,
+    subscription: Subscription,
+    pub(super) position: Position,
+    pub(super) opening: Opening,
+    /// What this reader has last committed.
+    committed: Offsets,
+    /// The next poll fails with this, so that the records before it are stored first.
+    error: Option<Error>,
+}
+
+impl Cursor {
+    pub(super) fn open(topic: Topic, subscription: Subscription) -> Result<Cursor, Error> {
+        let description = topic.describe()?;
+        let partitions = topic.partitions(description.partitions)?;
+
+        let stored: Option<Position> = positions::parse(&subscription).map_err(Error)?;
+        let is_unrecorded = stored.is_none() && topic.is_follower(description.partitions)?;
+
+        let mut position = stored.unwrap_or_else(|| Position::adopt(&partitions, subscription.start));
+        if position.topic_id.is_some() && partitions.iter().any(|partition| position.is_beyond(partition)) {
+            let since = jiff::Timestamp::now().as_millisecond() - REREAD_MILLIS;
+            position.limit_rereading(&partitions, &topic.offsets_at(partitions.len(), since)?);
+        }
+
+        let mut opening = position.resume(description.id, &partitions);
+        opening.gaps.extend(is_unrecorded.then(|| positions::unrecorded_gap(&subscription)));
+
+        Ok(Cursor { topic, subscription, position, opening, committed: Offsets::new(), error: None })
+    }
+
+    pub(super) fn start(&mut self) -> Result<(), Error> {
+        self.commit()?;
+        self.position.is_moved = false;
+
+        Ok(self.topic.consumer().incremental_assign(&self.topic.list(&self.position.next)?)?)
+    }
+
+    pub(super) fn commit(&mut self) -> Result<(), Error> {
+        let list = self.topic.list(&self.position.next)?;
+        list.elements().iter_mut().for_each(|element| element.set_metadata(positions::mark(&self.subscription)));
+
+        self.topic.consumer().commit(&list, CommitMode::Sync)?;
+        self.committed.clone_from(&self.position.next);
+        Ok(())
+    }
+
+    pub(super) fn poll(&mut self) -> Result<Vec<Fetched>, Error> {
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
+
+        let before = self.position.next.clone();
+        let mut batch = Vec::new();
+        if let Err(error) = self.collect(&mut batch) {
+            batch.extend(self.truncation(&error));
+            self.error = Some(self.explain(error));
+        }
+
+        if !batch.is_empty() || self.position.next != before {
+            self.require_same_topic()?;
+        }
+        Ok(batch)
+    }
+
+    fn collect(&mut self, batch: &mut Vec<Fetched>) -> Result<(), KafkaError> {
+        let mut bytes = 0;
+        while batch.len() < self.subscription.batch_max && bytes < BATCH_BYTES {
+            let record = match self.topic.consumer().poll(if batch.is_empty() { WAIT } else { Duration::ZERO }) {
+                None => break,
+                // The client reconnects by itself, and `inspect` notices if it cannot.
+                Some(Err(error)) if error.rdkafka_error_code().is_some_and(is_disconnect) => break,
+                Some(record) => record?,
+            };
+            self.position.next.insert(record.partition(), record.offset() + 1);
+
+            if record.payload_len() > self.subscription.message_bytes_max {
+                let name = format!("the record at offset {} of partition {}", record.offset(), record.partition());
+                batch.push(Fetched::Gap(positions::oversize_gap(&name, record.payload_len())));
+                continue;
+            }
+
+            let message = incoming(&record);
+            bytes += message.bytes();
+            batch.push(Fetched::Message(message));
+        }
+
+        // The client's position also passes the markers of transactions.
+        for (partition, position) in offsets(&self.topic.consumer().position()?)? {
+            self.position.next.entry(partition).and_modify(|next| *next = position.max(*next));
+        }
+        Ok(())
+    }
+
+    /// The client keeps its offsets when a topic is created again. Returns the number of partitions.
+    fn require_same_topic(&self) -> Result<usize, Error> {
+        let description = self.topic.describe()?;
+        if self.position.is_of_other_topic(description.id.as_deref()) {
+            return Err(Error(GROUP_CHANGED.into()));
+        }
+        Ok(description.partitions)
+    }
+
+    /// The next reader notices what retention has deleted. It cannot notice a log that was cut and has grown again.
+    fn truncation(&self, error: &KafkaError) -> Option<Fetched> {
+        error.rdkafka_error_code().filter(|code| *code == RDKafkaErrorCode::AutoOffsetReset)?;
+
+        let next = &self.position.next;
+        let firsts = self.topic.bounds(next.len(), Offset::Beginning).unwrap_or_default();
+        let is_retention = firsts.iter().any(|(partition, first)| next[partition] < *first);
+
+        let text = format!("a partition's log was cut back; the offsets by partition were {next:?}");
+        (!is_retention).then_some(Fetched::Gap(text))
+    }
+
+    fn explain(&self, error: KafkaError) -> Error {
+        if error.rdkafka_error_code() != Some(RDKafkaErrorCode::BadCompression) {
+            return error.into();
+        }
+
+        let mut unread = self.position.next.clone();
+        let ends = self.topic.bounds(unread.len(), Offset::End).unwrap_or_default();
+        unread.retain(|partition, next| ends.get(partition) != Some(next));
+        Error(format!(
+            "a record batch is damaged, or expands far beyond event_bytes_max; by partition, it is at one of the offsets \
+             {unread:?}; hint: raise event_bytes_max, or pass it with `postbox seek`"
+        ))
+    }
+
+    /// Also commits, because Kafka deletes offsets that are not renewed.
+    pub(super) fn inspect(&mut self) -> Result<u64, Error> {
+        let partitions = self.require_same_topic()?;
+        let found = offsets(&self.topic.committed(self.committed.len())?)?;
+        if found.iter().any(|(partition, offset)| self.committed.get(partition) != Some(offset)) {
+            return Err(Error(GROUP_CHANGED.into()));
+        }
+        self.commit()?;
+
+        if partitions > self.position.next.len() {
+            // If records are deleted already, the client fails, and the next reader reports the gap.
+            let added = self.topic.partitions(partitions)?.into_iter().skip(self.position.next.len());
+            let added = Offsets::from_iter(added.map(|partition| (partition.number, 0)));
+            self.topic.consumer().incremental_assign(&self.topic.list(&added)?)?;
+            self.position.next.extend(added);
+        }
+
+        let ends = self.topic.bounds(self.position.next.len(), Offset::End)?;
+        Ok(ends.iter().map(|(partition, end)| (end - self.position.next[partition]).max(0) as u64).sum())
+    }
+}
+
+fn is_disconnect(code: RDKafkaErrorCode) -> bool {
+    use RDKafkaErrorCode::{AllBrokersDown, BrokerTransportFailure, Resolve};
+    matches!(code, AllBrokersDown | BrokerTransportFailure | Resolve)
+}

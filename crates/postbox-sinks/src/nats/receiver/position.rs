@@ -1,0 +1,104 @@
+//! A position in a stream, and the messages that were removed before it reached them.
+
+use super::stream::{State, Stored};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Position {
+    /// As in [`State::identity`].
+    stream: String,
+    /// The highest sequence number that was read.
+    pub(super) sequence: u64,
+    /// No message up to that one is newer.
+    pub(super) time: u64,
+    /// No message up to this number is missing, or it was reported. It also passes other subjects.
+    pub(super) checked: u64,
+    /// The consumer has skipped the messages up to this number, so its inbox would not drop them.
+    pub(super) begun: u64,
+    /// The durable consumer has not followed yet, so its position means nothing.
+    pub(super) is_moved: bool,
+}
+
+impl Position {
+    pub(super) fn after(sequence: u64, state: &State) -> Position {
+        Position {
+            stream: state.identity.clone(),
+            sequence,
+            time: state.last_time,
+            checked: sequence,
+            begun: sequence,
+            is_moved: true,
+        }
+    }
+
+    /// Some servers change a stream's time of creation in a restart or a restore, but its messages keep theirs.
+    pub(super) fn belongs_to(&self, state: &State) -> bool {
+        let has_same_name = self.stream.split(' ').next() == state.identity.split(' ').next();
+        self.stream == state.identity || has_same_name && state.first_time.is_some_and(|first| first <= self.time)
+    }
+
+    /// Returns a gap if the stream is no longer the one that was read.
+    pub(super) fn resume(&mut self, state: &State) -> Option<String> {
+        let read = self.sequence;
+        if !self.belongs_to(state) {
+            *self = Position::after(state.first - 1, state);
+            return Some(format!("the stream was created again, and the old one had been read up to message {read}"));
+        }
+
+        self.stream.clone_from(&state.identity);
+        None
+    }
+
+    /// Goes back to the last message that is left of those that were read, and returns the gap.
+    pub(super) fn cut_back(&mut self, last_kept: u64, state: &State) -> String {
+        let gap = format!("the stream has lost its end, which had been read up to message {}", self.sequence);
+        *self = Position { begun: self.begun.min(last_kept), ..Position::after(last_kept, state) };
+        gap
+    }
+
+    /// Passes the numbers up to `through`, at which the stream had no message for us. `state` is from after that.
+    pub(super) fn skip(&mut self, through: u64, state: &State) -> Option<String> {
+        let from = self.checked + 1;
+        self.checked = self.checked.max(through);
+
+        // Messages of other subjects leave holes too, and a compacted stream removes messages by design.
+        let removed = match (state.is_read_whole, state.is_log) {
+            (true, true) if !state.is_compacted => through,
+            (false, false) => 0,
+            _ if state.keeps_only_latest => 0,
+            _ => through.min(state.first - 1),
+        };
+        (from <= removed).then(|| format!("JetStream has removed the messages {from} to {removed}"))
+    }
+
+    pub(super) fn pass(&mut self, stored: &Stored) {
+        self.sequence = self.sequence.max(stored.sequence);
+        self.time = self.time.max(stored.time);
+        self.checked = self.checked.max(stored.sequence);
+        self.begun = self.begun.min(stored.sequence.saturating_sub(1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored() -> Position {
+        serde_json::from_str(r#"{"stream":"S 1","sequence":5,"time":50,"checked":5,"begun":2,"is_moved":false}"#)
+            .unwrap()
+    }
+
+    #[test]
+    fn a_stream_with_its_old_messages_is_the_same_one() {
+        let state = |first_time| State { identity: "S 2".into(), first: 1, first_time, last: 9, ..State::default() };
+        assert_eq!([Some(10), Some(60), None].map(|time| stored().belongs_to(&state(time))), [true, false, false]);
+    }
+
+    #[test]
+    fn a_hole_among_other_subjects_is_a_gap_only_before_the_first_message() {
+        let has_gap = |first, is_read_whole| {
+            stored().skip(8, &State { first, is_read_whole, is_log: true, ..State::default() }).is_some()
+        };
+        assert_eq!([has_gap(1, true), has_gap(6, false), has_gap(7, false)], [true, false, true]);
+    }
+}

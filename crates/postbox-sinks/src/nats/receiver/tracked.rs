@@ -1,0 +1,199 @@
+//! The reader with a position. What the consumer has delivered to an earlier connection is read straight from the stream,
+//! because JetStream would deliver new messages before it. That also passes a header which the client cannot parse.
+
+use super::durable::{Begin, Durable, Info};
+use super::position::Position;
+use super::stream::{State, Stored};
+use crate::internal::receive::{BATCH_BYTES, Fetched, Opening, Reader};
+use crate::positions::{self, GROUP_CHANGED};
+use async_trait::async_trait;
+
+/// Each takes a round trip.
+const SINGLE_READS_MAX: usize = 200;
+
+pub(super) struct TrackedReader {
+    durable: Durable,
+    position: Position,
+    opening: Opening,
+    state: State,
+    /// The messages after `start`, up to and including `end`, are read from the stream.
+    missed: std::ops::Range<u64>,
+    last_delivery: u64,
+    /// Whether the next fetch looks for removed messages, if it finds no new one. Beside other subjects, each does.
+    is_check_due: bool,
+}
+
+impl TrackedReader {
+    pub(super) async fn open(
+        durable: Durable,
+        info: Option<Info>,
+        state: State,
+        mut position: Position,
+        mut opening: Opening,
+    ) -> Result<TrackedReader, String> {
+        opening.gaps.extend(position.resume(&state));
+
+        // A restored stream gives its sequence numbers again.
+        let is_reused =
+            position.sequence >= state.first && durable.stream.time_of(position.sequence).await? > Some(position.time);
+        if is_reused || state.last < position.sequence {
+            let last_kept = durable.stream.sequence_before(position.time + 1, &state).await?;
+            opening.gaps.push(position.cut_back(last_kept, &state));
+        }
+        opening.gaps.extend(position.skip(state.first - 1, &state));
+
+        let has_lost_consumer = info.is_none() && durable.subscription.position.is_some();
+        if has_lost_consumer && !state.is_log && !state.is_read_whole && position.checked < state.last {
+            opening
+                .gaps
+                .push("the durable consumer was deleted, and the stream may keep no messages without it".into());
+            position.checked = state.last;
+        }
+
+        // The consumer also passes other subjects, so only one of our messages shows that it is ahead.
+        let passed = info.map_or(0, |info| info.passed().unwrap_or(state.last));
+        if passed > position.sequence && !position.is_moved {
+            let next = durable.stream.next_after(position.sequence).await?;
+            opening.is_group_ahead = next.is_some_and(|next| next.sequence <= passed);
+        }
+
+        Ok(TrackedReader { durable, position, opening, state, missed: 0..0, last_delivery: 0, is_check_due: true })
+    }
+
+    async fn read_missed(&mut self) -> Result<Vec<Stored>, String> {
+        let count_max = self.durable.subscription.batch_max.min(SINGLE_READS_MAX);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+
+        while !self.missed.is_empty() && batch.len() < count_max && bytes < BATCH_BYTES {
+            let next = self.durable.stream.next_after(self.missed.start).await?;
+            let Some(stored) = next.filter(|next| next.sequence <= self.missed.end) else {
+                self.missed = 0..0;
+                break;
+            };
+
+            self.missed.start = stored.sequence;
+            self.durable.unacknowledged.push(self.durable.reply_for(&stored, self.last_delivery));
+            bytes += stored.message.bytes();
+            batch.push(stored);
+        }
+
+        self.refresh_state().await?;
+        Ok(batch)
+    }
+
+    async fn pull(&mut self) -> Result<Vec<Stored>, String> {
+        let mut batch = Vec::new();
+        for delivery in self.durable.pull_batch().await? {
+            self.last_delivery += 1;
+            if delivery.number != self.last_delivery {
+                return Err(GROUP_CHANGED.into());
+            }
+
+            self.durable.unacknowledged.push(delivery.reply);
+            batch.push(delivery.stored);
+        }
+
+        if !batch.iter().zip(self.position.checked + 1..).all(|(stored, expected)| stored.sequence == expected) {
+            self.refresh_state().await?;
+        }
+        Ok(batch)
+    }
+
+    async fn refresh_state(&mut self) -> Result<(), String> {
+        self.state = self.durable.stream.state().await?;
+        if !self.position.belongs_to(&self.state) || self.state.last < self.position.sequence {
+            return Err(GROUP_CHANGED.into());
+        }
+        Ok(())
+    }
+
+    /// Moves an idle position to the stream's end, so that the expiry of other subjects leaves no gap.
+    async fn check_rest(&mut self) -> Result<Option<String>, String> {
+        self.refresh_state().await?;
+        let last = self.state.last;
+        if last <= self.position.checked || self.durable.stream.next_after(self.position.checked).await?.is_some() {
+            return Ok(None);
+        }
+
+        self.refresh_state().await?;
+        Ok(self.position.skip(last, &self.state))
+    }
+}
+
+#[async_trait]
+impl Reader for TrackedReader {
+    fn opening(&self) -> Opening {
+        self.opening.clone()
+    }
+
+    async fn start(&mut self) -> Result<(), String> {
+        let Position { sequence, begun, is_moved, .. } = self.position;
+
+        // Other streams could delete their messages with the consumer, and a work queue allows no later start.
+        let existing = self.durable.info().await?;
+        if self.state.is_log && (existing.is_none() || is_moved || self.opening.is_group_ahead) {
+            self.durable.create(Begin::After(sequence), existing).await?;
+        } else if existing.is_none() {
+            let has_skipped = self.durable.stream.next_after(0).await?.is_some_and(|first| first.sequence <= begun);
+            self.durable.create(if has_skipped { Begin::After(sequence) } else { Begin::Oldest }, None).await?;
+        }
+        self.position.is_moved = false;
+
+        let info = self.durable.existing_info().await?;
+        let acknowledged = if info.num_ack_pending == 0 { sequence } else { info.ack_floor.stream_seq.max(begun) };
+        self.missed = acknowledged.min(sequence)..info.delivered.stream_seq;
+        self.last_delivery = info.delivered.consumer_seq;
+
+        if self.durable.subscription.stores_position && !info.is_follower() {
+            self.durable.mark_as_follower(info.config).await;
+        }
+        self.refresh_state().await
+    }
+
+    fn position(&self) -> Option<String> {
+        Some(positions::to_text(&self.position))
+    }
+
+    fn can_rewind(&self) -> bool {
+        self.state.is_log || self.state.is_read_whole
+    }
+
+    async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
+        let messages = if self.missed.is_empty() { self.pull().await? } else { self.read_missed().await? };
+        if messages.is_empty() && (std::mem::take(&mut self.is_check_due) || !self.state.is_read_whole) {
+            return Ok(Vec::from_iter(self.check_rest().await?.map(Fetched::Gap)));
+        }
+
+        let mut gaps = Vec::new();
+        let mut batch = Vec::with_capacity(messages.len());
+        for stored in messages {
+            gaps.extend(self.position.skip(stored.sequence.saturating_sub(1), &self.state));
+            self.position.pass(&stored);
+            batch.push(Fetched::Message(stored.message));
+        }
+
+        // Purging one subject can leave thousands of holes.
+        match &gaps[..] {
+            [] => {}
+            [only] => batch.push(Fetched::Gap(only.clone())),
+            [first, ..] => batch.push(Fetched::Gap(format!("{first}, and others before {}", self.position.sequence))),
+        }
+        Ok(batch)
+    }
+
+    async fn acknowledge(&mut self) -> Result<(), String> {
+        self.durable.acknowledge().await
+    }
+
+    async fn inspect(&mut self) -> Result<Option<u64>, String> {
+        self.is_check_due = true;
+
+        let info = self.durable.existing_info().await?;
+        let stream = &self.durable.stream;
+        if stream.current_name().await? != stream.name || info.delivered.consumer_seq > self.last_delivery {
+            return Err(GROUP_CHANGED.into());
+        }
+        Ok(Some(info.num_pending))
+    }
+}

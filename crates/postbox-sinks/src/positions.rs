@@ -1,0 +1,52 @@
+//! What the readers of Kafka, NATS and Redis share: the stored form of a position, and the words for what they find.
+
+use crate::internal::receive::Subscription;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::cmp::Ordering;
+
+/// Marks a group that follows a stored position. A database without that position has therefore lost it.
+pub(crate) const FOLLOWER_MARK: &str = "postbox-follower";
+
+pub(crate) const GROUP_CHANGED: &str = "the topic or its group was changed in the broker; hint: the receiver continues \
+    by itself; if this repeats, another application or database uses the same `group`";
+
+pub(crate) fn mark(subscription: &Subscription) -> &'static str {
+    if subscription.stores_position { FOLLOWER_MARK } else { "postbox" }
+}
+
+pub(crate) fn parse<P: DeserializeOwned>(subscription: &Subscription) -> Result<Option<P>, String> {
+    let parsed = subscription.position.as_deref().map(serde_json::from_str).transpose();
+    parsed.map_err(|error| format!("the stored position is damaged: {error}; hint: set one with `postbox seek`"))
+}
+
+pub(crate) fn to_text(position: &impl Serialize) -> String {
+    serde_json::to_string(position).expect("a position is valid JSON")
+}
+
+pub(crate) fn unrecorded_gap(subscription: &Subscription) -> String {
+    format!(
+        "postbox has read them in group {} before, but not into this consumer's queue; hint: if the database is new or \
+         restored, read them with `postbox seek`; then discard this event",
+        subscription.group
+    )
+}
+
+#[allow(dead_code, reason = "NATS has a lower limit of its own")]
+pub(crate) fn oversize_gap(message: &str, bytes: usize) -> String {
+    format!(
+        "{message} has {bytes} bytes, and was left in the broker; hint: while it is there, raise event_bytes_max to that \
+         size and go back to it with `postbox seek`; then discard this event"
+    )
+}
+
+/// A line of a move's preview.
+pub(crate) fn preview<P: Ord + std::fmt::Display>(unit: &str, from: Option<P>, to: P) -> String {
+    let Some(from) = from else { return format!("{unit} {to}") };
+
+    match to.cmp(&from) {
+        Ordering::Less => format!("{unit} {to} instead of {from}, which reads messages again"),
+        Ordering::Equal => format!("{unit} {to}, as before"),
+        Ordering::Greater => format!("{unit} {to} instead of {from}, which SKIPS the messages between them"),
+    }
+}

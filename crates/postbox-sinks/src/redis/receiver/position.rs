@@ -1,0 +1,190 @@
+//! Decides where a stream continues, and how many of its entries were deleted unread.
+//!
+//! Ids are not consecutive, but Redis counts the entries that it has added. Each of them is behind the position, still ahead,
+//! or lost. The number ahead is known at the stream's end, and when trimming has passed the position.
+
+use super::stream::{Entry, Id, State};
+use crate::internal::receive::{Opening, Start};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct Position {
+    /// Reading continues after this id.
+    pub(super) last: Id,
+    /// It is above `last` while entries are read again.
+    pub(super) highest: Id,
+    /// Of the entry `highest`. A stream has no id by which it could be recognised.
+    pub(super) digest: Option<u64>,
+    /// The entries up to `highest`, and those that were reported as lost.
+    pub(super) counted: u64,
+    /// Otherwise `counted` may be too low, until the number ahead is next known.
+    pub(super) is_count_exact: bool,
+    /// How often the stream was created again, which lets a producer repeat its ids.
+    pub(super) generation: u64,
+    /// The group has not followed yet, so its position means nothing.
+    pub(super) is_moved: bool,
+}
+
+impl Position {
+    pub(super) fn after(id: Id, counted: Option<u64>) -> Position {
+        Position {
+            last: id,
+            highest: id,
+            counted: counted.unwrap_or(0),
+            is_count_exact: counted.is_some(),
+            is_moved: true,
+            ..Position::default()
+        }
+    }
+
+    pub(super) fn at_start(state: &State) -> Position {
+        Position::after(Id::default(), state.added.map(|added| added.saturating_sub(state.length)))
+    }
+
+    pub(super) fn at_end(state: &State) -> Position {
+        Position::after(state.last, state.added)
+    }
+
+    /// The position of a consumer that has stored none.
+    pub(super) fn adopt(state: &State, start: Start) -> Position {
+        match &state.group {
+            Some(group) if group.last >= state.last => Position::at_end(state),
+            Some(group) if group.last == Id::default() && start != Start::Resume => Position::at_start(state),
+            Some(group) => Position { is_count_exact: false, ..Position::after(group.last, group.read) },
+            None if start == Start::Now => Position::at_end(state),
+            None => Position::at_start(state),
+        }
+    }
+
+    /// The name of a member of the group, which marks the stream as the one that this position belongs to.
+    pub(super) fn member(&self) -> String {
+        format!("postbox-stream-{}", self.generation)
+    }
+
+    /// Whether the stream has had fewer entries than were read, as after a failover.
+    pub(super) fn is_beyond(&self, state: &State) -> bool {
+        state.last < self.highest || self.is_count_exact && state.added.is_some_and(|added| added < self.counted)
+    }
+
+    /// Whether the entry `highest` has other content, or is missing although nothing has deleted it.
+    fn is_contradicted(&self, state: &State, digest: Option<u64>) -> bool {
+        let is_below = |id: Option<Id>| id.is_some_and(|id| id < self.highest);
+        match (self.digest, digest) {
+            _ if self.is_beyond(state) => true,
+            (Some(stored), Some(found)) => stored != found,
+            (Some(_), None) => is_below(state.first) && is_below(state.deleted),
+            (None, _) => false,
+        }
+    }
+
+    /// `digest` is that of the stream's entry `highest`.
+    pub(super) fn resume(&mut self, state: &State, digest: Option<u64>) -> Opening {
+        // Deleting a stream also deletes the member that marks it.
+        let is_contradicted = self.is_contradicted(state, digest);
+        let has_old_entries = state.first.is_some_and(|first| first <= self.highest);
+        let is_same_stream = state.has_member(&self.member()) || !is_contradicted && (has_old_entries || self.is_moved);
+
+        let mut opening = Opening::default();
+        let highest = self.highest;
+        let followed = state.group.as_ref().filter(|_| !self.is_moved).map_or(self.last, |group| group.last);
+
+        if !is_same_stream {
+            opening.gaps.push(format!("Redis has lost the group, and perhaps the stream, after entry {highest}"));
+            *self = Position { generation: self.generation + 1, ..Position::at_start(state) };
+        } else if is_contradicted {
+            opening.gaps.push(format!("Redis has lost the end of the stream, which had been read up to {highest}"));
+            let last = self.last.min(followed).min(state.last);
+            *self = Position { generation: self.generation, ..Position::after(last, None) };
+        } else {
+            opening.is_group_ahead = followed > highest;
+            self.last = self.last.min(followed);
+        }
+        opening
+    }
+
+    /// Passes the entries that follow `last` in this state. Returns a gap if others are missing.
+    pub(super) fn pass(&mut self, state: &State, entries: &[Entry]) -> Option<String> {
+        let highest = self.highest;
+        let bound = if self.is_count_exact { "" } else { "at most " };
+        let mut lost = 0;
+
+        if state.last > highest && state.first.is_none_or(|first| first > highest) {
+            lost += self.recount(state, state.length);
+        }
+
+        self.advance(entries);
+
+        if entries.is_empty() || self.last == state.last {
+            let was_exact = self.is_count_exact;
+            let missing = self.recount(state, 0);
+            lost += if was_exact { missing } else { 0 };
+        }
+        (lost > 0).then(|| {
+            format!("Redis has trimmed or deleted unread entries: {bound}{lost}, found after reading {highest}")
+        })
+    }
+
+    pub(super) fn advance(&mut self, entries: &[Entry]) {
+        let highest = self.highest;
+        self.counted += entries.iter().filter(|entry| entry.id > highest).count() as u64;
+        if let Some(entry) = entries.last() {
+            self.last = entry.id;
+            if entry.id >= highest {
+                self.highest = entry.id;
+                self.digest = entry.excessive_bytes().is_none().then(|| entry.digest());
+            }
+        }
+    }
+
+    /// Returns how many entries are neither counted nor ahead.
+    fn recount(&mut self, state: &State, ahead: u64) -> u64 {
+        self.is_count_exact = state.added.is_some();
+        let Some(added) = state.added else { return 0 };
+
+        let behind = added.saturating_sub(ahead);
+        behind.saturating_sub(std::mem::replace(&mut self.counted, behind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The stream has had the entries 1 to 9, of which 3 are read. Returns the gaps while the others are read one by one.
+    fn gaps(remaining: &[u64]) -> Vec<String> {
+        let stored = r#"{"last":[3,0],"highest":[3,0],"digest":1,"counted":3,"is_count_exact":true,"generation":0,
+            "is_moved":false}"#;
+        let mut position: Position = serde_json::from_str(stored).unwrap();
+        let ids = Vec::from_iter(remaining.iter().map(|millis| Id(*millis, 0)));
+        let state = State {
+            first: ids.first().copied(),
+            last: Id(9, 0),
+            length: ids.len() as u64,
+            added: Some(9),
+            ..State::default()
+        };
+
+        let read = |_| {
+            let next = ids.iter().find(|id| **id > position.last).map(|id| Entry { id: *id, fields: Vec::new() });
+            position.pass(&state, next.as_slice())
+        };
+        (0..9).filter_map(read).collect()
+    }
+
+    #[test]
+    fn any_deletion_gives_exactly_the_unread_entries() {
+        for kept in 0..1 << 9 {
+            let remaining = Vec::from_iter((1..=9).filter(|n| kept >> (n - 1) & 1 == 1));
+            let lost = (4..=9).filter(|n| !remaining.contains(n)).count();
+
+            let gaps = gaps(&remaining);
+            assert_eq!(gaps.len(), lost.min(1), "{remaining:?}");
+            assert!(gaps.iter().all(|gap| gap.contains(&format!("entries: {lost},"))), "{remaining:?}: {gaps:?}");
+        }
+    }
+
+    #[test]
+    fn digests_never_change() {
+        assert_eq!(Entry { id: Id(1, 0), fields: vec!["a".into(), "b".into()] }.digest(), 16_769_568_593_148_757_260);
+    }
+}

@@ -1,0 +1,276 @@
+//! The commands for one stream and its group.
+
+use crate::internal::receive::{BATCH_BYTES, Subscription};
+use crate::link::Endpoint;
+use crate::redis::connection::Server;
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, FromRedisValue, RedisError, Value};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+
+const SCRIPT: &str = include_str!("read.lua");
+const WAIT_MS: u64 = 1_000;
+/// Redis serves no other client during a read.
+const ENTRIES_MAX: usize = 2_000;
+/// Without the script, a reply's size is unknown. It has this many entries after small ones, and otherwise one.
+const UNMEASURED_ENTRIES: usize = 100;
+/// The client keeps a buffer of the size of its largest reply, so a larger one ends the connection.
+const BUFFER_BYTES_MAX: usize = 24 << 20;
+const UNEXPECTED: &str = "Redis sent an unexpected reply; hint: use Redis 6.2 or later";
+
+type Info = HashMap<String, Value>;
+
+/// Milliseconds, and a number within them.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub(super) struct Id(pub(super) u64, pub(super) u64);
+
+pub(super) struct Entry {
+    pub(super) id: Id,
+    /// Names and values in turn. An entry that is too large has only its size.
+    pub(super) fields: Vec<Vec<u8>>,
+}
+
+/// A missing stream looks like a new one.
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) first: Option<Id>,
+    /// That entry may be deleted.
+    pub(super) last: Id,
+    pub(super) length: u64,
+    /// All entries that the stream has ever had. Redis counts them from version 7.
+    pub(super) added: Option<u64>,
+    /// The highest id that `XDEL` has removed, from version 7.
+    pub(super) deleted: Option<Id>,
+    pub(super) group: Option<Group>,
+}
+
+pub(super) struct Group {
+    pub(super) last: Id,
+    /// It can be too low after deletions.
+    pub(super) read: Option<u64>,
+    pub(super) members: Vec<String>,
+}
+
+pub(super) struct Stream {
+    server: Server,
+    connection: MultiplexedConnection,
+    pub(super) subscription: Subscription,
+    pub(super) has_scripts: bool,
+    were_entries_small: bool,
+}
+
+impl Stream {
+    pub(super) async fn connect(server: &Server, subscription: &Subscription) -> Result<Stream, String> {
+        let mut connection = server.open_connection().await?;
+        let has_scripts = match redis::cmd("EVAL").arg("return 1").arg(0).exec_async(&mut connection).await {
+            Ok(()) => true,
+            Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => false,
+            Err(error) => return Err(explain(error)),
+        };
+
+        let subscription = subscription.clone();
+        Ok(Stream { server: server.clone(), connection, subscription, has_scripts, were_entries_small: false })
+    }
+
+    pub(super) async fn run<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, String> {
+        command.query_async(&mut self.connection).await.map_err(explain)
+    }
+
+    /// `words` is a command, and its subcommand if it has one.
+    pub(super) fn on_group(&self, words: &[&str]) -> Cmd {
+        Cmd::new().arg(words).arg(&self.subscription.topic).arg(&self.subscription.group).clone()
+    }
+
+    /// Returns false if Redis refuses the command at its memory limit, where reading must go on.
+    pub(super) async fn try_write(&mut self, command: &Cmd) -> Result<bool, String> {
+        match command.exec_async(&mut self.connection).await {
+            Err(error) if error.code() == Some("OOM") => Ok(false),
+            reply => reply.map(|()| true).map_err(explain),
+        }
+    }
+
+    pub(super) async fn exists(&mut self) -> Result<bool, String> {
+        match &*self.run::<String>(redis::cmd("TYPE").arg(&self.subscription.topic)).await? {
+            "none" => Ok(false),
+            "stream" => Ok(true),
+            other => Err(format!("the key holds a {other}; hint: use a key that holds a stream")),
+        }
+    }
+
+    pub(super) async fn state(&mut self) -> Result<State, String> {
+        if !self.exists().await? {
+            return Ok(State { added: Some(0), ..State::default() });
+        }
+        Ok(self.read("-", 0, false).await?.0.ok_or(UNEXPECTED)?)
+    }
+
+    /// One batch of entries, and the stream's state at the same moment. `from` is the start of an `XRANGE`. A routine
+    /// read may lack the state, if the entry before it and the group are in place.
+    pub(super) async fn read(
+        &mut self,
+        from: &str,
+        count: usize,
+        is_routine: bool,
+    ) -> Result<(Option<State>, Vec<Entry>), String> {
+        let Subscription { topic, group, message_bytes_max, .. } = &self.subscription;
+
+        let reply = if self.has_scripts {
+            let mut script = redis::cmd("EVAL");
+            script
+                .arg(&[SCRIPT, "1", topic, group, from])
+                .arg(&[count, BATCH_BYTES, *message_bytes_max])
+                .arg(is_routine);
+            script.query_async(&mut self.connection).await
+        } else {
+            let count = count.min(self.entries_max());
+            let mut transaction = redis::pipe();
+            transaction.atomic().cmd("XINFO").arg(&["STREAM", topic, "FULL", "COUNT", "1"]);
+            transaction.cmd("XRANGE").arg(&[topic, from, "+", "COUNT"]).arg(count);
+            transaction.query_async(&mut self.connection).await
+        };
+
+        let (info, entries): (Info, Value) = reply.map_err(explain)?;
+        let state = (!info.is_empty()).then(|| parse_state(info, group).ok_or(UNEXPECTED)).transpose()?;
+        Ok((state, self.entries(entries).await?))
+    }
+
+    pub(super) fn entries_max(&self) -> usize {
+        match (self.has_scripts, self.were_entries_small) {
+            (true, _) => ENTRIES_MAX,
+            (false, true) => UNMEASURED_ENTRIES,
+            (false, false) => 1,
+        }
+    }
+
+    /// The last entries up to `to`, latest first.
+    pub(super) async fn read_back(&mut self, to: &str, count: usize) -> Result<Vec<Entry>, String> {
+        let mut command = redis::cmd("XREVRANGE");
+        let reply = self.run(command.arg(&[&self.subscription.topic, to, "-", "COUNT"]).arg(count)).await?;
+        self.entries(reply).await
+    }
+
+    /// Returns whether an entry arrived within a short time.
+    pub(super) async fn wait_after(&mut self, id: Id) -> Result<bool, String> {
+        let mut command = redis::cmd("XREAD");
+        command.arg(&["COUNT", "1", "BLOCK"]).arg(WAIT_MS).arg(&["STREAMS", &self.subscription.topic, &id.to_string()]);
+
+        // The reply's form depends on the protocol's version.
+        let entries = match self.run(&command).await? {
+            Value::Nil => return Ok(false),
+            Value::Map(mut streams) => streams.pop().map(|(_, entries)| entries),
+            streams => streams.into_sequence().ok().and_then(|mut all| all.pop()?.into_sequence().ok()?.pop()),
+        };
+        self.entries(entries.ok_or(UNEXPECTED)?).await.map(|_| true)
+    }
+
+    async fn entries(&mut self, reply: Value) -> Result<Vec<Entry>, String> {
+        let entries = parse_entries(reply).ok_or(UNEXPECTED)?;
+        let bytes: usize = entries.iter().flat_map(|entry| &entry.fields).map(Vec::len).sum();
+        self.were_entries_small = bytes * UNMEASURED_ENTRIES < BATCH_BYTES * entries.len();
+
+        if bytes > BUFFER_BYTES_MAX {
+            drop(std::mem::replace(&mut self.connection, self.server.open_connection().await?));
+            self.exists().await?; // meanwhile, the old connection's task ends
+        }
+        Ok(entries)
+    }
+
+    /// The first entries that the group has delivered, and that nobody has acknowledged.
+    pub(super) async fn pending(&mut self, count: usize) -> Result<Vec<Id>, String> {
+        let pending: Vec<(String, Value, Value, Value)> =
+            self.run(self.on_group(&["XPENDING"]).arg(&["-", "+"]).arg(count)).await?;
+        pending.iter().map(|(id, ..)| Id::parse(id).ok_or(UNEXPECTED.into())).collect()
+    }
+}
+
+impl Id {
+    fn parse(text: &str) -> Option<Id> {
+        let (millis, number) = text.split_once('-')?;
+        Some(Id(millis.parse().ok()?, number.parse().ok()?))
+    }
+}
+
+impl std::fmt::Display for Id {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.0, self.1)
+    }
+}
+
+impl State {
+    pub(super) fn has_member(&self, name: &str) -> bool {
+        self.group.as_ref().is_some_and(|group| group.members.iter().any(|member| member == name))
+    }
+}
+
+impl Entry {
+    pub(super) fn bytes(&self) -> usize {
+        self.excessive_bytes().unwrap_or_else(|| self.fields.iter().map(Vec::len).sum())
+    }
+
+    /// Positions store the result, so this rule must never change.
+    pub(super) fn digest(&self) -> u64 {
+        self.fields.iter().fold(0, |seed, field| xxhash_rust::xxh3::xxh3_64_with_seed(field, seed))
+    }
+
+    /// The size of an entry that the script has left out.
+    pub(super) fn excessive_bytes(&self) -> Option<usize> {
+        let [size] = &self.fields[..] else { return None };
+        std::str::from_utf8(size).ok()?.parse().ok()
+    }
+}
+
+fn field<T: FromRedisValue>(info: &Info, name: &str) -> Option<T> {
+    T::from_redis_value_ref(info.get(name).filter(|value| **value != Value::Nil)?).ok()
+}
+
+fn parse_state(mut info: Info, group: &str) -> Option<State> {
+    let groups: Vec<Info> = field(&info, "groups")?;
+    let group = match groups.iter().find(|found| field::<String>(found, "name").as_deref() == Some(group)) {
+        None => None,
+        Some(group) => Some(Group {
+            last: Id::parse(&field::<String>(group, "last-delivered-id")?)?,
+            read: field(group, "entries-read"),
+            members: field::<Vec<Info>>(group, "consumers")?
+                .iter()
+                .filter_map(|member| field(member, "name"))
+                .collect(),
+        }),
+    };
+
+    Some(State {
+        first: parse_entries(info.remove("entries")?)?.first().map(|entry| entry.id),
+        last: Id::parse(&field::<String>(&info, "last-generated-id")?)?,
+        length: field(&info, "length")?,
+        added: field(&info, "entries-added"),
+        deleted: field::<String>(&info, "max-deleted-entry-id").and_then(|id| Id::parse(&id)),
+        group,
+    })
+}
+
+/// Moves the values, which the client's own conversions may copy.
+fn parse_entries(reply: Value) -> Option<Vec<Entry>> {
+    let bytes = |value| if let Value::BulkString(bytes) = value { Some(bytes) } else { None };
+    let entry = |value: Value| {
+        let [id, fields] = <[Value; 2]>::try_from(value.into_sequence().ok()?).ok()?;
+        Some(Entry {
+            id: Id::parse(std::str::from_utf8(&bytes(id)?).ok()?)?,
+            fields: fields.into_sequence().ok()?.into_iter().map(bytes).collect::<Option<_>>()?,
+        })
+    };
+    reply.into_sequence().ok()?.into_iter().map(entry).collect()
+}
+
+fn explain(error: RedisError) -> String {
+    // A transaction reports the errors of its commands as a list.
+    let errors = error.clone().into_server_errors();
+    let hint = match errors.as_deref().and_then(<[_]>::first).map(|(_, first)| first.code()).or(error.code()) {
+        Some("NOPERM") => {
+            "allow EVAL, MULTI, EXEC, XGROUP, XREAD, XPENDING, XRANGE, XREVRANGE, XACK, XINFO and TYPE on the key"
+        }
+        Some("WRONGTYPE") => "use a key that holds a stream",
+        Some("READONLY" | "MASTERDOWN") => "point `url` to the primary",
+        Some("MOVED" | "ASK" | "CLUSTERDOWN") => "Redis Cluster is not supported",
+        _ => "check the network and the server's log",
+    };
+    format!("Redis: {error}; hint: {hint}")
+}

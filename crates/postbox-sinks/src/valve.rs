@@ -1,0 +1,90 @@
+//! Bounds what an AMQP client reads ahead. Prefetch counts messages of any size, and both clients buffer whatever arrives.
+//! So the socket is read for a limited number of bytes, and again only when the client has no whole message left.
+
+use futures_util::FutureExt;
+use std::os::fd::OwnedFd;
+use std::sync::{Mutex, PoisonError};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+const READ_AHEAD_BYTES: usize = 16 << 20;
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// Dropping it closes the connection.
+pub(crate) struct Valve {
+    /// The bytes that have passed since the valve last opened.
+    passed: watch::Sender<usize>,
+    tasks: Mutex<JoinSet<std::io::Result<()>>>,
+}
+
+impl Valve {
+    pub(crate) fn new() -> Valve {
+        Valve { passed: watch::Sender::new(0), tasks: Mutex::default() }
+    }
+
+    /// Replaces the socket with one that leads through the valve. That is a local socket, because lapin accepts no other
+    /// type of stream.
+    pub(crate) fn install(&self, socket: &mut TcpStream) -> std::io::Result<()> {
+        let (theirs, ours) = UnixStream::pair()?;
+        let theirs = TcpStream::from_std(OwnedFd::from(theirs.into_std()?).into())?;
+
+        let broker = std::mem::replace(socket, theirs);
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(forward(broker, ours, self.passed.clone()));
+        Ok(())
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        *self.passed.borrow() >= READ_AHEAD_BYTES
+    }
+
+    /// The client's next message, if it has one. Otherwise the valve opens.
+    pub(crate) fn try_next<T>(&self, next: impl Future<Output = T>) -> Option<T> {
+        let found = tokio::task::unconstrained(next).now_or_never();
+        if found.is_none() {
+            self.passed.send_replace(0);
+        }
+        found
+    }
+
+    /// Waits for the client's next message, however large that is.
+    pub(crate) async fn next<T>(&self, next: impl Future<Output = T>) -> T {
+        let mut next = std::pin::pin!(tokio::task::unconstrained(next));
+        let mut passed = self.passed.subscribe();
+
+        loop {
+            tokio::select! {
+                biased; // the valve stays closed while the client has a message
+                found = &mut next => return found,
+                () = passed.wait_for(|bytes| *bytes >= READ_AHEAD_BYTES).map(drop) => self.passed.send_replace(0),
+            };
+        }
+    }
+}
+
+async fn forward(mut broker: TcpStream, mut client: UnixStream, passed: watch::Sender<usize>) -> std::io::Result<()> {
+    let (mut from_broker, mut to_broker) = broker.split();
+    let (mut from_client, mut to_client) = client.split();
+
+    let inbound = async {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut changes = passed.subscribe();
+        loop {
+            drop(changes.wait_for(|bytes| *bytes < READ_AHEAD_BYTES).await);
+            let count = from_broker.read(&mut buffer).await?;
+            if count == 0 {
+                return Ok(());
+            }
+
+            to_client.write_all(&buffer[..count]).await?;
+            passed.send_modify(|bytes| *bytes += count);
+        }
+    };
+
+    tokio::select! {
+        biased; // acknowledgements and heartbeats go first
+        sent = tokio::io::copy(&mut from_client, &mut to_broker) => sent.map(drop),
+        received = inbound => received,
+    }
+}
