@@ -52,7 +52,7 @@ enum Command {
     Relay(relay::Args),
     /// Move messages from a broker into a queue in the consumer's database
     Receive(receive::Args),
-    /// Generate a starter project with a service, schema, seek, relay configuration, alerts and runbook
+    /// Generate a starter project with a service, schema, relay configuration, alerts and runbook
     Init(init::InitArgs),
     /// Translate another relay's configuration into a postbox.toml
     #[command(subcommand)]
