@@ -159,6 +159,13 @@ fn only_unread_messages_leave_a_gap(sink: &'static str) {
         assert_eq!(scene.gaps().len(), gaps, "{:?}", scene.gaps());
     }
 
+    let lost = match sink {
+        "kafka" => "offsets 3 to 4",
+        "nats" => "messages 4 to 5",
+        _ => "entries: 2,",
+    };
+    assert!(scene.gaps()[0].contains(lost), "{:?}", scene.gaps());
+
     scene.write("a8");
     scene.trim(0);
     let _receiver = scene.shop.receiver();

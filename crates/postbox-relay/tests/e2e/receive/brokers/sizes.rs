@@ -178,7 +178,7 @@ fn an_idle_redis_stream_causes_no_traffic() {
     let counter = |name: &str| -> usize {
         let info: String = scene.redis("INFO all");
         let digits = info.split_once(name).and_then(|(_, rest)| rest.split([',', '\r']).next());
-        digits.map_or(0, |digits| digits.parse().unwrap())
+        digits.unwrap().parse().unwrap()
     };
     scene.produce(&[sized("a1", 8 << 20)]);
 
