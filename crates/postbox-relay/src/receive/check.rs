@@ -110,7 +110,10 @@ impl Receiver {
         bodies: &[Decoded],
         rules: Rules<'_>,
     ) -> Option<String> {
-        let matters = |(fetched, body): (&Fetched, &Decoded)| matches!(fetched, Fetched::Message(message) if decode::depends_on_recognition(message, body, rules));
+        let matters = |(fetched, body): (&Fetched, &Decoded)| match fetched {
+            Fetched::Message(message) => decode::depends_on_recognition(message, body, rules),
+            Fetched::Unreadable(..) | Fetched::Gap(_) => false,
+        };
         let is_inherited = rules.recognition == Recognition::Legacy && self.settings.recognition.is_none();
 
         (is_inherited && batch.iter().zip(bodies).any(matters)).then(|| {

@@ -27,11 +27,9 @@ pub(super) fn text(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Whether the message has the identity that postbox's sinks write for every broker except Kafka.
 pub(super) fn is_portable(message: &Incoming) -> bool {
-    let header =
-        |name: &str| message.headers.raw().find(|(other, _)| *other == name.as_bytes()).map(|(_, value)| value);
-    let has = |name| header(name).is_some();
+    let has = |name| message.headers.get(name).is_some();
 
-    header("event_id").is_some_and(|id| uuid::Uuid::try_parse_ascii(id).is_ok())
+    message.headers.get("event_id").is_some_and(|id| uuid::Uuid::try_parse_ascii(id).is_ok())
         && (["event_type", "aggregate_type", "aggregate_id"].into_iter().all(has) || has("postbox_headers"))
 }
 
