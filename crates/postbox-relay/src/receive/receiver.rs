@@ -165,24 +165,27 @@ impl Receiver {
         }
     }
 
+    /// Only this task decodes retried messages, so that no two tasks store the same ones.
     async fn keep(&self, term: &Term) -> LeaseLost {
         loop {
             sleep(RENEWAL_INTERVAL_MAX.min(self.lease / 3)).await;
-            if let Err(lost) = self.renew(term).await {
-                return lost;
+
+            let is_held = async { Ok(self.extend_lease(term).await? && self.decode_again(term).await?) };
+            if self.note(LEASE_TASK, is_held.await) == Some(false) {
+                return LeaseLost;
             }
         }
     }
 
     pub(super) async fn renew(&self, term: &Term) -> Result<(), LeaseLost> {
-        let renewal = async {
-            let topics = &term.topics.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let report = &self.health().report_without(LEASE_TASK);
-            let is_held =
-                self.store.call(|inlet| async move { inlet.renew(term.id, self.lease, topics, report).await }).await?;
-            Ok(is_held && self.decode_again(term).await?)
-        };
-        if self.note(LEASE_TASK, renewal.await) == Some(false) { Err(LeaseLost) } else { Ok(()) }
+        if self.note(LEASE_TASK, self.extend_lease(term).await) == Some(false) { Err(LeaseLost) } else { Ok(()) }
+    }
+
+    /// Returns whether the lease is still held.
+    async fn extend_lease(&self, term: &Term) -> Result<bool, SourceError> {
+        let topics = &term.topics.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let report = &self.health().report_without(LEASE_TASK);
+        self.store.call(|inlet| async move { inlet.renew(term.id, self.lease, topics, report).await }).await
     }
 
     /// Records that the broker has the consumer's position from now on.

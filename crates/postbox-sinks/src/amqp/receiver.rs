@@ -94,7 +94,7 @@ fn next_session(address: &str) -> Source {
 
 /// The client hides the link capabilities that would tell, but only a stream cares whether an offset is valid.
 async fn is_stream(broker: &Broker, address: &str) -> Result<bool, String> {
-    let accepts = async |offset: &str| {
+    let attach = async |offset: &str| {
         let connection = broker.open_connection().await?;
         let filter = Described {
             descriptor: Descriptor::Name(STREAM_OFFSET_FILTER.into()),
@@ -103,9 +103,13 @@ async fn is_stream(broker: &Broker, address: &str) -> Result<bool, String> {
         let filter = Source::builder().add_to_filter(STREAM_OFFSET_FILTER, filter).build().filter;
 
         let attached = Consumer::attach(&connection, Source { filter, ..queue(&connection, address) }).await;
-        Ok::<_, String>(attached.is_ok())
+        Ok::<_, String>(attached.map(drop))
     };
-    Ok(!Box::pin(accepts("nowhere")).await? && Box::pin(accepts("next")).await?)
+
+    if Box::pin(attach("nowhere")).await?.is_ok() {
+        return Ok(false);
+    }
+    Box::pin(attach("next")).await?.map(|()| true)
 }
 
 impl Consumer {

@@ -72,9 +72,13 @@ impl Bulk {
             return Ok(());
         }
 
+        // The queue is read again, because a restore may have removed the events since the lookup.
         let sql = format!(
             "INSERT INTO {schema}.inbox (event_id, consumer)
-             SELECT unnest('{{{ids}}}'::uuid[]), {name}
+             SELECT event_id, consumer
+             FROM {schema}.queue
+             WHERE consumer = {name}
+               AND event_id = ANY ('{{{ids}}}'::uuid[])
              ON CONFLICT DO NOTHING"
         );
         inlet.query("record old events", sql).await.map(drop)
