@@ -9,6 +9,10 @@ image:
 imagePullSecrets: []
 # The start of each object's name. Defaults to RELEASE-postbox.
 fullnameOverride: ""
+# Added to the labels of every object.
+commonLabels: {}
+# Only for a parent chart whose dependency has `condition: postbox.enabled`.
+enabled: true
 
 # Required: the text of postbox.toml, without secrets. `--set-file config=postbox.toml` reads it from a file.
 # With a [stream.NAME], the pods run `postbox relay`, which includes the receivers. Otherwise they run `postbox receive`.

@@ -89,9 +89,8 @@
     {{- fail "no database is set; hint: set secrets.DATABASE_URL.secretName and secrets.DATABASE_URL.key" -}}
   {{- end -}}
 {{- end -}}
-{{- $hasPassword := or $source.password_file $variables.POSTBOX__SOURCE__PASSWORD_FILE $variables.POSTBOX__SOURCE__PASSWORD -}}
-{{- if and $migration.enabled ($migration.secrets | default dict).DATABASE_URL (or $hasUrl $hasPassword) -}}
-  {{- fail "the URL or password of [source] would override migration.secrets.DATABASE_URL; hint: put the relay's URL and password in secrets.DATABASE_URL" -}}
+{{- if and $migration.enabled ($migration.secrets | default dict).DATABASE_URL $hasUrl -}}
+  {{- fail "the URL of [source] would override migration.secrets.DATABASE_URL; hint: put the relay's URL in secrets.DATABASE_URL" -}}
 {{- end -}}
 {{- end -}}
 

@@ -29,6 +29,9 @@ app.kubernetes.io/component: {{ last . }}
 {{ include "postbox.selector" . }}
 app.kubernetes.io/managed-by: {{ $root.Release.Service }}
 helm.sh/chart: postbox-{{ $root.Chart.Version | replace "+" "_" }}
+{{- with omit ($root.Values.commonLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "app.kubernetes.io/managed-by" "helm.sh/chart" }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
 
 {{/* It ends in the labels, so that a caller can add more. */}}
@@ -47,11 +50,18 @@ labels:
 {{- $account.name | default (ternary $own "default" $account.create) -}}
 {{- end -}}
 
+{{/* The variables that a component does not inherit, as JSON. The relay's password would override that of the owner's URL. */}}
+{{- define "postbox.withheld" -}}
+{{- $hasOwnUrl := and (eq (last .) "migrate") (hasKey ((first .).Values.migration.secrets | default dict) "DATABASE_URL") -}}
+{{- ternary (list "POSTBOX__SOURCE__PASSWORD" "POSTBOX__SOURCE__PASSWORD_FILE") list $hasOwnUrl | toJson -}}
+{{- end -}}
+
 {{/* A component's secret variables, as JSON. Only the migration gets the owner's URL, and only the dashboard a token. */}}
 {{- define "postbox.secrets" -}}
 {{- $values := (first .).Values -}}
 {{- $secrets := deepCopy ($values.secrets | default dict) -}}
 {{- if eq (last .) "migrate" -}}
+  {{- range include "postbox.withheld" . | fromJsonArray }}{{ $_ := unset $secrets . }}{{ end -}}
   {{- range $name, $secret := $values.migration.secrets }}{{ $_ := set $secrets $name $secret }}{{ end -}}
 {{- else if eq (last .) "dashboard" -}}
   {{- with $values.dashboard.token }}{{ $_ := set $secrets "POSTBOX__DASHBOARD__TOKEN" . }}{{ end -}}
@@ -137,8 +147,14 @@ spec:
               name: {{ $secret.secretName | default (include "postbox.name" $id) | quote }}
               key: {{ $secret.key | default $name | quote }}
         {{- end }}
-        {{- with $values.extraEnv }}
-        {{- toYaml . | nindent 8 }}
+        {{- $withheld := include "postbox.withheld" $id | fromJsonArray }}
+        {{- if and $withheld (dig "source" "password_file" "" (fromToml $values.config)) (not $values.migration.secrets.POSTBOX__SOURCE__PASSWORD_FILE) }}
+        - { name: POSTBOX__SOURCE__PASSWORD_FILE, value: "" }
+        {{- end }}
+        {{- range $values.extraEnv }}
+        {{- if not (has .name $withheld) }}
+        {{- list . | toYaml | nindent 8 }}
+        {{- end }}
         {{- end }}
       {{- with .server }}
       ports:

@@ -72,6 +72,7 @@ impl Setup<'_> {
         self.selectors()?;
         self.schedule().context("schedule-values.yaml")?;
         self.upgrade().context("an upgrade")?;
+        self.subchart().context("the values of a subchart")?;
 
         shell::output(self.cluster.client(self.helm, &["uninstall", "shop", "billing", "cron"]))?;
         let left = self.cluster.list(KINDS)?;
@@ -175,6 +176,18 @@ impl Setup<'_> {
         ensure!(printed.contains("\"3d\""), "the migration has the previous configuration:\n{printed}");
         ensure!(template()? != before, "a new configuration does not restart the relays");
         self.pod("deployment/shop-postbox-relay")?.check()
+    }
+
+    /// The migration also runs without the relay's password file, which does not exist.
+    fn subchart(&self) -> Result<()> {
+        let config = json!("source.password_file = '/missing'\nstream.main.sink = 'redis'");
+        let values = "--set=enabled=true,commonLabels.team=shop";
+        self.release("shop", "relay", &[values, "--set-json", &format!("config={config}")])?;
+
+        let relay = self.cluster.get("deployment/shop-postbox-relay")?;
+        let label = json!({ "team": "shop" });
+        ensure!(selects(&label, &relay) && selects(&label, &relay["spec"]["template"]), "commonLabels is not applied");
+        Ok(())
     }
 
     fn schedule(&self) -> Result<()> {

@@ -113,8 +113,8 @@ pub(super) fn status(address: &str, path: &str, headers: &[&str]) -> Result<Stri
 }
 
 fn value_of(variable: &Value, cluster: &Cluster) -> Result<String> {
-    if let Some(value) = variable["value"].as_str() {
-        return Ok(value.into());
+    if variable["valueFrom"].is_null() {
+        return Ok(variable["value"].as_str().unwrap_or_default().into()); // the server omits an empty value
     }
     let secret = &variable["valueFrom"]["secretKeyRef"];
     let output = format!("--output=go-template={{{{index .data {} | base64decode}}}}", secret["key"]);
