@@ -26,3 +26,8 @@ pub fn is_blocked(event: &Event) -> bool {
 pub fn block_last(page: &mut PageBuilder) {
     page.set_last_blocked();
 }
+
+/// The fields of an event, from which a source can build a changed copy.
+pub fn parts_of(event: &crate::Event) -> crate::EventParts<'_> {
+    event.parts()
+}

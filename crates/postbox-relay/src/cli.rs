@@ -1,5 +1,6 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
+use crate::commands::scope::Scoped;
 use crate::commands::{
     check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, receive,
     reconcile, recover, register, relay, repair, reshard, retire, schema, seek, status, trace, verify,
@@ -72,28 +73,28 @@ enum Command {
     Events(events::Command),
     /// Stop a stream's deliveries, or a consumer's workers, until it is resumed
     #[command(after_help = pause::PAUSE_HELP)]
-    Pause(pause::Args),
+    Pause(Scoped<pause::Args>),
     /// Continue a paused stream or consumer
     #[command(after_help = pause::RESUME_HELP)]
-    Resume(pause::Args),
+    Resume(Scoped<pause::Args>),
     /// Move a consumer to a time, or to the start or the end of its topics
-    Seek(seek::Args),
+    Seek(Scoped<seek::Args>),
     /// Serve the web dashboard and its JSON API, without a relay
     Dashboard(dashboard::Args),
     /// Test the delivery guarantees on your own database and broker, in a scratch schema
     Verify(verify::Args),
     /// Find the published events that the destination does not have, and resend them
-    Reconcile(reconcile::Args),
+    Reconcile(Scoped<reconcile::Args>),
     /// Change a stream's number of shards (PostgreSQL)
-    Reshard(reshard::Args),
+    Reshard(Scoped<reshard::Args>),
     /// Resume an outbox after a restore, copy or cluster upgrade
-    Rebase(rebase::Args),
+    Rebase(Scoped<rebase::Args>),
     /// Restart a stream that has lost its replication slot or its position in MongoDB's or DynamoDB's change log
-    Recover(recover::Args),
+    Recover(Scoped<recover::Args>),
     /// Recreate dropped tables, and undo changes to the outbox that would make relays skip events
-    Repair(repair::Args),
+    Repair(Scoped<repair::Args>),
     /// Delete the progress of a removed stream, so that retention no longer waits for it
-    Retire(retire::Args),
+    Retire(Scoped<retire::Args>),
     /// Check JSON Schemas of events for compatibility, or register schemas
     #[command(subcommand)]
     Schema(schema::Command),
@@ -151,22 +152,25 @@ impl Cli {
             Command::Init(args) => init::run(&args),
             Command::Relay(args) => relay::run(&service()?, &args),
             Command::Receive(args) => receive::run(&config::load(file, &environment()?)?, &args),
-            Command::Events(command) => block_on(events::run(&existing()?, command)),
+            Command::Events(command) => block_on(events::run(existing()?, command)),
             Command::Migrate(args) => block_on(migrate::run(&service()?, &args)),
             Command::Publish(args) => block_on(publish::run(&existing()?, &args)),
             Command::Status(args) => block_on(status::run(&existing()?, &args)),
             Command::Check(args) => block_on(check::run(&existing()?, &args)),
             Command::Trace(args) => block_on(trace::run(&existing()?, &args)),
-            Command::Reshard(args) => block_on(reshard::run(&existing()?, &args)),
-            Command::Rebase(args) => block_on(rebase::run(&existing()?, &args)),
-            Command::Recover(args) => block_on(recover::run(&existing()?, &args)),
-            Command::Repair(args) => block_on(repair::run(&existing()?, &args)),
-            Command::Retire(args) => block_on(retire::run(&existing()?, &args)),
-            Command::Pause(args) => block_on(pause::run(&existing()?, args, true)),
-            Command::Resume(args) => block_on(pause::run(&existing()?, args, false)),
-            Command::Seek(args) => block_on(seek::run(&existing()?, args)),
+            Command::Reshard(scoped) => block_on(reshard::run(&scoped.narrow(existing()?)?, &scoped.args)),
+            Command::Rebase(scoped) => block_on(rebase::run(&scoped.narrow(existing()?)?, &scoped.args)),
+            Command::Recover(scoped) => block_on(recover::run(&scoped.narrow(existing()?)?, &scoped.args)),
+            Command::Repair(scoped) => block_on(repair::run(&scoped.narrow(existing()?)?, &scoped.args)),
+            Command::Retire(scoped) => block_on(retire::run(&scoped.narrow(existing()?)?, &scoped.args)),
+            Command::Pause(scoped) => block_on(pause::run(&scoped.narrow(existing()?)?, scoped.args, true)),
+            Command::Resume(scoped) => block_on(pause::run(&scoped.narrow(existing()?)?, scoped.args, false)),
+            Command::Seek(scoped) => block_on(seek::run(&scoped.narrow(existing()?)?, scoped.args)),
             Command::Dashboard(args) => block_on(dashboard::run(&existing()?.settings, &args)),
-            Command::Reconcile(args) => return block_on(reconcile::run(&existing()?, &args)),
+            Command::Reconcile(scoped) => {
+                let all = existing()?;
+                return block_on(reconcile::run(&all, &scoped.narrow(Service::new(&all.settings))?, &scoped.args));
+            }
             Command::Verify(args) => return block_on(verify::run(&service()?, &args)),
         }?;
         Ok(ExitCode::SUCCESS)

@@ -28,8 +28,9 @@ fn help_sections(command: &mut clap::Command) -> String {
     // Removes a heading that has no options left.
     let help = (help + "\n").replace("\nOptions:\n\n", "\n").trim_end().to_owned() + "\n";
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
-    // `postbox events` has its own page.
-    let on_this_page = command.get_subcommands_mut().filter(|subcommand| subcommand.get_name() != "events");
+    // These have their own pages.
+    let on_this_page =
+        command.get_subcommands_mut().filter(|subcommand| !["events", "schema"].contains(&subcommand.get_name()));
     section + &on_this_page.map(help_sections).collect::<String>()
 }
 
@@ -39,6 +40,7 @@ fn commands() {
     cli.build();
     assert_current("commands.md", &help_sections(&mut cli));
     assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
+    assert_current("schema-commands.md", &help_sections(cli.find_subcommand_mut("schema").unwrap()));
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod connection;
 mod connector;
 mod encoded;
 mod errors;
+mod json;
 mod message;
 mod producer;
 mod receiver;

@@ -8,6 +8,8 @@ pub mod erasure;
 pub mod lease;
 pub mod mongodb;
 #[cfg(feature = "postgres")]
+pub mod objects;
+#[cfg(feature = "postgres")]
 pub mod queue;
 
 pub use crate::registry::{OwnOutbox, SourceOptions};

@@ -1,7 +1,9 @@
 //! Validates payloads against a directory of JSON Schemas. Used by applications before publishing, and by the relay.
 
 use crate::{Event, EventError};
-use boon::{Compiler, ErrorKind, OutputError, SchemaIndex, UrlLoader, ValidationError};
+use jsonschema::error::ValidationErrorKind;
+use jsonschema::{Draft, ValidationError, Validator};
+use postbox_input::internal::json_schema::{self, Error as LoadError};
 use std::collections::HashMap;
 use std::path::Path;
 
@@ -19,9 +21,8 @@ use std::path::Path;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Schemas {
-    compiled: boon::Schemas,
     /// By event type, then by version.
-    by_type: HashMap<String, HashMap<i32, SchemaIndex>>,
+    by_type: HashMap<String, HashMap<i32, Validator>>,
 }
 
 /// The schema directory could not be loaded.
@@ -44,8 +45,8 @@ impl Schemas {
         let listed = std::fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let listed = listed
             .map_err(|error| invalid(format!("{}: {error}", folder.display()), "specify a readable directory"))?;
-        let (mut compiled, mut compiler, mut by_type) = (boon::Schemas::new(), Compiler::new(), HashMap::new());
-        compiler.use_loader(Box::new(TextFiles));
+
+        let mut by_type = HashMap::new();
         for path in
             listed.into_iter().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "json"))
         {
@@ -57,18 +58,17 @@ impl Schemas {
                 let remedy = "use a name like order.placed.1.json, or move a shared schema into a subdirectory";
                 return Err(invalid(format!("{shown} has no event type and version in its name"), remedy));
             };
-            let index = compiler.compile(&path.to_string_lossy(), &mut compiled);
-            let index = index.map_err(|error| {
-                let what = format!("{shown} is not a valid JSON Schema: {error:#}");
+            let schema = compile(&path).map_err(|error| {
+                let what = format!("{shown} is not a valid JSON Schema: {error}");
                 invalid(what, "fix or remove the file")
             })?;
-            by_type.entry(event_type.to_owned()).or_insert_with(HashMap::new).insert(version, index);
+            by_type.entry(event_type.to_owned()).or_insert_with(HashMap::new).insert(version, schema);
         }
         if by_type.is_empty() {
             let remedy = "add one file per event type and version, such as order.placed.1.json";
             return Err(invalid(format!("{} has no schema files", folder.display()), remedy));
         }
-        Ok(Schemas { compiled, by_type })
+        Ok(Schemas { by_type })
     }
 
     /// Validates the event's payload against the schema for its type and version.
@@ -91,31 +91,36 @@ impl Schemas {
         let Some(payload) = payload else { return Ok(()) }; // a tombstone has no content
         let mismatch = |what: String| format!("the payload does not match {event_type}.{version}.json: {what}");
         let value = serde_json::from_slice(payload).map_err(|error| mismatch(format!("invalid JSON: {error}")))?;
-        self.compiled.validate(&value, *schema).map_err(|error| mismatch(violated_rule(&error)))
+        schema.validate(&value).map_err(|error| mismatch(violated_rule(&error)))
     }
 }
 
 /// Returns the location of the violated rule in the schema, such as `/properties/total/type`. The location in the
 /// payload is omitted, because object keys can be personal data.
-fn violated_rule(error: &ValidationError<'_, '_>) -> String {
-    let output = error.basic_output();
-    let OutputError::Branch(rules) = &output.error else { return "the schema rejects every value".into() };
-    let Some(first) = rules.first() else { return "the schema rejects every value".into() };
-    match &first.error {
-        OutputError::Leaf(ErrorKind::Required { want }) => format!("{} {}", first.keyword_location, want.join(", ")),
-        _ => first.keyword_location.clone(),
+fn violated_rule(error: &ValidationError<'_>) -> String {
+    let path = error.evaluation_path().as_str();
+    let rule = path.strip_prefix(json_schema::PATH_PREFIX).unwrap_or(path);
+    match error.kind() {
+        ValidationErrorKind::Required { property } => format!("{rule} {}", property.as_str().unwrap_or_default()),
+        _ if rule.is_empty() => "the schema rejects every value".into(),
+        _ => rule.to_string(),
     }
 }
 
-/// Loads schemas and the files that they refer to. Unlike the default loader, it accepts a byte order mark.
-struct TextFiles;
+fn compile(path: &Path) -> Result<Validator, LoadError> {
+    let url = url::Url::from_file_path(std::path::absolute(path)?).map_err(|()| "its path has no URL")?;
+    // A URI may not have these characters, although a URL may.
+    let uri = ['[', ']', '^', '|'].iter().fold(url.to_string(), |uri, c| uri.replace(*c, &format!("%{:X}", *c as u32)));
 
-impl UrlLoader for TextFiles {
-    fn load(&self, url: &str) -> Result<serde_json::Value, Box<dyn std::error::Error>> {
-        let path =
-            Some(url::Url::parse(url)?).filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
-        Ok(serde_json::from_str(&postbox_input::text::read(path.ok_or("only files can be referenced")?)?)?)
-    }
+    json_schema::compile(&uri, Draft::Draft202012, load)
+}
+
+/// Loads a schema's file, with or without a byte order mark.
+fn load(uri: &str) -> Result<serde_json::Value, LoadError> {
+    let path = Some(url::Url::parse(uri)?).filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
+    let path =
+        path.ok_or("only files can be referenced, so a schema with a relative `$ref` may not have a URL as its `$id`")?;
+    Ok(serde_json::from_str(&postbox_input::text::read(path)?)?)
 }
 
 #[cfg(test)]
@@ -149,6 +154,14 @@ mod tests {
             let whole = format!("the payload does not match order.placed.2.json: {rule}");
             assert!(said.starts_with(&whole) && !said.contains("secret"), "{said}");
         }
+    }
+
+    #[test]
+    fn a_price_is_a_multiple_of_a_cent_and_a_pattern_can_look_ahead() {
+        let schemas = schemas(&[("a [ü].1.json", r#"{"multipleOf": 0.01, "pattern": "^(?!test)"}"#)]).unwrap();
+        let fits = |payload: &str| schemas.check_payload("a [ü]", 1, Some(payload.as_bytes())).is_ok();
+
+        assert_eq!(["19.99", "19.991", r#""live""#, r#""test""#].map(fits), [true, false, true, false]);
     }
 
     #[test]

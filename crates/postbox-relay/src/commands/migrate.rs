@@ -45,7 +45,7 @@ pub(crate) struct Args {
     /// Omit BEGIN and COMMIT, for a migration tool that runs the SQL in its own transaction
     #[arg(long, requires = "print")]
     no_transaction: bool,
-    /// Print the grants for these roles instead. Only the outbox needs a relay role, and an existing table needs no other
+    /// Print the grants for these roles instead. In a queue, they are the worker and the receiver. An existing table needs only the relay
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
     /// MySQL, MariaDB and SQLite: print only the migrations after this installed version
@@ -86,6 +86,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         for part in &parts {
             report(database, part, service.migrate(database, part).await?);
         }
+        service.restore_routines(database).await?.iter().for_each(|change| console::notice(&database.label(change)));
         if parts.contains(&"queue") {
             service.register_consumers(database).await?;
         }
@@ -168,13 +169,12 @@ fn check_mysql_args(database: Database<'_>, args: &Args, parts: &[&str]) -> Resu
         let problem = format!("there is no {name} for MySQL and MariaDB");
         return Err(Failure::usage(problem).remedy("use one of: outbox, inbox, queue, requests"));
     }
-    if args.roles.is_some() && parts != ["outbox"] {
+    if args.roles.is_some() && parts.iter().any(|part| !["outbox", "queue"].contains(part)) {
         let schema = database.section.schema.replace('`', "``");
-        let mut grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
-        if parts.contains(&"queue") {
-            grant += "; a receiver also needs SELECT, INSERT, UPDATE and DELETE there";
-        }
-        return Err(Failure::usage("on MySQL and MariaDB, --roles applies only to the outbox").remedy(grant));
+        let grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
+        return Err(
+            Failure::usage("on MySQL and MariaDB, --roles applies only to the outbox and the queue").remedy(grant)
+        );
     }
     if !cfg!(feature = "mysql") && !args.print && !parts.contains(&"outbox") {
         let hint =

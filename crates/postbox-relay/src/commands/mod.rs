@@ -22,6 +22,7 @@ pub(crate) mod repair;
 pub(crate) mod reshard;
 pub(crate) mod retire;
 pub(crate) mod schema;
+pub(crate) mod scope;
 pub(crate) mod seek;
 pub(crate) mod status;
 pub(crate) mod trace;

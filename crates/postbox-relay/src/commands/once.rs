@@ -24,6 +24,7 @@ pub(super) async fn run(
     service: &Service,
     mut runner: Runner,
     console: &Console,
+    ignores_old_dead: bool,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), Failure> {
     if runner.streams.is_empty() {
@@ -50,7 +51,7 @@ pub(super) async fn run(
     for (left, (_, counters)) in leftovers.iter().zip(&counters) {
         let counters = counters.snapshot();
         console.notice(&format!("stream {}: {} delivered; {}", left.stream, counters.published, describe(left)));
-        if !left.is_empty() {
+        if left.has_work() || left.dead > 0 && (!ignores_old_dead || counters.dead > 0) {
             let cause =
                 counters.last_error.as_ref().or(left.last_error.as_ref()).and_then(|error| error.lines().next());
             problems.push(format!(
@@ -87,7 +88,8 @@ async fn finished(service: &Service, run: &Run, counters: &Counters) {
             changed = Instant::now();
         }
         let is_trying = snapshots.iter().any(|counters| counters.tenures == 0 || counters.in_hand > 0);
-        let patience = match leftovers.is_some() && active.iter().all(|left| !left.is_behind) {
+        let patience = match leftovers.is_some() && active.iter().all(|left| !left.is_behind && !left.has_old_position)
+        {
             true if active.iter().all(|left| !left.has_work()) => Duration::ZERO,
             true if !is_trying => SETTLING,
             _ => service.settings.relay.lease + PATIENCE,

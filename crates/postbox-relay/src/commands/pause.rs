@@ -39,16 +39,18 @@ pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(
     let stream = service.pausable_name(args.stream.as_deref())?;
     let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
     if args.format.json {
-        return print_json(&json!({ "stream": stream, "paused": pauses, "record": record }));
+        let source = service.settings.store_of(stream).and_then(|database| database.name);
+        return print_json(&json!({ "source": source, "stream": stream, "paused": pauses, "record": record }));
     }
     let (kind, effect) = match service.settings.receive.contains_key(stream) {
         true => ("consumer", "its workers get no further events"),
         false => ("stream", "its relays stop sending at their next lease renewal"),
     };
-    print(&match (record, pauses) {
+    let result = match (record, pauses) {
         (Some(_), true) => format!("{kind} {stream} is paused; {effect}\n"),
         (Some(_), false) => format!("{kind} {stream} is resumed\n"),
         (None, true) => format!("{kind} {stream} was paused already\n"),
         (None, false) => format!("{kind} {stream} was not paused\n"),
-    })
+    };
+    print(&service.settings.label(stream, &result))
 }

@@ -2,6 +2,7 @@
 
 use super::confirm::Confirm;
 use super::output::for_each_database;
+use crate::config::Database;
 use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
@@ -16,6 +17,8 @@ On an existing table or event store whose keys have started over, it restarts th
 forgets their held events, whose keys now belong to other rows, and gives derived event ids a new namespace. On the
 WAL source, it changes that namespace, and sends the rows with reused keys again.
 
+After logical replication, it also sets the sequences of a queue and of the audit trail.
+
 Examples:
   postbox rebase
   postbox rebase --yes")]
@@ -25,7 +28,14 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    for_each_database(service, service.settings.databases(), async |database| {
+    for_each_database(service, service.settings.schemas(), async |database| {
+        if database.is_queue {
+            args.confirm.ask(&database.label(&format!("This sets the queue's sequences in {}.", database.section.url())))?;
+            advance_sequences(service, database).await?;
+            console::notice(&database.label("done"));
+            return Ok(());
+        }
+
         let consequence = if database.is_log() {
             "If the original database is still running, its relays publish the same events."
         } else {
@@ -39,7 +49,12 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             None => "nothing to do: this outbox needs no rebase".into(),
             Some(pending) => format!("done: {pending} events were pending; you can start the relays"),
         }));
-        Ok(())
+        advance_sequences(service, database).await
     })
     .await
+}
+
+async fn advance_sequences(service: &Service, database: Database<'_>) -> Result<(), Failure> {
+    service.advance_sequences(database).await?.iter().for_each(|change| console::notice(&database.label(change)));
+    Ok(())
 }

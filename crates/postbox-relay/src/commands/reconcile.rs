@@ -72,14 +72,25 @@ enum Verdict {
     Missing,
 }
 
-pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Failure> {
+/// `scope` has the sources whose streams are compared. The consumer may be in another one.
+pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Result<ExitCode, Failure> {
     let request = args.request(&service.settings)?;
     let streams = match (&args.stream, &args.consumer) {
-        (None, None) if !service.settings.stream.is_empty() => {
-            service.settings.stream.keys().map(String::as_str).collect()
-        }
-        (name, _) => vec![service.stream_name(name.as_deref())?],
+        (None, None) if !scope.settings.stream.is_empty() => scope.settings.stream.keys().map(String::as_str).collect(),
+        (name, _) => vec![scope.stream_name(name.as_deref())?],
     };
+    for stream in streams.iter().filter(|name| service.settings.stream.contains_key(**name)) {
+        if !scope.settings.stream.contains_key(*stream) {
+            return Err(
+                Failure::usage(format!("stream {stream} reads another source")).remedy("correct --source or --stream")
+            );
+        }
+        if request.consumer.as_ref().is_some_and(|consumer| !consumer.takes_from(stream)) {
+            return Err(Failure::usage(format!("the consumer does not get stream {stream}"))
+                .remedy("name one of its `streams`"));
+        }
+    }
+
     let mut results = Vec::new();
     for stream in streams {
         let progress = ReconcileProgress::default();
@@ -94,7 +105,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Fail
                 .settings
                 .stream
                 .get(stream)
-                .is_some_and(|stream| service.settings.database_of(stream).product_without_sql().is_none());
+                .is_some_and(|stream| service.settings.database_of(stream).section.dynamodb.is_none());
             print(&text(&result, can_replay && !args.resend))?;
         }
         results.push(result);
@@ -142,11 +153,17 @@ async fn report_progress(stream: &str, progress: &ReconcileProgress) -> Reconcil
 }
 
 async fn resend(service: &Service, results: &[Reconciliation], confirm: Confirm) -> Result<(), Failure> {
-    let total: usize = results.iter().map(Reconciliation::missing_count).sum();
-    confirm.ask(&format!("resend: {total} missing events, which arrive after newer events of their aggregates"))?;
-    for result in results.iter().filter(|result| !result.missing.is_empty()) {
+    let incomplete = || results.iter().filter(|result| !result.missing.is_empty());
+    let count = |result: &Reconciliation| {
+        service.settings.label(&result.stream, &format!("{} missing events", result.missing_count()))
+    };
+    let counts = Vec::from_iter(incomplete().map(count)).join("; ");
+    confirm.ask(&format!("resend: {counts}, which arrive after newer events of their aggregates"))?;
+
+    for result in incomplete() {
         let queued = service.resend(result, &identity::operator()).await?;
-        console::notice(&format!("{}: queued {queued} events; a running relay sends them now", result.stream));
+        let done = format!("{}: queued {queued} events; a running relay sends them now", result.stream);
+        console::notice(&service.settings.label(&result.stream, &done));
     }
     Ok(())
 }

@@ -36,9 +36,11 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         console::notice(&format!("nothing to do: stream {stream} has not lost its position"));
         return Ok(());
     };
-    plan.lines().for_each(console::notice);
+    service.settings.label(stream, &plan).lines().for_each(console::notice);
     args.confirm.ask("This cannot be undone.")?;
     service.recover(stream, resend).await?;
-    console::notice(&format!("done: stream {stream} continues as soon as a relay runs"));
+    console::notice(
+        &service.settings.label(stream, &format!("done: stream {stream} continues as soon as a relay runs")),
+    );
     Ok(())
 }

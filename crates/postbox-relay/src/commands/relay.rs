@@ -44,6 +44,9 @@ pub(crate) struct Args {
     /// With --once: stop after this time, even if events are left
     #[arg(long, requires = "once", value_name = "DURATION", value_parser = timeout)]
     timeout: Option<Duration>,
+    /// With --once: do not fail because of events that were dead before this run
+    #[arg(long, requires = "once")]
+    ignore_old_dead: bool,
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
@@ -88,7 +91,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     if args.once {
         warn_of_implicit_sinks(settings, &console);
         let stop = async { drop(tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), stop).await) };
-        return Box::pin(super::once::run(service, runner, &console, stop)).await;
+        return Box::pin(super::once::run(service, runner, &console, args.ignore_old_dead, stop)).await;
     }
     let (counters, monitors) = (runner.counters(), Monitor::all(service, &runner.streams, &runner.receivers));
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });

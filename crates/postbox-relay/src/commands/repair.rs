@@ -22,7 +22,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    for_each_database(service, service.settings.databases(), async |database| {
+    for_each_database(service, service.settings.schemas(), async |database| {
         let url = database.section.url();
         let notice =
             format!("This repairs the tables in {url}. Writers wait meanwhile. Dropped tables come back empty.");

@@ -22,10 +22,12 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let Args { stream, shards } = args;
     let before = service.reshard(stream, *shards, &mut console::notice).await?;
-    console::notice(&match before == *shards {
+    let result = match before == *shards {
         true => format!("stream {stream} has {shards} shards already"),
         false => format!("stream {stream}: {before} shards before, {shards} now; its relays resume within seconds"),
-    });
+    };
+    console::notice(&service.settings.label(stream, &result));
+
     let configured = service.settings.stream.get(stream).and_then(|section| section.shards);
     if configured.is_some_and(|configured| configured != *shards) {
         console::notice(&format!(

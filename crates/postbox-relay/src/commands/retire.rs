@@ -34,12 +34,13 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             slot.name
         ),
     };
-    args.confirm.ask(&format!(
+    let database = plan.database;
+    args.confirm.ask(&database.label(&format!(
         "Stream {stream} has {about}{} events pending, which it will never deliver. Its progress will be deleted, and \
          {consequence}.",
         plan.pending
-    ))?;
+    )))?;
     service.retire(plan).await?;
-    console::notice(&format!("stream {stream} is retired"));
+    console::notice(&database.label(&format!("stream {stream} is retired")));
     Ok(())
 }

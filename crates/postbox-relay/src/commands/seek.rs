@@ -59,7 +59,7 @@ fn target(text: &str) -> Result<Target, String> {
 pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     let Args { consumer, to, topic, allow_repeats, dry_run, why, confirm } = args;
     let request = SeekRequest {
-        consumer,
+        consumer: consumer.clone(),
         topics: topic,
         target: to,
         allows_repeats: allow_repeats,
@@ -68,7 +68,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     };
 
     let plan = Box::pin(service.plan_seek(request)).await?;
-    plan.preview.iter().for_each(|line| console::notice(line));
+    plan.preview.iter().for_each(|line| console::notice(&service.settings.label(&consumer, line)));
     if dry_run {
         console::notice("dry run: nothing was changed");
         return Ok(());
@@ -76,6 +76,6 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
     confirm.ask(REREAD_NOTICE)?;
     service.seek(&plan).await?;
-    console::notice("done: the receiver continues there");
+    console::notice(&service.settings.label(&consumer, "done: the receiver continues there"));
     Ok(())
 }

@@ -11,6 +11,7 @@ use postbox_sources::internal::queue::Queue;
 use postbox_sources::internal::{OwnOutbox, SourceOptions};
 use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The outbox or the queue in `[source]`, which has no name, or in one `[sources.NAME]`.
@@ -38,6 +39,11 @@ impl Settings {
     /// Whatever holds events: the outboxes, followed by the queues.
     pub(crate) fn stores(&self) -> Vec<Database<'_>> {
         [self.databases(), self.queues()].concat()
+    }
+
+    /// The outboxes, followed by the queues of the other sources.
+    pub(crate) fn schemas(&self) -> Vec<Database<'_>> {
+        self.stores().into_iter().filter(|store| !store.is_queue || !self.is_read(store.name)).collect()
     }
 
     /// A MongoDB URL selects that source without `type`, and with the default collection.
@@ -81,6 +87,39 @@ impl Settings {
         Ok(only)
     }
 
+    /// The configuration without the other sources, and without their streams and consumers. `default` names `[source]`.
+    pub(crate) fn only_sources(&self, names: &[String]) -> Result<Settings, ConfigError> {
+        let unnamed = self.default_name();
+        let known = BTreeSet::from_iter(self.stores().iter().map(|store| store.name.unwrap_or(unnamed)));
+        if let Some(unknown) = names.iter().find(|name| !known.contains(name.as_str())) {
+            let hint = format!("set --source to one of: {}", Vec::from_iter(known).join(", "));
+            return Err(invalid(format!("there is no source {unknown:?}"), hint));
+        }
+
+        let is_named = |source: Option<&str>| names.iter().any(|name| name == source.unwrap_or(unnamed));
+        let mut only = self.clone();
+        only.stream.retain(|_, stream| is_named(stream.source.as_deref()));
+        only.receive.retain(|_, consumer| is_named(consumer.source.as_deref()));
+        only.sources.retain(|name, _| is_named(Some(name)));
+        Ok(only)
+    }
+
+    /// What commands call `[source]`.
+    fn default_name(&self) -> &'static str {
+        if self.sources.contains_key("default") { "[source]" } else { "default" }
+    }
+
+    /// The outbox of a configured stream, or the queue of a consumer.
+    pub(crate) fn store_of(&self, name: &str) -> Option<Database<'_>> {
+        let outbox = self.stream.get(name).map(|stream| self.database_of(stream));
+        outbox.or_else(|| self.receive.get(name).map(|consumer| self.queue_of(consumer)))
+    }
+
+    /// Prefixes a message about a stream or a consumer with its source.
+    pub(crate) fn label(&self, name: &str, message: &str) -> String {
+        self.store_of(name).map_or(message.into(), |database| database.label(message))
+    }
+
     /// The database that a stream reads.
     pub(crate) fn database_of(&self, stream: &StreamSettings) -> Database<'_> {
         self.database(stream.source.as_deref())
@@ -93,7 +132,7 @@ impl Settings {
 
     /// Like [`Settings::select_database`], among these databases.
     pub(crate) fn select<'a>(all: Vec<Database<'a>>, name: Option<&str>) -> Result<Database<'a>, ConfigError> {
-        match (all.iter().find(|database| database.name == name), &all[..]) {
+        match (all.iter().find(|database| database.name == name || Some(database.shown_name()) == name), &all[..]) {
             (Some(database), _) => Ok(*database),
             (None, [only]) if name.is_none() => Ok(*only),
             (None, []) => {
@@ -242,9 +281,17 @@ impl<'a> Database<'a> {
         self.name.map_or("source".into(), |name| format!("sources.{name}"))
     }
 
-    /// Prefixes a message with the source's name, if it has one.
+    fn shown_name(self) -> &'a str {
+        self.name.unwrap_or(self.settings.default_name())
+    }
+
+    /// Prefixes a message with the source's name, unless there is only `[source]`.
     pub(crate) fn label(self, message: &str) -> String {
-        self.name.map_or(message.into(), |name| format!("source {name}: {message}"))
+        if self.settings.sources.is_empty() {
+            message.into()
+        } else {
+            format!("source {}: {message}", self.shown_name())
+        }
     }
 
     /// Turns an error that the source raised before connecting into a configuration error.

@@ -117,6 +117,8 @@ fn read_secrets(settings: &mut Settings) -> Result<(), ConfigError> {
         if let Some(url) = secret(&url, source.url.is_some(), source.url_file.as_deref())? {
             source.url = Some(url.into());
         }
+        // A variable cannot remove a key, so it overrides this one with an empty path.
+        source.password_file.take_if(|path| path.as_os_str().is_empty());
         if let Some(password) = secret(&password, source.password.is_some(), source.password_file.as_deref())? {
             source.password = Some(Secret::from(password));
         }

@@ -24,6 +24,8 @@ pub(crate) struct ReceiveSettings {
     from: Option<SinkType>,
     #[serde(deserialize_with = "names")]
     pub(crate) topics: Vec<String>,
+    #[serde(deserialize_with = "stream_names")]
+    pub(crate) streams: Option<Vec<String>>,
     #[serde(deserialize_with = "event_types")]
     event_types: Option<Vec<String>>,
     handler_commit: Option<HandlerCommit>,
@@ -52,6 +54,7 @@ impl Default for ReceiveSettings {
         ReceiveSettings {
             from: None,
             topics: Vec::new(),
+            streams: None,
             event_types: None,
             handler_commit: None,
             recognition: None,
@@ -185,6 +188,10 @@ fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Ok(names)
 }
 
+fn stream_names<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    names(from).map(Some)
+}
+
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a list of event types")]
 enum TypeNames {
@@ -247,6 +254,10 @@ impl ReceiveSettings {
         self.from == Some(SinkType::QUEUE)
     }
 
+    pub(crate) fn takes_from(&self, stream: &str) -> bool {
+        self.streams.as_ref().is_none_or(|streams| streams.iter().any(|name| name == stream))
+    }
+
     /// Whether an event that a route sends to this topic reaches the consumer. A queue's bindings are not known.
     pub(crate) fn may_receive(&self, topic: &str) -> bool {
         self.topics.is_empty() || !self.reads_groups() || self.topic_for(topic).is_some()
@@ -303,6 +314,7 @@ impl ReceiveSettings {
         self.group.iter().try_for_each(|group| check_name(&key("group"), group))?;
         check_source_name(settings, &key("source"), self.source.as_deref())?;
         self.validate_origin(settings, name)?;
+        self.validate_streams(settings, &key("streams"))?;
         self.require_own_messages(settings, name)?;
         if let Some(Err(error)) = self.registry.as_ref().map(RegistryOptions::validate_for_consumer) {
             return Err(invalid(format!("{}.{error}", key("registry")), error.hint));
@@ -319,6 +331,24 @@ impl ReceiveSettings {
         check_range(&key("retry.base"), self.retry.base, second / 1000..=day, show_duration)?;
         check_range(&key("retry.pause_max"), self.retry.pause_max, second / 1000..=30 * day, show_duration)?;
         Ok(check_range(&key("retry.attempts_max"), self.retry.attempts_max, 1..=1_000_000, |n| n.to_string())?)
+    }
+
+    fn validate_streams(&self, settings: &Settings, key: &str) -> Result<(), ConfigError> {
+        let Some(streams) = &self.streams else { return Ok(()) };
+        if !self.is_fed_by_streams() {
+            return Err(invalid(
+                format!("{key} applies only with from = \"queue\""),
+                "list a broker's streams in `topics`",
+            ));
+        }
+
+        let feeding = settings.stream.iter().filter(|(_, stream)| stream.sink == SinkType::QUEUE);
+        let known = Vec::from_iter(feeding.map(|(name, _)| name.clone()));
+        if streams.is_empty() || streams.iter().any(|name| !known.contains(name)) {
+            let problem = format!("{key} is {streams:?}, but must name streams that have sink = \"queue\"");
+            return Err(invalid(problem, format!("choose from: {}", known.join(", "))));
+        }
+        Ok(())
     }
 
     /// Two consumers that read one queue, or one topic in one group, would each get a part of its messages.

@@ -54,7 +54,12 @@ fn unknown_verb(verb: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, format!("unknown operation {verb:?}")).hint("see /api/v1/openapi.json")
 }
 
-async fn plan(app: &App, verb: &str, mut parameters: Parameters, body: &Body) -> Result<OperationPlan, ApiError> {
+async fn plan<'a>(
+    app: &'a App,
+    verb: &str,
+    mut parameters: Parameters,
+    body: &Body,
+) -> Result<OperationPlan<'a>, ApiError> {
     let known = [Verb::Retry, Verb::Discard, Verb::Replay].into_iter().find(|known| known.name() == verb);
     let verb = known.ok_or_else(|| unknown_verb(verb))?;
     let (to, rate) = match verb {
@@ -98,9 +103,10 @@ pub(super) async fn execute(
         return Err(error.hint("confirm the new count, or add an end time to the selection"));
     }
     // The task outlives the request, so that a closed tab does not leave the operation half done.
+    let task = plan.into_task();
     let running = tokio::spawn(async move {
         let _permit = permit;
-        let result = plan.execute(&mut |_| ()).await;
+        let result = task.await;
         match &result {
             Ok(done) => {
                 tracing::info!(verb, events = done.events, record = done.record, "dashboard operation finished")

@@ -4,7 +4,6 @@ use super::decode::{self, Reading, Rules};
 use super::receiver::Receiver;
 use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::internal::receive::{Fetched, Log, Subscription};
-use postbox_sinks::internal::schemas::Decoded;
 use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -76,15 +75,15 @@ impl Receiver {
         let rules = self.rules(&subscription.topic, self.settings.recognition.unwrap_or(stored));
 
         let batch = Vec::from_iter(log.recent(subscription, SAMPLES).await?.into_iter().map(Fetched::Message));
-        let bodies = self.decode_bodies(&batch, rules).await?;
-        warnings.extend(self.recognition_warning(&batch, &bodies, rules));
+        let translations = self.translate(&batch, rules).await?;
+        warnings.extend(self.recognition_warning(&batch, &translations, rules));
 
         let mut lines = Vec::new();
-        for (fetched, body) in batch.iter().zip(bodies) {
+        for (fetched, translation) in batch.iter().zip(translations) {
             let Fetched::Message(message) = fetched else { continue };
             let name = format!("message {}", message.position.as_deref().unwrap_or_default());
 
-            match decode::read(message, body, rules) {
+            match decode::read(message, translation, rules) {
                 Ok(Reading { event: QueueEvent { fate: Fate::Dead(problem), .. }, .. }) | Err(problem) => {
                     warnings.push(format!("{name} would be dead: {problem}"));
                 }
@@ -107,16 +106,16 @@ impl Receiver {
     pub(super) fn recognition_warning(
         &self,
         batch: &[Fetched],
-        bodies: &[Decoded],
+        translations: &[decode::Translation],
         rules: Rules<'_>,
     ) -> Option<String> {
-        let matters = |(fetched, body): (&Fetched, &Decoded)| match fetched {
-            Fetched::Message(message) => decode::depends_on_recognition(message, body, rules),
+        let matters = |(fetched, translation): (&Fetched, &decode::Translation)| match fetched {
+            Fetched::Message(message) => decode::depends_on_recognition(message, translation, rules),
             Fetched::Unreadable(..) | Fetched::Gap(_) => false,
         };
         let is_inherited = rules.recognition == Recognition::Legacy && self.settings.recognition.is_none();
 
-        (is_inherited && batch.iter().zip(bodies).any(matters)).then(|| {
+        (is_inherited && batch.iter().zip(translations).any(matters)).then(|| {
             format!(
                 "the consumer keeps the ids and the order of release 0.3.0, which can drop or reorder this topic's events; \
                  hint: set receive.{}.recognition to \"whole\", or to \"legacy\" to keep them",

@@ -239,9 +239,9 @@ impl<'a> Pump<'a> {
     async fn decode(&mut self, batch: Vec<Fetched>) -> Result<Vec<QueueEvent>, End> {
         let receiver = self.receiver;
         let rules = receiver.rules(self.topic, self.recognition);
-        let bodies = loop {
-            match self.unless_stopped(receiver.decode_bodies(&batch, rules)).await? {
-                Ok(bodies) => break bodies,
+        let translations = loop {
+            match self.unless_stopped(receiver.translate(&batch, rules)).await? {
+                Ok(translations) => break translations,
                 Err(error) => self.report(&error),
             }
             self.unless_stopped(sleep(RETRY_INTERVAL)).await?;
@@ -249,12 +249,16 @@ impl<'a> Pump<'a> {
 
         if !self.has_warned_of_recognition
             && let Some(warning) =
-                receiver.recognition_warning(&batch[..batch.len().min(COMPARED_MESSAGES)], &bodies, rules)
+                receiver.recognition_warning(&batch[..batch.len().min(COMPARED_MESSAGES)], &translations, rules)
         {
             self.has_warned_of_recognition = true;
             self.warn(warning);
         }
-        Ok(batch.into_iter().zip(bodies).map(|(fetched, body)| decode::event(fetched, body, rules)).collect())
+        Ok(batch
+            .into_iter()
+            .zip(translations)
+            .map(|(fetched, translation)| decode::event(fetched, translation, rules))
+            .collect())
     }
 
     async fn store(&mut self, batch: Vec<Fetched>, position: Option<String>) -> Result<(), End> {

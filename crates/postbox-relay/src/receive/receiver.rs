@@ -1,6 +1,6 @@
 //! One consumer's receiver: it stands by, acquires the lease, and runs a pump for each topic while it holds the lease.
 
-use super::decode::{self, Rules};
+use super::decode::{Rules, Translation};
 use super::health::{Health, TopicHealth, Trouble};
 use super::pump::Pump;
 use super::store::Store;
@@ -10,7 +10,7 @@ use crate::identity;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceError;
 use postbox_sinks::internal::receive::{self as broker, EXCESS_BYTES_MAX, Fetched, Start, Subscription};
-use postbox_sinks::internal::schemas::{Decoded, Decoder, RegistryOptions};
+use postbox_sinks::internal::schemas::{Decoder, RegistryOptions};
 use postbox_sources::internal::queue::{Recognition, TopicProgress};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -98,15 +98,14 @@ impl Receiver {
     }
 
     /// What the schema registry makes of each message. The error says why the registry is unavailable.
-    pub(super) async fn decode_bodies(&self, batch: &[Fetched], rules: Rules<'_>) -> Result<Vec<Decoded>, String> {
-        let mut bodies = vec![Decoded::Unchanged; batch.len()];
-        let Some(registry) = &self.registry else { return Ok(bodies) };
-        for (fetched, decoded) in batch.iter().zip(&mut bodies) {
-            if let Some((body, header)) = decode::encoded_parts(fetched, rules) {
-                *decoded = registry.decode(&body, header).await?;
-            }
+    pub(super) async fn translate(&self, batch: &[Fetched], rules: Rules<'_>) -> Result<Vec<Translation>, String> {
+        let Some(registry) = &self.registry else { return Ok(vec![Translation::default(); batch.len()]) };
+
+        let mut translations = Vec::new();
+        for fetched in batch {
+            translations.push(Translation::of(fetched, &**registry, rules).await?);
         }
-        Ok(bodies)
+        Ok(translations)
     }
 
     /// Runs until the stop signal. Every error is reported and retried.

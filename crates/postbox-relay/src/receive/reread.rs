@@ -58,8 +58,8 @@ impl Receiver {
 
             let rules = self.rules(self.settings.topic_for(&stored.topic).unwrap_or(&stored.topic), recognition);
             let original = decode::original(stored);
-            let body = self.decode_bodies(std::slice::from_ref(&original), rules).await?.remove(0);
-            events.push(decode::event(original, body, rules));
+            let translation = self.translate(std::slice::from_ref(&original), rules).await?.remove(0);
+            events.push(decode::event(original, translation, rules));
         }
         Ok(events)
     }

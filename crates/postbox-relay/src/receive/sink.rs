@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use postbox_engine::{Headers, Limits, Message, SendError, SendErrorKind, Sink, SourceError};
 use postbox_sinks::connector::{Connector, Destinations, Diagnosis};
 use postbox_sinks::internal::receive::{BATCH_BYTES, Fetched, Incoming};
-use postbox_sinks::internal::schemas::Decoded;
 use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -25,12 +24,14 @@ impl QueueSink {
     /// Does not connect.
     pub(crate) fn new(settings: &Settings, stream: &str) -> Result<QueueSink, Failure> {
         let mut consumers = Vec::new();
-        for (name, section) in settings.receive.iter().filter(|(_, section)| section.is_fed_by_streams()) {
+        for (name, section) in
+            settings.receive.iter().filter(|(_, section)| section.is_fed_by_streams() && section.takes_from(stream))
+        {
             consumers.push((section.clone(), Store::new(settings, name)?));
         }
         if consumers.is_empty() {
             return Err(Failure::usage(format!("stream.{stream}.sink is \"queue\", but no consumer reads it"))
-                .remedy("add a table such as [receive.billing], with from = \"queue\""));
+                .remedy("add a table such as [receive.billing], with from = \"queue\", or add the stream to a consumer's `streams`"));
         }
         Ok(QueueSink { consumers })
     }
@@ -59,7 +60,7 @@ impl QueueSink {
         let decode = |(n, (settings, _)): (usize, &(ReceiveSettings, Store))| {
             // Both kinds of recognition read postbox's own messages alike.
             let rules = Rules { settings, recognition: Recognition::Whole, topic: &message.destination };
-            match decode::event(fetched(message), Decoded::Unchanged, rules) {
+            match decode::event(fetched(message), decode::Translation::default(), rules) {
                 QueueEvent { fate: Fate::Undecodable(error), .. } => {
                     Err(SendError::new(SendErrorKind::Rejected, error))
                 }

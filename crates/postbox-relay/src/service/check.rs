@@ -10,6 +10,7 @@ use crate::validation::Validator;
 use postbox_engine::{Event, EventParts, Route};
 use postbox_sinks::connector::{Destinations, Diagnosis};
 use postbox_sources::admin::{Finding, StreamStatus};
+use postbox_sources::internal::objects;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -84,6 +85,10 @@ impl Service {
     async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
         let mut findings = admin.check().await;
+        // These outboxes check their whole schema themselves.
+        if !database.is_log() && database.product_without_sql().is_none() {
+            objects::check(&database.location(), &mut findings).await;
+        }
         if let Some(folder) = database.section.archive.clone() {
             findings.push(self.blocking(move |_| check_archive(&folder)).await);
         }

@@ -6,9 +6,12 @@ use crate::config::{Database, show_duration};
 use crate::failure::Failure;
 use crate::receive::Receiver;
 use postbox_sinks::connector::Diagnosis;
+use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
+use postbox_sources::internal::objects;
 use postbox_sources::internal::queue::{ConsumerStatus, Inlet, Running, WorkerStatus};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A configured consumer.
@@ -147,11 +150,26 @@ impl Service {
     /// Checks a queue's database, and reports the consumers in it that make no progress.
     pub(super) async fn check_queue(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let mut findings = self.admin(database)?.check().await;
+        objects::check(&database.location(), &mut findings).await;
+        findings.extend(database.consumers().filter_map(|name| self.mixed_sources(name)));
         findings.iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
         if findings.iter().all(|finding| finding.ok) {
             findings.extend(self.consumers_in(database).await?.iter().flat_map(progress));
         }
         Ok(findings)
+    }
+
+    /// The sources may be tenants, which must not get each other's events.
+    fn mixed_sources(&self, name: &str) -> Option<Finding> {
+        let consumer = &self.settings.receive[name];
+        let feeding = self.settings.stream.values().filter(|stream| stream.sink == SinkType::QUEUE);
+        let sources = BTreeSet::from_iter(feeding.map(|stream| &stream.source)).len();
+
+        (sources > 1 && consumer.is_fed_by_streams() && consumer.streams.is_none()).then(|| Finding {
+            ok: true,
+            what: format!("warning: consumer {name} gets the events of {sources} sources"),
+            remedy: Some(format!("list the streams that it should get in receive.{name}.streams")),
+        })
     }
 
     pub(super) async fn check_broker(&self, consumer: &str) -> Result<Vec<Finding>, Failure> {

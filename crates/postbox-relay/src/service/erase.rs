@@ -69,15 +69,18 @@ impl<'a> ErasePlan<'a> {
 
     /// Fails if the erasure would lose unpublished events without consent.
     pub(crate) fn require_consent(&self) -> Result<(), Error> {
-        match self.found.iter().map(|(_, found)| found.unpublished).sum::<u64>() {
-            unpublished if unpublished > 0 && !self.request.discards => Err(Error::refused(
-                format!(
-                    "the aggregate has events that are not published or applied yet ({unpublished}); nothing was changed"
-                ),
-                "wait for their delivery, or add --discard to erase them unsent",
-            )),
-            _ => Ok(()),
+        let unpublished = self.found.iter().filter(|(_, found)| found.unpublished > 0);
+        let counts =
+            Vec::from_iter(unpublished.map(|(database, found)| database.label(&found.unpublished.to_string())));
+        if counts.is_empty() || self.request.discards {
+            return Ok(());
         }
+
+        let counts = counts.join(", ");
+        Err(Error::refused(
+            format!("the aggregate has events that are not published or applied yet ({counts}); nothing was changed"),
+            "wait for their delivery, or add --discard to erase them unsent",
+        ))
     }
 
     /// Erases the outboxes before the queues, which they feed.

@@ -20,6 +20,8 @@ pub(crate) struct Leftovers {
     /// Whether events from before the run may be unread. The count of pending events can be 0 even so.
     pub(crate) is_behind: bool,
     pub(crate) is_paused: bool,
+    /// The change log forgets, and the stream has not stored its position during this run.
+    pub(crate) has_old_position: bool,
     pub(crate) pending: u64,
     pub(crate) retry: u64,
     pub(crate) waiting: u64,
@@ -34,10 +36,6 @@ impl Leftovers {
     /// Whether a relay can still deliver something without an operator.
     pub(crate) fn has_work(&self) -> bool {
         self.is_behind || self.retry + self.waiting + self.replay > 0
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        !self.has_work() && self.dead == 0
     }
 }
 
@@ -59,7 +57,8 @@ impl Service {
     pub(crate) async fn leftovers(&self, run: &Run) -> Result<Vec<Leftovers>, Error> {
         let mut all = Vec::new();
         for (name, stream) in &self.settings.stream {
-            let admin = self.admin(self.settings.database_of(stream))?;
+            let database = self.settings.database_of(stream);
+            let admin = self.admin(database)?;
             // The position comes first. An event that it has passed is then published, or in the status.
             let position = admin.log_positions(name).await?.map(|(position, _)| position);
             let running_for = run.began.elapsed();
@@ -70,6 +69,8 @@ impl Service {
                 stream: name.clone(),
                 is_behind: has_unread || position < run.log_ends.get(name).copied(),
                 is_paused: admin.pauses().await?.iter().any(|pause| pause.stream == *name),
+                has_old_position: database.product_without_sql().is_some()
+                    && status.last_settled.is_none_or(|age| age > running_for),
                 pending: status.pending,
                 retry: status.retry,
                 waiting: status.waiting,

@@ -4,6 +4,7 @@ use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
 use postbox_sources::admin::{Admin, Migrated, Resend, Roles, SlotStatus, StatusUpdates};
+use postbox_sources::internal::objects;
 use std::sync::Arc;
 
 const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
@@ -14,7 +15,7 @@ pub(crate) struct RetirePlan<'a> {
     pub(crate) pending: u64,
     pub(crate) pending_is_estimate: bool,
     pub(crate) slot: Option<SlotStatus>,
-    database: Database<'a>,
+    pub(crate) database: Database<'a>,
     stream: &'a str,
 }
 
@@ -49,7 +50,21 @@ impl Service {
 
     /// Returns one line per change.
     pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
-        Ok(self.admin(database)?.repair().await?)
+        let mut changes = if database.is_queue { Vec::new() } else { self.admin(database)?.repair().await? };
+        if database.is_queue || !database.is_log() {
+            changes.extend(objects::repair(&database.location()).await?);
+        }
+        Ok(changes)
+    }
+
+    /// Returns one line per change.
+    pub(crate) async fn restore_routines(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
+        Ok(objects::restore_routines(&database.location()).await?)
+    }
+
+    /// Rebases the parts besides the outbox. Returns one line per change.
+    pub(crate) async fn advance_sequences(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
+        Ok(objects::advance_sequences(&database.location()).await?)
     }
 
     /// Returns the number of pending events, or `None` if no rebase was needed.

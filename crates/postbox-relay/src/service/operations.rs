@@ -25,7 +25,8 @@ pub(crate) struct OperationRequest {
 }
 
 /// A validated operation and its preview. Nothing has been changed yet.
-pub(crate) struct OperationPlan {
+pub(crate) struct OperationPlan<'a> {
+    pub(crate) database: Database<'a>,
     /// The events that the operation would change, by state.
     pub(crate) affected: Counts,
     /// The selected events in other states.
@@ -42,7 +43,7 @@ impl Service {
         &self,
         request: OperationRequest,
         progress: Progress<'_>,
-    ) -> Result<OperationPlan, Error> {
+    ) -> Result<OperationPlan<'_>, Error> {
         let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
         validate(verb, &selection, &filter)?;
         let database = self.single_database(verb, selection.stream.as_deref().or(to.as_deref())).await?;
@@ -74,6 +75,7 @@ impl Service {
             counts.into_iter().partition(|(state, _)| states.contains(state));
         affected.extend(included.map(|count| ("retry".into(), count)));
         Ok(OperationPlan {
+            database,
             affected,
             unaffected,
             ignoring_stream: ignoring.map(|(name, _)| name.clone()),
@@ -103,7 +105,7 @@ impl Service {
     }
 }
 
-impl OperationPlan {
+impl OperationPlan<'_> {
     /// The number of events that the operation would change.
     pub(crate) fn total(&self) -> u64 {
         self.affected.values().sum()
@@ -112,6 +114,12 @@ impl OperationPlan {
     /// Applies the operation to the events that match now, which may differ from the preview.
     pub(crate) async fn execute(&self, progress: Progress<'_>) -> Result<Done, Error> {
         Ok(self.admin.apply_where(&self.act, &self.filter, progress).await?)
+    }
+
+    /// Like `execute`, for a task of its own.
+    pub(crate) fn into_task(self) -> impl Future<Output = Result<Done, Error>> + use<> {
+        let OperationPlan { admin, act, filter, .. } = self;
+        async move { Ok(admin.apply_where(&act, &filter, &mut |_| ()).await?) }
     }
 }
 

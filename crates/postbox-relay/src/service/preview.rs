@@ -8,7 +8,7 @@ const SHOWN_CHARS_MAX: usize = 200;
 
 pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending, .. }: &Preview) -> Vec<Finding> {
     let row = match event.origin().unwrap_or_default() {
-        "" => "a row of the table".into(),
+        "" => "a stored event".into(),
         key if *is_pending => format!("the oldest pending row ({key})"),
         key => format!("no row is pending; the newest row ({key})"),
     };

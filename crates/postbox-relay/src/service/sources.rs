@@ -69,10 +69,9 @@ impl Service {
     /// The database that the stream is configured to read, or else the one that stores its progress. Falls back to the
     /// first database, which then reports the unknown stream. A consumer's name gives its queue.
     pub(super) async fn database_of_stream(&self, stream: &str) -> Result<Database<'_>, Error> {
-        match (self.settings.stream.get(stream), self.settings.receive.get(stream)) {
-            (Some(section), _) => Ok(self.settings.database_of(section)),
-            (None, Some(consumer)) => Ok(self.settings.queue_of(consumer)),
-            (None, None) => Ok(self.database_with_leftovers(stream).await?.unwrap_or(self.settings.stores()[0])),
+        match self.settings.store_of(stream) {
+            Some(database) => Ok(database),
+            None => Ok(self.database_with_leftovers(stream).await?.unwrap_or(self.settings.stores()[0])),
         }
     }
 

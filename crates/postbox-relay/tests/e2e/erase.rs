@@ -140,3 +140,30 @@ fn the_outbox_on_mysql_is_erased() {
     folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     assert!(once(&folder, 0, 1).stdout.contains(r#""aggregate_id":"A""#));
 }
+
+#[test]
+fn source_keeps_a_command_away_from_other_tenants() {
+    let folder = Folder::with_config(
+        "source.url = 'sqlite:first.db'\nsources.second.url = 'sqlite:second.db'\n\
+         stream.main.sink = 'stdout'\nstream.other = { sink = 'stdout', source = 'second' }",
+    );
+    folder.ok(&["migrate"]);
+    folder.ok(&["publish", "customer", "42", "created", "1"]);
+    folder.ok(&["publish", "customer", "42", "created", "2", "--source", "second"]);
+
+    let preview = erase(&folder, "customer/42", &["--dry-run"]).stdout;
+    assert!(preview.contains("source default: outbox: 1") && preview.contains("source second: outbox: 1"), "{preview}");
+
+    let erase_in = |source| erase(&folder, "customer/42", &["--discard", "--yes", "--source", source]);
+    for unknown in ["third", ""] {
+        erase_in(unknown).failed_with(2, &["default, second"]);
+    }
+    for source in ["second", "default"] {
+        assert!(erase_in(source).stdout.contains("outbox: 1 event"), "{source}");
+        erase_in(source).failed_with(3, &["stores no event"]);
+    }
+
+    once(&folder, 0, 0);
+    folder.run(&["pause", "main", "--source", "second"]).failed_with(1, &["main"]);
+    assert!(folder.ok(&["pause", "--source", "second"]).stdout.contains("source second: stream other is paused"));
+}

@@ -23,6 +23,8 @@ mod postgres;
 mod webhook;
 
 #[cfg(feature = "postgres-tests")]
+mod hints;
+#[cfg(feature = "postgres-tests")]
 mod postgres_outbox;
 #[cfg(feature = "postgres-tests")]
 mod receive;
@@ -33,6 +35,8 @@ mod adversarial;
 mod alerts;
 #[cfg(feature = "server-tests")]
 mod altered;
+#[cfg(feature = "server-tests")]
+mod backups_full_tier;
 #[cfg(feature = "server-tests")]
 mod bad_input;
 #[cfg(feature = "server-tests")]

@@ -129,6 +129,136 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
 }
 
 #[test]
+fn every_single_run_stores_the_position_of_a_quiet_collection() {
+    let shop = Shop::migrated("");
+    let state = shop.database.collection::<Document>("postbox_state");
+
+    let mut checkpoints = HashSet::new();
+    for _ in 0..3 {
+        crate::once::once(&shop.folder, 0, 0);
+        let lease = shop.runtime.block_on(state.find_one(doc! { "_id.sk": "main" }).into_future()).unwrap().unwrap();
+        assert!(checkpoints.insert(lease.get_str("checkpoint").unwrap().to_owned()));
+    }
+
+    shop.folder.ok(&["pause"]);
+    crate::once::once(&shop.folder, 0, 0);
+}
+
+#[test]
+fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
+    let shop = Shop::migrated("");
+    let command = |command| shop.runtime.block_on(shop.database.run_command(command).into_future()).unwrap();
+    let check = |words: &[&str]| crate::tables::check(&shop.folder, 0, words);
+
+    shop.insert("outbox", doc! { "_id": 1, "key": "a", "messageId": 7, "data": { "total": 5 } });
+    check(&["is not the event id", "outbox_id=1", r#"body: {"total":5}"#]);
+
+    command(
+        doc! { "createIndexes": "outbox", "indexes": [{ "key": { "messageId": 1 }, "name": "id", "unique": true }] },
+    );
+    assert!(shop.folder.ok(&["relay", "--once"]).stdout.contains(r#""outbox_id":"7""#));
+
+    command(doc! { "dropIndexes": "outbox", "index": "id" });
+    check(&["warning: the event id", "outbox_id=7"]);
+}
+
+#[test]
+fn a_replay_sends_the_published_documents_in_order() {
+    let shop = Shop::migrated("");
+    let folder = &shop.folder;
+    let ids = Vec::from_iter((0..120).map(|_| shop.publish("1", "order.changed")));
+    let other = shop.publish("2", "order.placed");
+    crate::once::once(folder, 0, 121);
+    shop.publish("1", "order.pending");
+
+    let replay = || folder.json(&["events", "replay", "--aggregate", "order/1", "--yes", "--json"]);
+    assert_eq!(replay()["changed"], 120);
+    assert_eq!(folder.json(&["events", "discard", "--state", "replay", "--yes", "--json"])["changed"], 120);
+
+    replay();
+    assert_eq!(shop.status()["replay"], 120);
+    let sent = folder.ok(&["relay", "--once"]).stdout;
+    assert!(ids.iter().map(|id| sent.find(id).unwrap()).is_sorted() && sent.lines().count() == 121);
+
+    let relay = folder.leading_relay();
+    folder.ok(&["events", "replay", &other, "--yes"]);
+    relay.stdout.wait_for(&other);
+}
+
+#[test]
+fn no_document_is_sent_again_under_another_id() {
+    let shop = Shop::migrated("");
+    shop.publish("1", "order.placed");
+    crate::once::once(&shop.folder, 0, 1);
+
+    let folder = shop.folder.env("POSTBOX__SOURCE__MONGODB__EVENT_ID", "event_type");
+    let replay = ["events", "replay", "--aggregate", "order/1", "--yes", "--json"];
+    folder.run(&replay).failed_with(3, &["older than the setting event_id"]);
+
+    crate::once::once(&folder, 0, 0);
+    folder.ok(&["publish", "order", "1", "order.paid", "{}"]);
+    crate::once::once(&folder, 0, 1);
+    assert_eq!(folder.json(&replay)["changed"], 1);
+}
+
+#[test]
+fn reconcile_resends_a_missing_event_once() {
+    let url = shared_database().unwrap();
+    let shop = Shop::at(&url, "");
+    shop.folder.ok(&["migrate", "outbox", "inbox"]);
+    let id = shop.publish("1", "order.placed");
+    crate::once::once(&shop.folder, 0, 1);
+
+    let resend = ["reconcile", "--inbox", &url, "--consumer", "billing", "--resend", "--yes"];
+    assert!(shop.folder.run(&resend).stdout.contains(&id));
+    shop.folder.ok(&resend);
+    crate::once::once(&shop.folder, 0, 1);
+}
+
+#[test]
+fn an_authority_in_the_systems_store_is_trusted_full_tier() {
+    let certificates = postbox_testkit::services::Certificates::shared().unwrap();
+    let ca = certificates.ca.to_str().unwrap();
+    let files = Folder::new();
+    let pair = files.file("server.pem");
+    std::fs::write(
+        &pair,
+        [&certificates.certificate, &certificates.key].map(|file| std::fs::read(file).unwrap()).concat(),
+    )
+    .unwrap();
+
+    let keys = ["--tlsCertificateKeyFile", pair.to_str().unwrap(), "--tlsCAFile", ca];
+    let mode = ["--tlsMode", "allowTLS", "--tlsAllowConnectionsWithoutCertificates"];
+    let server = Mongod::replica_set(1, &[&keys[..], &mode].concat()).unwrap().remove(0);
+
+    let folder = Folder::new().env("DATABASE_URL", &url(&[server.port], "shop?tls=true&uuidRepresentation=standard"));
+    folder.run(&["migrate"]).failed_with(1, &["tlsCAFile"]);
+    folder.env("SSL_CERT_FILE", ca).ok(&["migrate"]);
+}
+
+#[test]
+fn successors_say_why_they_wait_for_a_lease_that_was_not_released_full_tier() {
+    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let shop = Shop::at(&url(&[server.port], "shop"), "");
+    shop.folder.ok(&["migrate"]);
+    let first = shop.folder.leading_relay();
+
+    let slow = doc! { "failCommands": ["findAndModify"], "blockConnection": true, "blockTimeMS": 25_000 };
+    server.run(doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": slow }).unwrap();
+    first.signal("TERM");
+    first.stderr.wait_for("could not release the lease");
+
+    let successors = [shop.folder.relay(&[]), shop.folder.relay(&[])];
+    for successor in &successors {
+        successor.stderr.wait_for("slow to write the lease");
+    }
+
+    server.run(doc! { "configureFailPoint": "failCommand", "mode": "off" }).unwrap();
+    let id = shop.publish("1", "order.placed");
+    until("a successor delivers", || successors.iter().any(|relay| relay.stdout.text().contains(&id)));
+}
+
+#[test]
 fn invalid_settings_are_refused_without_showing_the_password() {
     let cases = [
         ("mongodb://u:secret@127.0.0.1:1", "", "names no database"),

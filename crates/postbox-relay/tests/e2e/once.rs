@@ -7,6 +7,8 @@ on_both_databases!(delivers_what_is_due_and_tells_what_is_left a_paused_stream_k
 
 const PRINTS_ORDERS: &str = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'order.*', topic = 'orders' }]";
 
+const IGNORING: [&str; 3] = ["relay", "--once", "--ignore-old-dead"];
+
 /// Asserts the exit code and the number of printed events.
 #[track_caller]
 pub(crate) fn once(folder: &Folder, code: i32, printed: usize) -> Exited {
@@ -31,7 +33,9 @@ fn delivers_what_is_due_and_tells_what_is_left(outbox: &Outbox) {
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 
     let unroutable = outbox.publish("invoice.sent");
+    folder.run(&IGNORING).failed_with(3, &["left: 1 dead"]);
     assert!(once(folder, 3, 0).stderr.contains("left: 1 dead"));
+    assert!(folder.ok(&IGNORING).stderr.contains("left: 1 dead"));
     outbox.configure("[stream.main]\nsink = 'stdout'");
     folder.ok(&["events", "retry", &unroutable, "--yes"]);
     once(folder, 0, 1);

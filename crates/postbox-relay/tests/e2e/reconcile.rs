@@ -193,6 +193,28 @@ fn a_redis_stream() {
     let (outbox, _) = to_target("redis", &stream, "");
     run(&format!("XTRIM {} MAXLEN 1", stream.topic()));
     assert_eq!(reconcile(&outbox.folder, 4, &[])["streams"][0]["not_verifiable"], 2);
+
+    let entries: Vec<(String, ::redis::Value)> =
+        runtime.block_on(server.run(&format!("XRANGE {} - +", stream.topic()))).unwrap();
+    run(&format!("XDEL {} {}", stream.topic(), entries[0].0));
+    assert_eq!(reconcile(&outbox.folder, 4, &[])["streams"][0]["not_verifiable"], 3);
+}
+
+#[test]
+fn thousands_of_events_are_resent_from_a_table_without_statistics() {
+    let outbox = Outbox::postgres();
+    outbox.configure(PRINT);
+    (0..6).for_each(|bin| outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)")));
+    outbox.sql(&insert("postbox.outbox", &vec!["order.placed"; 20_000]));
+    crate::once::once(&outbox.folder, 0, 20_000);
+
+    let consumer = Outbox::sqlite();
+    consumer.folder.ok(&["migrate", "inbox"]);
+    let url = format!("sqlite:{}", consumer.folder.file("postbox.db").display());
+    let resend = ["--inbox", &url, "--consumer", "billing", "--resend", "--yes"];
+
+    reconcile(&outbox.folder, 3, &resend);
+    assert_eq!(reconcile(&outbox.folder, 0, &resend)["streams"][0]["excluded"]["replay"], 20_000);
 }
 
 #[test]

@@ -61,6 +61,7 @@ if verb == "read":
         print(json.dumps({"value": decode(kind, message.value()), "bytes": message.value().hex()}, default=str))
 else:
     producer = Producer({"bootstrap.servers": brokers})
+    key = AvroSerializer(registry, '"string"')("Zoë", SerializationContext(topic, MessageField.KEY))
     for kind, text in json.loads(argument):
-        producer.produce(topic, encode(kind, text), "1", headers={"event_id": str(uuid.uuid4()), "event_type": kind})
+        producer.produce(topic, encode(kind, text), key, headers={"event_id": str(uuid.uuid4()), "event_type": kind})
     sys.exit(producer.flush(120))

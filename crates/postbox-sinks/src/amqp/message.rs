@@ -136,8 +136,7 @@ fn bytes_of(value: Value) -> Option<Vec<u8>> {
         Value::Symbol(symbol) => Some(symbol.0.into_bytes()),
         Value::Binary(bytes) => Some(bytes.into_vec()),
         Value::Uuid(id) => Some(uuid::Uuid::from_bytes(id.into_inner()).to_string().into_bytes()),
-        // JSON has no form for some maps.
-        other => Some(serde_json::to_vec(&other).unwrap_or_else(|_| format!("{other:?}").into_bytes())),
+        other => Some(super::json::of(&other).into_bytes()),
     }
 }
 

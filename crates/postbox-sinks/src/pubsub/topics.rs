@@ -5,14 +5,19 @@ use super::connection::Connection;
 use super::names::Project;
 use super::refusal;
 use crate::outcome::{Outcome, held};
-use postbox_engine::SendError;
+use postbox_engine::{SendError, SendErrorKind};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// Lookups count towards a project's quota of 6,000 administrative operations per minute.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+/// The same for a topic whose events are held.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Bounds the memory if events choose their own topics.
+const TOPICS_MAX: usize = 10_000;
 
 /// What keeps a topic's messages.
 pub(super) enum Storage {
@@ -22,19 +27,42 @@ pub(super) enum Storage {
     Hidden,
 }
 
-/// When each topic in use was last seen to keep messages.
+/// The first page of a topic's subscriptions, or `None` if nothing keeps its messages.
+type Lookup = Result<Option<Vec<String>>, Status>;
+
+/// Whether each topic in use takes messages, and until when that is assumed.
 #[derive(Default)]
-pub(super) struct Topics(Mutex<HashMap<String, Instant>>);
+pub(super) struct Topics(Mutex<HashMap<String, (Outcome, Instant)>>);
 
 impl Topics {
     pub(super) async fn require_storage(&self, connection: &Connection, topic: &str) -> Outcome {
-        let seen = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen().get(topic).is_none_or(|at| at.elapsed() > LOOKUP_INTERVAL) {
-            storage(connection, topic).await?;
-            seen().retain(|_, at| at.elapsed() <= LOOKUP_INTERVAL);
-            seen().insert(topic.into(), Instant::now());
+        self.cached(topic, subscriptions(connection, topic)).await
+    }
+
+    async fn cached(&self, topic: &str, lookup: impl Future<Output = Lookup>) -> Outcome {
+        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_kept = match known().get(topic) {
+            Some((outcome, until)) if Instant::now() < *until => return outcome.clone(),
+            earlier => matches!(earlier, Some((Ok(()), _))),
+        };
+
+        let outcome = match lookup.await {
+            // Publishing has another quota, so the last answer stands.
+            Err(status) if status.code() == Code::ResourceExhausted && was_kept => Ok(()),
+            Err(status) if status.code() == Code::ResourceExhausted => Err(held(refusal(topic, &status).message)),
+            found => match interpret(topic, found) {
+                Err(outage) if outage.kind != SendErrorKind::PlaceUnavailable => return Err(outage),
+                result => result.map(drop),
+            },
+        };
+
+        let mut known = known();
+        if known.len() >= TOPICS_MAX {
+            known.clear();
         }
-        Ok(())
+        let interval = if outcome.is_ok() { LOOKUP_INTERVAL } else { RETRY_INTERVAL };
+        known.insert(topic.into(), (outcome.clone(), Instant::now() + interval));
+        outcome
     }
 }
 
@@ -49,15 +77,19 @@ async fn look_up<R: prost::Message + Default + 'static>(
 /// # Errors
 /// The topic is missing, would drop its messages, or cannot be reached.
 pub(super) async fn storage(connection: &Connection, topic: &str) -> Result<Storage, SendError> {
-    let kept = async {
-        let list: ListTopicSubscriptionsResponse =
-            look_up(connection, "Publisher/ListTopicSubscriptions", topic).await?;
-        let is_kept = !list.subscriptions.is_empty()
-            || !list.next_page_token.is_empty()
-            || look_up::<Topic>(connection, "Publisher/GetTopic", topic).await?.message_retention_duration.is_some();
-        Ok::<_, Status>(is_kept.then_some(list.subscriptions))
-    };
-    match kept.await {
+    interpret(topic, subscriptions(connection, topic).await)
+}
+
+async fn subscriptions(connection: &Connection, topic: &str) -> Lookup {
+    let list: ListTopicSubscriptionsResponse = look_up(connection, "Publisher/ListTopicSubscriptions", topic).await?;
+    let is_kept = !list.subscriptions.is_empty()
+        || !list.next_page_token.is_empty()
+        || look_up::<Topic>(connection, "Publisher/GetTopic", topic).await?.message_retention_duration.is_some();
+    Ok(is_kept.then_some(list.subscriptions))
+}
+
+fn interpret(topic: &str, lookup: Lookup) -> Result<Storage, SendError> {
+    match lookup {
         Ok(Some(subscriptions)) => Ok(Storage::Subscriptions(subscriptions)),
         Ok(None) => Err(held(format!(
             "{topic} has no subscription, so Pub/Sub would drop its messages; hint: create a subscription with \
@@ -76,5 +108,31 @@ pub(super) async fn probe(connection: &Connection, project: &Project) -> Outcome
             Err(refusal(&topic, &status))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_exhausted_quota_holds_only_new_topics_and_failures_are_remembered() {
+        let topics = Topics::default();
+        let outcome =
+            async |topic, lookup: Lookup| topics.cached(topic, async { lookup }).await.map_err(|error| error.kind);
+        let exhausted = || Err(Status::resource_exhausted("administrator operations"));
+        let held = Err(SendErrorKind::PlaceUnavailable);
+
+        assert_eq!(outcome("orders", Ok(None)).await, held);
+        assert_eq!(outcome("orders", Ok(Some(Vec::new()))).await, held, "not looked up again");
+        tokio::time::advance(RETRY_INTERVAL).await;
+        assert_eq!(outcome("orders", Ok(Some(Vec::new()))).await, Ok(()));
+
+        tokio::time::advance(LOOKUP_INTERVAL).await;
+        assert_eq!(outcome("new", exhausted()).await, held);
+        assert_eq!(outcome("orders", exhausted()).await, Ok(()));
+
+        tokio::time::advance(LOOKUP_INTERVAL).await;
+        assert_eq!(outcome("orders", Ok(None)).await, held);
     }
 }

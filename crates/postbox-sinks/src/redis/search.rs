@@ -34,25 +34,28 @@ impl RedisSink {
             (start, count) =
                 (format!("({last}"), (BYTES * entries.len() / bytes.max(1)).clamp(1, ENTRIES_MAX.min(8 * count)));
         }
-        Ok(self.expiry(key, &self.stream_info(key).await.map_err(failed)?))
+        Ok(Self::expiry(key, &self.stream_info(key).await.map_err(failed)?))
     }
 
     async fn stream_info(&self, key: &str) -> Result<HashMap<String, Value>, String> {
         self.run(redis::cmd("XINFO").arg("STREAM").arg(key)).await
     }
 
-    /// Trimming is by design, and `XDEL` is not. Redis 6 reports neither.
-    fn expiry(&self, key: &str, info: &HashMap<String, Value>) -> Expiry {
+    /// Trimming is by design, and `XDEL` is not. Redis counts only their sum, and Redis 6 not even that.
+    fn expiry(key: &str, info: &HashMap<String, Value>) -> Expiry {
         let number = |name| text(info, name).and_then(|text| text.parse::<u64>().ok());
-        let has_removed = number("entries-added").is_none_or(|added| Some(added) > number("length"));
+        let removed = number("entries-added").zip(number("length")).map(|(added, length)| added.saturating_sub(length));
         let has_deleted = text(info, "max-deleted-entry-id").is_some_and(|id| id != "0-0");
-        if !has_removed || has_deleted && self.length_max.is_none() {
+        if removed == Some(has_deleted.into()) {
             return Expiry::default();
         }
         let first = info.get("first-entry").and_then(|entry| Entry::from_redis_value_ref(entry).ok());
         let millis = first.and_then(|(id, _)| id.split('-').next()?.parse::<i64>().ok());
         let horizon = millis.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999));
-        Expiry::until(horizon, format!("the stream {key:?} was trimmed"))
+        Expiry::until(
+            horizon,
+            format!("the stream {key:?} {} trimmed", if has_deleted { "may have been" } else { "was" }),
+        )
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Topics;
 use super::client::{Client, Definition, Fault};
 use super::codec::Codec;
-use super::options::{ANY_TYPE, Entry, RegistryOptions, Strategy};
+use super::options::{ANY_TYPE, Entry, MessageIndexes, RegistryOptions, Strategy};
 use crate::connector::Diagnosis;
 use crate::outcome::{held, unavailable};
 use postbox_engine::SendError;
@@ -14,6 +14,7 @@ use tokio::sync::OnceCell;
 pub(super) struct Catalog {
     client: Client,
     strategy: Strategy,
+    counting: Option<MessageIndexes>,
     listed: Vec<Listed>,
     /// The positions in `listed`.
     by_type: HashMap<String, Vec<usize>>,
@@ -35,7 +36,7 @@ pub(super) struct Resolved {
 }
 
 impl Listed {
-    fn read(entry: &Entry) -> Result<Listed, String> {
+    fn read(entry: &Entry, counting: Option<MessageIndexes>) -> Result<Listed, String> {
         let mut listed = Listed { entry: entry.clone(), file: None, codec: OnceCell::new() };
         let Some(path) = &entry.file else { return Ok(listed) };
         let schema = postbox_input::text::read(path).map_err(|error| {
@@ -46,7 +47,7 @@ impl Listed {
         })?;
         let definition = Definition { schema, format: entry.file_format(), references: Some(entry.references.clone()) };
         if entry.references.is_empty() {
-            let codec = Codec::compile(&definition, &[], entry.record.as_deref());
+            let codec = Codec::compile(&definition, &[], entry.record.as_deref(), counting);
             let invalid = |problem| format!("{} is not a valid schema: {problem}", path.display());
             listed.codec = OnceCell::from(Arc::new(codec.map_err(invalid)?));
         }
@@ -82,8 +83,10 @@ impl Catalog {
         for (position, entry) in options.schemas.iter().enumerate() {
             by_type.entry(entry.event_type.clone()).or_default().push(position);
         }
-        let listed = options.schemas.iter().map(Listed::read).collect::<Result<_, _>>()?;
-        Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, listed, by_type })
+
+        let counting = options.message_indexes;
+        let listed = options.schemas.iter().map(|entry| Listed::read(entry, counting)).collect::<Result<_, _>>()?;
+        Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, counting, listed, by_type })
     }
 
     /// The position of an event's entry.
@@ -118,7 +121,9 @@ impl Catalog {
 
     async fn compile(&self, listed: &Listed, definition: &Definition) -> Result<Arc<Codec>, Fault> {
         let imports = self.client.imports(definition).await?;
-        Codec::compile(definition, &imports, listed.entry.record.as_deref()).map(Arc::new).map_err(Fault::Refused)
+        Codec::compile(definition, &imports, listed.entry.record.as_deref(), self.counting)
+            .map(Arc::new)
+            .map_err(Fault::Refused)
     }
 
     async fn compiled(&self, listed: &Listed, file: &Definition) -> Result<Arc<Codec>, Fault> {

@@ -4,7 +4,7 @@ use super::avro::Avro;
 use super::client::Definition;
 use super::json::{Fit, Json, Misfit};
 use super::json_schema::JsonSchema;
-use super::options::Format;
+use super::options::{Format, MessageIndexes};
 use super::protobuf::Protobuf;
 
 /// Precedes the schema's id, which has four bytes.
@@ -17,16 +17,17 @@ pub(super) enum Codec {
 }
 
 impl Codec {
-    /// `imports` has the names and texts of the referenced schemas. `record` chooses a Protobuf message.
+    /// `imports` has the names and texts of the referenced schemas. `record` chooses a Protobuf message or an Avro branch.
     pub(super) fn compile(
         definition: &Definition,
         imports: &[(String, String)],
         record: Option<&str>,
+        counting: Option<MessageIndexes>,
     ) -> Result<Codec, String> {
         let text = &definition.schema;
         Ok(match definition.format.unwrap_or_else(|| unstated_format(text)) {
-            Format::Avro => Codec::Avro(Avro::compile(text, imports)?),
-            Format::Protobuf => Codec::Protobuf(Protobuf::compile(text, imports, record)?),
+            Format::Avro => Codec::Avro(Avro::compile(text, imports)?.with_record(record)),
+            Format::Protobuf => Codec::Protobuf(Protobuf::compile(text, imports, record, counting)?),
             Format::Json => Codec::Json(JsonSchema::compile(text, imports)?),
         })
     }

@@ -2,6 +2,7 @@
 
 use super::client::{Client, Fault};
 use super::codec::{Codec, MAGIC};
+use super::options::MessageIndexes;
 use super::{Decoded, Decoder};
 use async_trait::async_trait;
 use std::collections::HashMap;
@@ -19,6 +20,7 @@ enum SchemaId {
 
 pub(super) struct SchemaDecoder {
     client: Client,
+    counting: Option<MessageIndexes>,
     /// A registered schema never changes.
     known: Mutex<HashMap<SchemaId, Arc<Codec>>>,
 }
@@ -45,8 +47,8 @@ impl SchemaId {
 }
 
 impl SchemaDecoder {
-    pub(super) fn new(client: Client) -> SchemaDecoder {
-        SchemaDecoder { client, known: Mutex::default() }
+    pub(super) fn new(client: Client, counting: Option<MessageIndexes>) -> SchemaDecoder {
+        SchemaDecoder { client, counting, known: Mutex::default() }
     }
 
     async fn codec(&self, id: SchemaId) -> Result<Arc<Codec>, Fault> {
@@ -57,7 +59,7 @@ impl SchemaDecoder {
         let (kind, name) = id.path();
         let definition = self.client.schema(kind, &name).await?;
         let imports = self.client.imports(&definition).await?;
-        let codec = Arc::new(Codec::compile(&definition, &imports, None).map_err(Fault::Refused)?);
+        let codec = Arc::new(Codec::compile(&definition, &imports, None, self.counting).map_err(Fault::Refused)?);
         let mut known = known();
         if known.len() >= SCHEMAS_MAX {
             known.clear();

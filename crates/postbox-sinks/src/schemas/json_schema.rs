@@ -1,15 +1,19 @@
 //! Validates a payload against a JSON Schema. The payload's bytes stay as they are.
 
 use super::json::{Fit, Misfit};
-use boon::{Compiler, Draft, ErrorKind, InstanceToken, SchemaIndex, Schemas, SchemeUrlLoader, ValidationError};
+use jsonschema::error::ValidationErrorKind;
+use jsonschema::paths::LocationSegment;
+use jsonschema::{Draft, ValidationError, Validator};
+use postbox_input::internal::json_schema;
 use serde_json::Value;
+use std::collections::HashMap;
+use url::Url;
 
 /// The base against which the names of references are resolved. Nothing is loaded from it.
 const LOCATION: &str = "registry://postbox/postbox-root";
 
 pub(super) struct JsonSchema {
-    schemas: Schemas,
-    root: SchemaIndex,
+    validator: Validator,
     title: Option<String>,
 }
 
@@ -18,19 +22,20 @@ impl JsonSchema {
         let parse = |text| serde_json::from_str::<Value>(text).map_err(|error| format!("it is not JSON: {error}"));
         let root = parse(text)?;
         let title = root["title"].as_str().map(Into::into);
-        let mut compiler = Compiler::new();
-        compiler.set_default_draft(Draft::V7); // as in Confluent's serializer
-        compiler.use_loader(Box::new(SchemeUrlLoader::new())); // a schema must not read this host's files
-        let location = url::Url::parse(LOCATION).expect("the constant is a URL");
-        let base = root["$id"].as_str().and_then(|id| location.join(id).ok()).unwrap_or(location);
+
+        let location = Url::parse(LOCATION).expect("the constant is a URL");
+        let base = root["$id"].as_str().and_then(|id| location.join(id).ok()).unwrap_or_else(|| location.clone());
+        let mut references = HashMap::from([(location, root)]);
         for (name, text) in imports {
             let url = base.join(name).map_err(|_| format!("the name of its reference {name:?} is not a URL"))?;
-            compiler.add_resource(url.as_str(), parse(text)?).map_err(|error| error.to_string())?;
+            references.insert(url, parse(text)?);
         }
-        compiler.add_resource(LOCATION, root).map_err(|error| error.to_string())?;
-        let mut schemas = Schemas::new();
-        let root = compiler.compile(LOCATION, &mut schemas).map_err(|error| format!("{error:#}").replace('\n', " "))?;
-        Ok(JsonSchema { schemas, root, title })
+
+        // A schema must not read this host's files, or the network. The default draft is that of Confluent's serializer.
+        let load =
+            move |uri: &str| Ok(references.get(&Url::parse(uri)?).ok_or("`references` does not name it")?.clone());
+        let validator = json_schema::compile(LOCATION, Draft::Draft7, load).map_err(|error| error.to_string())?;
+        Ok(JsonSchema { validator, title })
     }
 
     pub(super) fn title(&self) -> Option<&str> {
@@ -40,35 +45,42 @@ impl JsonSchema {
     pub(super) fn validate(&self, payload: &[u8]) -> Fit {
         let value: Value =
             serde_json::from_slice(payload).map_err(|_| Misfit::new("has a number that is out of range"))?;
-        self.schemas.validate(&value, self.root).map_err(|error| misfit(&error))
+        self.validator.validate(&value).map_err(|error| misfit(&error))
     }
 }
 
 /// The library's own messages quote values.
-fn misfit(error: &ValidationError<'_, '_>) -> Misfit {
-    let has_alternatives = matches!(error.kind, ErrorKind::AnyOf | ErrorKind::OneOf(_));
-    if let Some(cause) = error.causes.first().filter(|_| !has_alternatives) {
-        return misfit(cause);
-    }
-    let innermost = match &error.kind {
-        ErrorKind::Required { want } => Misfit::new("is missing").in_field(want.first().copied().unwrap_or_default()),
-        ErrorKind::AdditionalProperties { got } => {
-            Misfit::new("is not in the schema").in_field(got.first().map_or("", |name| name))
+fn misfit(error: &ValidationError<'_>) -> Misfit {
+    let innermost = match error.kind() {
+        ValidationErrorKind::Required { property } => {
+            Misfit::new("is missing").in_field(property.as_str().unwrap_or_default())
         }
-        kind => match kind.keyword_path() {
-            Some(rule) => Misfit::new(format!("violates the schema's rule `{}`", rule.keyword)),
-            None => Misfit::new("is not allowed by the schema"),
-        },
+        ValidationErrorKind::AdditionalProperties { unexpected } => {
+            Misfit::new("is not in the schema").in_field(unexpected.first().map_or("", |name| name))
+        }
+        ValidationErrorKind::FalseSchema => Misfit::new("is not allowed by the schema"),
+        kind => Misfit::new(format!("violates the schema's rule `{}`", kind.keyword())),
     };
-    error.instance_location.tokens.iter().rev().fold(innermost, |misfit, token| match token {
-        InstanceToken::Prop(name) => misfit.in_field(name),
-        InstanceToken::Item(index) => misfit.in_item(*index),
+
+    error.instance_path().iter().rev().fold(innermost, |misfit, step| match step {
+        LocationSegment::Property(name) => misfit.in_field(&name),
+        LocationSegment::Index(index) => misfit.in_item(index),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_price_is_a_multiple_of_a_cent_and_a_pattern_can_look_ahead() {
+        let text = r#"{"multipleOf": 0.01, "pattern": "^(?!test)", "contentMediaType": "application/json"}"#;
+        let schema = JsonSchema::compile(text, &[]).unwrap();
+        let fits = |payload: &str| schema.validate(payload.as_bytes()).is_ok();
+
+        assert!((0..10_000).all(|cents| fits(&format!("{}.{:02}", cents * 997 / 100, cents % 100))));
+        assert_eq!(["19.99", "19.991", r#""live""#, r#""test""#].map(fits), [true, false, true, false]);
+    }
 
     #[test]
     fn a_violation_names_the_field_and_not_its_value() {

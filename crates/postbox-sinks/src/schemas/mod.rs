@@ -24,6 +24,9 @@ mod json_schema;
 mod number;
 #[cfg_attr(not(feature = "registry"), allow(dead_code, reason = "such a build refuses the options"))]
 mod options;
+#[cfg(test)]
+#[cfg(feature = "server-tests")]
+mod property_tests;
 #[cfg(feature = "registry")]
 mod protobuf;
 
@@ -69,10 +72,11 @@ pub trait Decoder: Send + Sync {
 #[doc(hidden)]
 pub const ID_HEADER: &str = "__value_schema_id";
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 #[doc(hidden)]
 pub enum Decoded {
     /// The message names no schema.
+    #[default]
     Unchanged,
     Json(Vec<u8>),
     /// The text says why the message cannot be decoded.
@@ -90,7 +94,7 @@ impl RegistryOptions {
     /// Does not connect.
     #[doc(hidden)]
     pub fn decoder(&self) -> Result<Box<dyn Decoder>, String> {
-        Ok(Box::new(decoder::SchemaDecoder::new(client::Client::new(self)?)))
+        Ok(Box::new(decoder::SchemaDecoder::new(client::Client::new(self)?, self.message_indexes)))
     }
 }
 

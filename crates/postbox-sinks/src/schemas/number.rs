@@ -7,6 +7,9 @@ use std::str::FromStr;
 /// More than the exact form of any double has.
 const DIGITS_MAX: usize = 1_000;
 
+/// How JSON writes the floats for which it has no number.
+pub(super) const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
+
 /// `digits` times ten to the `exponent`. The digits neither start nor end with 0, so zero has none.
 #[derive(Debug, PartialEq)]
 struct Decimal {
@@ -65,6 +68,19 @@ pub(super) fn float<T: FromStr + LowerExp>(text: &str) -> Fit<T> {
         return Ok(value);
     }
     Err(Misfit::new(format!("would lose a digit as a {}-bit float", size_of::<T>() * 8)))
+}
+
+/// A float, or one of [`NON_FINITE`].
+pub(super) fn real<T: FromStr + LowerExp>(text: &str) -> Fit<T> {
+    let special = NON_FINITE.contains(&text).then(|| text.parse().ok()).flatten();
+    special.map_or_else(|| float(text), Ok)
+}
+
+/// The number of decimal places, with trailing zeros.
+pub(super) fn written_scale(text: &str) -> u32 {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len() as i64);
+    places.saturating_sub(exponent.parse().unwrap_or(0)).try_into().unwrap_or(0)
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {

@@ -31,6 +31,16 @@ pub struct RegistryOptions {
     pub(super) subjects: Strategy,
     #[serde(default)]
     pub(super) schemas: Vec<Entry>,
+    pub(super) message_indexes: Option<MessageIndexes>,
+    pub encoded_keys: Option<bool>,
+}
+
+/// Where the nested messages of a Protobuf schema are counted.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum MessageIndexes {
+    Text,
+    Descriptor,
 }
 
 /// How a schema's subject is named. Confluent's class names work too.
@@ -135,6 +145,14 @@ impl RegistryOptions {
             let hint = "list them, as in schemas = [{ event_type = \"order.placed\", file = \"order_placed.avsc\" }]";
             return Err(InvalidOption::new("schemas", "is empty, so every event would be dead", hint));
         }
+        if self.encoded_keys.is_some() {
+            return Err(InvalidOption::new(
+                "encoded_keys",
+                "applies only to a consumer",
+                "remove it; a stream's keys are text",
+            ));
+        }
+
         let mut seen = BTreeSet::new();
         for entry in &self.schemas {
             let is_repeated = !seen.insert((&entry.event_type, entry.schema_version()));

@@ -98,7 +98,7 @@ async fn check_items(aws: &Aws) -> Result<String, SourceError> {
 }
 
 async fn check_positions(aws: &Aws, outbox: &Arc<dyn Outbox>) -> Result<Vec<Finding>, SourceError> {
-    let leases = lease::all(outbox).await?;
+    let leases = lease::all(&**outbox).await?;
     let arn = aws.stream_arn().await?;
     let mut findings = Vec::new();
     for stored in &leases {

@@ -12,6 +12,7 @@ use super::state::index::Index;
 use super::state::lease::Acquired;
 use super::state::row::Row;
 use super::{Written, now};
+use crate::acts::Verb;
 use crate::internal::capture::{Progress, Read};
 use postbox_engine::{HeldChange, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, SourceError, SourceErrorKind};
 use std::collections::HashMap;
@@ -68,7 +69,7 @@ impl HeldRows {
         if !self.is_loaded {
             self.lease.store.each_row(|described| self.index.set(described.row.id, Some(described.row))).await?;
             let last_id = self.last_id;
-            self.delete(|row| row.id.0 > last_id).await?;
+            self.delete(|row| !row.is_committed(last_id)).await?;
             self.is_loaded = true;
         }
         self.apply_operations().await
@@ -76,8 +77,15 @@ impl HeldRows {
 
     async fn apply_operations(&mut self) -> Result<(), SourceError> {
         for batch in self.lease.store.batches_after(self.index.operation).await? {
-            if batch.number == self.index.operation + 1 {
-                self.index.apply(&batch); // after a gap, the next call continues
+            if batch.number != self.index.operation + 1 {
+                break; // after a gap, the next call continues
+            }
+
+            if batch.verb == Verb::Replay.name() {
+                self.lease.store.rows(&batch.rows).await?.into_iter().for_each(|row| self.index.set(row.id, Some(row)));
+                self.index.operation = batch.number;
+            } else {
+                self.index.apply(&batch);
             }
         }
         Ok(())
@@ -93,7 +101,8 @@ impl HeldRows {
         let events = ready.rows.iter().zip(copies).map(|(row, (event, letter))| {
             let Row { attempts, failing, state, operation, .. } = *row;
             let is_revisable = event.unreadable().is_some() && event.dead_id().is_none();
-            let event = is_revisable.then(|| self.lease.store.outbox.revise(&event)).flatten().unwrap_or(event);
+            let revise = || self.lease.store.outbox.revise(&event, &self.lease.taken.checkpoint);
+            let event = is_revisable.then(revise).flatten().unwrap_or(event);
             let event = without_excess(&event, event_bytes_max).unwrap_or(event);
             HeldEvent { event, attempts, failing, letter, state, act: operation }
         });

@@ -14,15 +14,38 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// A step of an acquisition is logged at this interval, for as long as it runs.
+const SLOW_STEP: Duration = Duration::from_secs(5);
+
 pub(super) struct KeyedLeases {
     store: Store,
     /// The epoch and renewal count of another relay's lease, and when this relay first saw them.
     watched: Mutex<Option<((i64, i64), Instant)>>,
+    /// Why the last attempt has not acquired the lease.
+    reason: Mutex<&'static str>,
 }
 
 impl KeyedLeases {
     pub(super) fn new(store: Store) -> KeyedLeases {
-        KeyedLeases { store, watched: Mutex::default() }
+        KeyedLeases { store, watched: Mutex::default(), reason: Mutex::default() }
+    }
+
+    /// Logs the reason if it is new.
+    fn wait(&self, pause: Duration, reason: &'static str) -> Attempt<Acquired> {
+        if std::mem::replace(&mut *self.reason.lock().unwrap_or_else(PoisonError::into_inner), reason) != reason {
+            tracing::info!(stream = %self.store.stream, "cannot acquire the lease: {reason}");
+        }
+        Attempt::Wait(pause)
+    }
+
+    async fn step<T>(&self, action: &str, request: impl Future<Output = T>) -> T {
+        let mut request = Box::pin(request);
+        loop {
+            if let Ok(result) = tokio::time::timeout(SLOW_STEP, &mut request).await {
+                return result;
+            }
+            tracing::warn!(stream = %self.store.stream, "cannot acquire the lease yet: the database is slow to {action}");
+        }
     }
 
     /// Reads the stream's lease, and creates it for a new stream. `None` if another relay just created it.
@@ -55,23 +78,31 @@ impl LeaseStore for KeyedLeases {
 
     async fn try_acquire(&self, holder: &Holder, _: Option<Arc<Acquired>>) -> Result<Attempt<Acquired>, SourceError> {
         let config = &holder.config;
-        let Some(stored) = self.find_or_register(config).await? else { return Ok(Attempt::Wait(RETRY_PAUSE)) };
+        let Some(stored) = self.step("read or create the stream", self.find_or_register(config)).await? else {
+            return Ok(Attempt::Wait(RETRY_PAUSE));
+        };
+
         if stored.has_sink && config.told == Told::Nothing {
             return Err(sink_not_configured(&config.stream));
         }
         if let Some(remaining) = self.must_wait(holder, &stored) {
-            return Ok(Attempt::Wait(remaining));
+            return Ok(self.wait(remaining, "its holder has not released it, and it has not expired"));
         }
         // A standby can get here before it has noticed that the stream halted.
         if config.halts && stored.dead > 0 {
-            return Ok(Attempt::Wait(RETRY_PAUSE));
+            return Ok(self.wait(RETRY_PAUSE, "a dead event halts the stream"));
         }
-        self.store.outbox.unread(&stored.checkpoint, 1).await.map_err(|error| error.for_stream(&config.stream))?;
+
+        let unread = self.step("find the checkpoint in its log", self.store.outbox.unread(&stored.checkpoint, 1)).await;
+        unread.map_err(|error| error.for_stream(&config.stream))?;
+
         holder.set_may_hold_lease(true);
-        let taken = self.store.take_lease(&stored, config, &holder.id).await?;
+        let taken = self.step("write the lease", self.store.take_lease(&stored, config, &holder.id)).await?;
         holder.meter.clock_was(Instant::now(), now());
-        Ok(taken
-            .map_or(Attempt::Wait(RETRY_PAUSE), |taken| Attempt::Acquired(Acquired::new(self.store.clone(), taken))))
+        let Some(taken) = taken else { return Ok(self.wait(RETRY_PAUSE, "another relay has written it first")) };
+
+        *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = "";
+        Ok(Attempt::Acquired(Acquired::new(self.store.clone(), taken)))
     }
 
     async fn release(&self, holder: &Holder, _: Option<&Acquired>, error: Option<&str>) -> Result<(), SourceError> {

@@ -14,7 +14,7 @@ mod reader;
 pub(crate) mod state;
 
 pub(crate) use admin::KeyedAdmin;
-pub(crate) use outbox::{Feed, Outbox, ReadError, Unread, Wording, Written};
+pub(crate) use outbox::{Feed, Kept, Outbox, ReadError, Unread, Wording, Written};
 
 use crate::internal::capture::CaptureTerm;
 use crate::internal::lease::LeasedGroup;

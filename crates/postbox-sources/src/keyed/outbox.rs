@@ -44,12 +44,27 @@ pub(crate) trait Outbox: Items {
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError>;
 
     /// Reads the copy of an unreadable event again, in case the configuration has been corrected.
-    fn revise(&self, unreadable: &Event) -> Option<Event> {
+    fn revise(&self, unreadable: &Event, checkpoint: &str) -> Option<Event> {
         None
     }
 
     async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.wording().source)))
+    }
+
+    /// Whether [`Outbox::scan`] and [`Outbox::kept`] can read published events again.
+    fn keeps_events(&self) -> bool {
+        false
+    }
+
+    /// The events that the outbox still has, if any, as the stream with this checkpoint reads them.
+    async fn kept(&self, checkpoint: &str) -> Result<Option<Box<dyn Kept>>, SourceError> {
+        Ok(None)
+    }
+
+    /// The place of a checkpoint in the log, and the log's end. In a log without numbers, every checkpoint is at the end.
+    async fn positions(&self, checkpoint: Option<&str>) -> Result<(u64, u64), SourceError> {
+        Ok((checkpoint.is_some().into(), 1))
     }
 
     async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
@@ -81,6 +96,12 @@ pub(crate) trait Feed: Send {
     fn take(&mut self, number: &mut dyn FnMut(Uuid) -> i64) -> Option<Written>;
 
     fn checkpoint(&self) -> String;
+}
+
+/// Reads the outbox itself, oldest first.
+#[async_trait]
+pub(crate) trait Kept: Send {
+    async fn next(&mut self) -> Result<Option<Event>, ReadError>;
 }
 
 /// An event as it was written, whatever its size.

@@ -5,6 +5,7 @@ use super::checkpoint::Position;
 use super::client::{Connection, Mongodb};
 use super::error::Context;
 use super::existing::NEWEST;
+use super::fields::Field;
 use crate::admin::{Finding, finding};
 use crate::error::refused;
 use crate::keyed::state::{self, lease};
@@ -28,14 +29,15 @@ async fn each(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Result<(), 
     findings.push(finding(Ok(format!("MongoDB: replica set {name} has a primary"))));
     state::try_requests(&outbox).await?;
     findings.push(finding(Ok(format!("collection {}: can be read and written", connection.state.namespace()))));
-    let leases = lease::all(&outbox).await?;
+    let leases = lease::all(&*outbox).await?;
     // A stream still reads the last inserts into a dropped collection.
     if leases.is_empty() || connection.outbox_id().await?.is_some() {
         findings.push(finding(Ok(change_stream(connection).await?)));
         findings.push(finding(documents(source, connection).await));
+        findings.extend(event_ids(source, connection).await?);
     }
     if leases.is_empty() {
-        findings.extend(first_start(connection).await?);
+        findings.extend(first_start(source, connection).await?);
     }
     for stored in leases {
         let stream = &stored.stream;
@@ -70,14 +72,60 @@ async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, 
             Ok(format!("warning: {} of the newest documents are not events, for example: {problem}", problems.len()))
         }
         (None, Some(document)) => {
-            let found = source.fields.find(document);
+            let parser = source.parser().await?;
+            let document = parser.read(document);
+            if let (None, Some((name, _))) = (document.created_at(), document.found.entry(Field::CreatedAt)) {
+                return Ok(format!(
+                    "warning: the field {name:?} is not a time, so `begin` and --since cannot select by it; hint: write a \
+                     date, or text with an offset"
+                ));
+            }
+
+            let found = document.found;
             let pairs = Vec::from_iter(found.mapping().map(|(key, name)| format!("{key} = {name:?}")));
             Ok(format!("fields of the newest document: {}", pairs.join(", ")))
         }
     }
 }
 
-async fn first_start(connection: &Connection) -> Result<Option<Finding>, SourceError> {
+/// Reports a field that looks like the event id, and may repeat.
+async fn event_ids(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+    let unique = connection.unique_id_fields().await?;
+    let trusted = source.id_fields().await?;
+    let newest = connection.sample(NEWEST).await?;
+
+    let mut ids = newest.iter().filter_map(|document| source.fields.find(document, None).entry(Field::EventId));
+    let doubtful =
+        ids.find(|(name, id)| !source.fields.is_declared_id(name, *id) && unique.iter().all(|known| known != name));
+    let Some((name, _)) = doubtful else { return Ok(None) };
+
+    let text = if trusted.is_none_or(|trusted| trusted.iter().any(|known| known == name)) {
+        format!(
+            "warning: the event id {name:?} has no unique index, and consumers drop an event whose id repeats; hint: create the \
+             index, or set event_id = \"_id\" in [source.mongodb] while no event is pending"
+        )
+    } else {
+        format!(
+            "the field {name:?} is not the event id, because it has no unique index; hint: to use it, set event_id before \
+             the first event is sent"
+        )
+    };
+    Ok(Some(finding(Ok(text))))
+}
+
+async fn first_start(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+    if let Some(origin) = source.origin().await?
+        && let Err(ReadError::Lost(_)) = connection.unread(&origin, 1).await
+    {
+        return Ok(Some(Finding {
+            ok: true,
+            what:
+                "warning: the oplog no longer reaches back to `postbox migrate`, so a stream without `begin` will stop"
+                    .into(),
+            remedy: Some("start the relay once, and then run `postbox recover STREAM`".into()),
+        }));
+    }
+
     let count = connection.outbox.estimated_document_count().await.context("count the documents")?;
     let newest = connection.sample(NEWEST).await?;
     let mut names =

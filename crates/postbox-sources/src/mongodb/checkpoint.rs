@@ -19,6 +19,13 @@ pub(super) struct Checkpoint {
     pub(super) position: Position,
     /// Older documents were skipped because of the stream's `begin`. Microseconds since the Unix epoch.
     pub(super) begin: Option<i64>,
+    /// The usual names of an event id that had a unique index when the stream started. A stream of an earlier release has no
+    /// list, and takes the first usual name of every field.
+    pub(super) id_fields: Option<Vec<String>>,
+    /// The field from which the last relay took ids.
+    pub(super) id_field: Option<String>,
+    /// When that field changed. Older documents may have been sent with other ids. Microseconds since the Unix epoch.
+    pub(super) ids_changed_at: Option<i64>,
 }
 
 /// A cluster time: seconds since the Unix epoch, and a counter.
@@ -38,6 +45,9 @@ pub(super) enum Position {
 pub(super) struct Scan {
     /// The names under which documents have their time and their sequence number, which order them before their `_id`.
     pub(super) sort_fields: [Vec<String>; 2],
+    /// A scan that an earlier release has begun goes on comparing text times as text.
+    #[serde(default)]
+    pub(super) parses_times: bool,
     /// The sort keys of the last document read, and of the last one to read.
     pub(super) after: Option<Raw>,
     pub(super) last: Raw,
@@ -64,6 +74,10 @@ impl Checkpoint {
 impl Time {
     pub(super) fn next(self) -> Time {
         self.1.checked_add(1).map_or(Time(self.0 + 1, 0), |counter| Time(self.0, counter))
+    }
+
+    pub(super) fn number(self) -> u64 {
+        u64::from(self.0) << 32 | u64::from(self.1)
     }
 
     pub(super) fn micros(self) -> i64 {

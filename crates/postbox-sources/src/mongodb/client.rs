@@ -7,7 +7,7 @@ use crate::error::refused;
 use crate::internal::mongodb::MongodbOptions;
 use crate::{Location, Password};
 use mongodb::bson::{Bson, Document, RawDocumentBuf, Timestamp, doc};
-use mongodb::options::{ClientOptions, ConnectionString, ReadConcern, ReadPreference, WriteConcern};
+use mongodb::options::{ClientOptions, ReadConcern, ReadPreference, Tls, WriteConcern};
 use mongodb::{Client, ClientSession, Collection, Database};
 use postbox_engine::SourceError;
 use postbox_input::internal::scheme;
@@ -45,21 +45,14 @@ impl Mongodb {
     /// Does not connect.
     pub(crate) fn new(location: &Location, options: &MongodbOptions) -> Result<Mongodb, SourceError> {
         options.validate(location)?;
-        let text = without_client_tuning(scheme::unquoted(&location.url));
-        // The driver's error can quote the URL, and with it the password.
-        let url = ConnectionString::parse(&text).map_err(|_| {
-            refused(
-                "the MongoDB URL is invalid; hint: write it like mongodb://USER:PASSWORD@HOST:PORT/DATABASE?replicaSet=NAME, \
-                 percent-encode the password, and check the options",
-            )
-        })?;
-        let database = options.database.clone().or(url.default_database).ok_or_else(|| {
+        let (url, named) = super::url::parse(scheme::unquoted(&location.url))?;
+        let database = options.database.clone().or(named).ok_or_else(|| {
             refused("the MongoDB URL names no database; hint: add /DATABASE after the hosts, or set database in [source.mongodb]")
         })?;
         let fields = Arc::new(Fields::new(options));
         Ok(Mongodb {
             location: location.clone(),
-            url: text,
+            url,
             patience: Patience::default(),
             database,
             fields,
@@ -85,6 +78,20 @@ impl Mongodb {
         options.retry_writes = Some(true);
         options.app_name = Some(APP_NAME.into());
         options.server_selection_timeout.get_or_insert(WAIT_MAX);
+
+        // The driver trusts either one file or its own list of public authorities, so the two are tried at once.
+        let mut attempts = vec![Box::pin(self.open_with(options.clone()))];
+        if let Some(Tls::Enabled(tls)) = &mut options.tls
+            && tls.ca_file_path.is_none()
+            && let Some(of_system) = openssl_probe::probe().cert_file
+        {
+            tls.ca_file_path = Some(of_system);
+            attempts.push(Box::pin(self.open_with(options)));
+        }
+        futures_util::future::select_ok(attempts).await.map(|(connection, _)| connection)
+    }
+
+    async fn open_with(&self, options: ClientOptions) -> Result<Connection, SourceError> {
         let database = Client::with_options(options).context("connect")?.database(&self.database);
         let own = |suffix: &str| database.collection(&format!("{}_{suffix}", self.location.schema));
         let connection = Connection {
@@ -97,18 +104,6 @@ impl Mongodb {
         connection.replica_set_name().await?;
         Ok(connection)
     }
-}
-
-/// Removes options that the application's driver knows and ours refuses, so that both can share a URL.
-fn without_client_tuning(url: &str) -> String {
-    let Some((address, options)) = url.rsplit_once('?') else { return url.into() };
-    let is_kept = |option: &&str| {
-        let name = option.split('=').next().unwrap_or_default();
-        !["timeoutMS", "socketTimeoutMS", "compressors", "zlibCompressionLevel"]
-            .iter()
-            .any(|own| own.eq_ignore_ascii_case(name))
-    };
-    format!("{address}?{}", Vec::from_iter(options.split('&').filter(is_kept)).join("&")).trim_end_matches('?').into()
 }
 
 fn read_password(password: &Password) -> Result<String, SourceError> {

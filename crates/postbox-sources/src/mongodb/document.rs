@@ -9,6 +9,7 @@ use crate::keyed::Written;
 use crate::table::with_id;
 use mongodb::bson::{RawBsonRef, RawDocument};
 use postbox_engine::{Event, EventParts, PageBuilder};
+use postbox_input::internal::rfc3339;
 use std::borrow::Cow;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -20,12 +21,13 @@ const ID_HEADER: &str = "outbox_id";
 pub(super) struct Parser {
     fields: Arc<Fields>,
     collection: Uuid,
+    id_fields: Option<Vec<String>>,
 }
 
 pub(super) struct Document<'a> {
     parser: &'a Parser,
     raw: &'a RawDocument,
-    found: Found<'a>,
+    pub(super) found: Found<'a>,
     event_id: Uuid,
     /// The id as text, unless it is a UUID.
     original_id: Option<Cow<'a, str>>,
@@ -40,7 +42,7 @@ fn scalar(value: RawBsonRef<'_>) -> Option<Cow<'_, str>> {
 fn time(value: RawBsonRef<'_>) -> Option<i64> {
     match value {
         RawBsonRef::DateTime(time) => Some(time.timestamp_millis().saturating_mul(1_000)),
-        RawBsonRef::String(text) => Some(text.parse::<jiff::Timestamp>().ok()?.as_microsecond()),
+        RawBsonRef::String(text) => rfc3339::parse(text)?.as_micros().try_into().ok(),
         _ => None,
     }
 }
@@ -51,8 +53,8 @@ fn string_or_json(value: RawBsonRef<'_>) -> Option<Cow<'_, str>> {
 }
 
 impl Parser {
-    pub(super) fn new(fields: &Arc<Fields>, collection: Uuid) -> Parser {
-        Parser { fields: fields.clone(), collection }
+    pub(super) fn new(fields: &Arc<Fields>, collection: Uuid, id_fields: Option<Vec<String>>) -> Parser {
+        Parser { fields: fields.clone(), collection, id_fields }
     }
 
     /// An ObjectId is unique everywhere, and any other id only in its collection. This rule must never change.
@@ -65,7 +67,7 @@ impl Parser {
     }
 
     pub(super) fn read<'a>(&'a self, raw: &'a RawDocument) -> Document<'a> {
-        let found = self.fields.find(raw);
+        let found = self.fields.find(raw, self.id_fields.as_deref());
         let own = found.get(Field::EventId).filter(|id| id.as_str() != Some(""));
         let id = own.or(found.id).and_then(|id| scalar(id).or_else(|| string_or_json(id))).unwrap_or_default();
         let event_id = self.uuid(&id);
@@ -150,6 +152,10 @@ impl Document<'_> {
         if let (None, Some(name)) = (found.entry(Field::Payload), found.unused) {
             values.fail(Field::Payload, &format!("the document has no payload, but the unknown field {name:?}"));
         }
+        for (field, rival) in found.rival_payload.map(|name| (Field::Payload, name)).into_iter().chain(found.rival) {
+            let guess = found.entry(field).map_or("", |(name, _)| name);
+            values.fail(field, &format!("the document's {} could be its field {guess:?} or {rival:?}", field.key()));
+        }
         let binary = found.get(Field::Payload).and_then(|payload| Some(payload.as_binary()?.bytes));
         let text = if binary.is_some() { None } else { values.get(Field::Payload, "valid BSON", string_or_json) };
         let default_type = if binary.is_some() { "application/octet-stream" } else { "application/json" };
@@ -195,7 +201,11 @@ mod tests {
     use mongodb::bson::{RawDocumentBuf, oid::ObjectId, rawdoc};
 
     fn parser(options: &str) -> Parser {
-        Parser::new(&Arc::new(Fields::new(&toml::from_str::<MongodbOptions>(options).unwrap())), Uuid::max())
+        Parser::new(
+            &Arc::new(Fields::new(&toml::from_str::<MongodbOptions>(options).unwrap())),
+            Uuid::max(),
+            Some(Vec::new()),
+        )
     }
 
     fn event(options: &str, document: &RawDocumentBuf) -> Event {
@@ -238,6 +248,55 @@ mod tests {
             let problem = event(options, &document).unreadable().unwrap().to_owned();
             assert!(problem.contains(name) && !problem.contains("secret"), "{problem}");
         }
+    }
+
+    #[test]
+    fn a_mongodb_payload_is_not_guessed_beside_other_data() {
+        for document in [
+            rawdoc! { "_id": 1, "key": 1, "event": "order.placed", "eventData": { "total": 5 } },
+            rawdoc! { "_id": 1, "key": 1, "event": "order.placed", "total": 5 },
+            rawdoc! { "_id": 1, "key": 1, "message": "a note", "details": { "total": 5 } },
+            rawdoc! { "_id": 1, "key": 1, "body": { "to": "a" }, "data": { "total": 5 } },
+        ] {
+            let dead = event("", &document);
+            assert!(dead.unreadable().unwrap().contains("set payload in"), "{document:?}");
+
+            let (last, _) = document.into_iter().last().unwrap().unwrap();
+            let revised = parser(&format!("payload = '{}'", last.as_str())).revise(&dead).unwrap();
+            assert!(revised.unreadable().is_none() && revised.payload().unwrap().contains(&b'5'));
+        }
+
+        for document in [
+            rawdoc! { "_id": 1, "key": 1, "event": "order.placed", "data": [5], "trace": { "id": 1 } },
+            rawdoc! { "_id": 1, "key": 1, "payload": "[5]", "data": { "total": 6 } },
+            rawdoc! { "_id": 1, "key": 1, "event": "[5]", "status": "new" },
+        ] {
+            assert_eq!(event("", &document).payload(), Some(&b"[5]"[..]), "{document:?}");
+        }
+    }
+
+    #[test]
+    fn a_guessed_mongodb_id_needs_an_index_unless_the_stream_is_older() {
+        let document = rawdoc! { "_id": 1, "key": 1, "messageId": 7 };
+        let id = |parser: Parser| parser.read(&document).original_id.unwrap().into_owned();
+
+        assert_eq!(id(parser("")), "1");
+        assert_eq!(id(parser("event_id = 'messageId'")), "7");
+        assert_eq!(id(Parser { id_fields: Some(vec!["messageId".into()]), ..parser("") }), "7");
+        assert_eq!(id(Parser { id_fields: None, ..parser("") }), "7");
+
+        assert!(event("", &rawdoc! { "_id": 1, "key": 1, "event_id": 0 }).headers().contains(r#""1""#));
+        assert_eq!(event("", &rawdoc! { "_id": 1, "event_id": Uuid::max().to_string() }).event_id(), [255; 16]);
+    }
+
+    #[test]
+    fn two_mongodb_fields_that_could_order_an_event_must_agree() {
+        let document = rawdoc! { "_id": 1, "key": "a", "entityId": "b", "payload": 1 };
+        assert!(event("", &document).unreadable().unwrap().contains(r#""entityId" or "key"; hint: set aggregate_id"#));
+
+        assert_eq!(event("aggregate_id = 'key'", &document).unreadable(), None);
+        assert_eq!(event("", &rawdoc! { "_id": 1, "key": "a", "entityId": "a" }).unreadable(), None);
+        assert_eq!(event("", &rawdoc! { "_id": 1, "key": "a", "aggregateId": "b" }).unreadable(), None);
     }
 
     #[test]

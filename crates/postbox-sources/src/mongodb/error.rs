@@ -48,7 +48,7 @@ pub(super) fn failure(action: &str, error: Error) -> SourceError {
         (ErrorKind::ServerSelection { .. } | ErrorKind::DnsResolve { .. }, _) => (
             Unavailable,
             "check that the URL names a replica set with a primary, and not a standalone server; if its members' own host names cannot be reached, \
-             as in Docker, add directConnection=true",
+             as in Docker, add directConnection=true; a private CA needs tlsCAFile",
         ),
         _ => (Unavailable, "check that the replica set has a primary and a majority of its members"),
     };

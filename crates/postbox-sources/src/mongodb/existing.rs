@@ -33,12 +33,27 @@ pub(super) struct Scanner {
 }
 
 /// Sorting and comparing such subdocuments use one order, whichever types their values have.
-fn sort_key(fields: &[Vec<String>; 2]) -> Document {
+fn sort_key(fields: &[Vec<String>; 2], parses_times: bool) -> Document {
     let first_present = |names: &Vec<String>| {
         names.iter().rev().fold(Bson::Null, |other, name| doc! { "$ifNull": [format!("${name}"), other] }.into())
     };
     let [time, seq] = fields.each_ref().map(first_present);
+    let time = if parses_times { parsed_time(time).into() } else { time };
     doc! { "$let": { "vars": {}, "in": { "time": time, "seq": seq, "id": "$_id" } } }
+}
+
+/// A date or an RFC 3339 text as a date, with the digits after its milliseconds. Any other value stays as it is.
+fn parsed_time(time: Bson) -> Document {
+    let text = doc! { "$cond": [{ "$eq": [{ "$type": &time }, "string"] }, &time, ""] };
+    let parts = doc! { "$regexFind": { "input": text, "regex": r"^(.{19})(?:[.,]([0-9]+))?(.*)$" } };
+    let part = |index: i32| doc! { "$arrayElemAt": ["$$parts.captures", index] };
+
+    let seconds = doc! { "$convert": { "input": { "$concat": [part(0), part(2)] }, "to": "date", "onError": null } };
+    let nanos = doc! { "$concat": [{ "$ifNull": [part(1), ""] }, "000000000"] };
+    let date = doc! { "$add": [seconds, { "$toInt": { "$substrBytes": [&nanos, 0, 3] } }] };
+
+    let key = doc! { "date": { "$ifNull": [date, time] }, "rest": { "$substrBytes": [nanos, 3, 6] } };
+    doc! { "$let": { "vars": { "parts": parts }, "in": key } }
 }
 
 impl Connection {
@@ -46,16 +61,16 @@ impl Connection {
     pub(super) async fn plan_scan(&self, fields: &Fields, since: Option<i64>) -> Result<Option<Scan>, SourceError> {
         let sample = [self.sample(OLDEST).await?, self.sample(NEWEST).await?].concat();
         let sort_fields = [Field::CreatedAt, Field::AggregateSeq].map(|field| {
-            let names = sample.iter().filter_map(|document| Some(fields.find(document).entry(field)?.0));
+            let names = sample.iter().filter_map(|document| Some(fields.find(document, None).entry(field)?.0));
             BTreeSet::from_iter(names).into_iter().map(String::from).collect()
         });
-        let group = doc! { "_id": null, "last": { "$max": sort_key(&sort_fields) }, "count": { "$sum": 1_i64 } };
+        let group = doc! { "_id": null, "last": { "$max": sort_key(&sort_fields, true) }, "count": { "$sum": 1_i64 } };
         let mut session = self.session().await?;
         let mut cursor = self.aggregate(vec![doc! { "$group": group }], &mut session).await?;
         let Some(all) = cursor.next(&mut session).await.transpose().context(ACTION)? else { return Ok(None) };
         let last = Raw(all.get_document("last").context(ACTION)?.to_owned());
         let left = all.get_i64("count").context(ACTION)?.unsigned_abs();
-        Ok(Some(Scan { sort_fields, after: None, last, left, since }))
+        Ok(Some(Scan { sort_fields, parses_times: true, after: None, last, left, since }))
     }
 
     pub(super) async fn sample(&self, end: i32) -> Result<Vec<RawDocumentBuf>, SourceError> {
@@ -88,7 +103,7 @@ impl Scanner {
         let mut bounds = vec![compare("$lte", &scan.last)?];
         bounds.extend(scan.after.as_ref().map(|after| compare("$gt", after)).transpose()?);
         let pipeline = vec![
-            doc! { "$project": { "_id": 0, "key": sort_key(&scan.sort_fields), "document": "$$ROOT" } },
+            doc! { "$project": { "_id": 0, "key": sort_key(&scan.sort_fields, scan.parses_times), "document": "$$ROOT" } },
             doc! { "$match": { "$expr": { "$and": bounds } } },
             doc! { "$sort": { "key": 1 } },
         ];

@@ -60,6 +60,10 @@ impl Fetcher {
             }
             self.send(1, Step::Scanned).await;
         }
+
+        // Until the position has reached the present, every advance is stored. A short run has no time for the interval.
+        let present = self.patience.wait(connection.committed_time()).await?;
+        let mut is_behind = true;
         let mut changes = self.patience.wait(connection.changes(&start.position, Operations::Inserts, WAIT)).await?;
         let mut sent_at = Instant::now();
         loop {
@@ -68,9 +72,10 @@ impl Fetcher {
                     change.inserted()?;
                     self.send(change.bytes(), Step::Inserted(change)).await;
                 }
-                Next::Idle(position, _) if sent_at.elapsed() >= IDLE_CHECKPOINT_INTERVAL => {
+                Next::Idle(position, time) if is_behind || sent_at.elapsed() >= IDLE_CHECKPOINT_INTERVAL => {
                     self.send(1 << 10, Step::Idle(position)).await;
                     sent_at = Instant::now();
+                    is_behind = time < present;
                 }
                 Next::Idle(..) => {}
             }
@@ -109,8 +114,8 @@ impl ChangeFeed {
                 let _ = fetcher.steps.send(Err(error));
             }
         });
-        let parser = Parser::new(fields, checkpoint.collection);
-        ChangeFeed { parser, checkpoint, passed: None, steps, next: None, _task: task }
+        let parser = Parser::new(fields, checkpoint.collection, checkpoint.id_fields.clone());
+        ChangeFeed { parser, checkpoint: checkpoint.with_ids_of(fields), passed: None, steps, next: None, _task: task }
     }
 
     /// An error stays for `wait`.

@@ -1,9 +1,12 @@
 //! Finds an event's fields in a document, by their configured or usual names.
 
+use super::json;
 use crate::internal::mongodb::MongodbOptions;
 use crate::table::names;
+use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{RawBsonRef, RawDocument};
 use std::collections::HashMap;
+use uuid::Uuid;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Field {
@@ -37,6 +40,16 @@ const FIELDS: [(&str, &[&str]); 12] = [
     ("available_at", names::AVAILABLE_AT),
 ];
 
+/// These fields decide an event's order, handler, destination or time.
+const DECISIVE: [Field; 6] = [
+    Field::AggregateType,
+    Field::AggregateId,
+    Field::AggregateSeq,
+    Field::EventType,
+    Field::Destination,
+    Field::AvailableAt,
+];
+
 impl Field {
     pub(super) fn key(self) -> &'static str {
         FIELDS[self as usize].0
@@ -59,6 +72,10 @@ pub(super) struct Found<'a> {
     values: [Option<(&'a str, RawBsonRef<'a>)>; FIELDS.len()],
     /// The first name that no field uses. Libraries add names such as `__v`, `_class` and `updatedAt`, which do not count.
     pub(super) unused: Option<&'a str>,
+    /// A field that may be the payload, although another one was found by its usual name.
+    pub(super) rival_payload: Option<&'a str>,
+    /// A field that has two usual names with different values, and the name that was not taken.
+    pub(super) rival: Option<(Field, &'a str)>,
     /// The document is not valid BSON.
     pub(super) is_damaged: bool,
 }
@@ -111,22 +128,40 @@ impl Fields {
         self.configured[field as usize].as_deref() == Some("")
     }
 
-    pub(super) fn find<'a>(&'a self, document: &'a RawDocument) -> Found<'a> {
+    /// Whether the field is the event id by the configuration, or by postbox's own format.
+    pub(super) fn is_declared_id(&self, name: &str, value: RawBsonRef<'_>) -> bool {
+        let is_uuid = || json::text(value).is_some_and(|text| Uuid::try_parse(&text).is_ok_and(|id| !id.is_nil()));
+        self.configured_id() == Some(name) || name == "event_id" && is_uuid()
+    }
+
+    pub(super) fn configured_id(&self) -> Option<&str> {
+        self.configured[Field::EventId as usize].as_deref()
+    }
+
+    /// `id_fields` is that of the stream's checkpoint.
+    pub(super) fn find<'a>(&'a self, document: &'a RawDocument, id_fields: Option<&[String]>) -> Found<'a> {
         let mut found = Found::default();
         let mut ranks = [usize::MAX; FIELDS.len()];
+        let mut rivals = [None; FIELDS.len()];
+
         for element in document {
             let Ok((name, value)) = element else { return Found { is_damaged: true, ..found } };
             let name = name.as_str();
             if name == "_id" {
                 found.id = Some(value);
             } else if let Some(&(field, rank)) = self.usual.get(&*names::normalize(name)) {
+                let lacks_index = || id_fields.is_some_and(|unique| unique.iter().all(|known| known != name));
+                if field == Field::EventId as usize && lacks_index() && !self.is_declared_id(name, value) {
+                    continue;
+                }
+
+                if let Some((earlier, _)) = found.values[field].filter(|(_, earlier)| *earlier != value) {
+                    rivals[field] = Some(if rank < ranks[field] { earlier } else { name });
+                }
                 if rank < ranks[field] {
                     (ranks[field], found.values[field]) = (rank, Some((name, value)));
                 }
-            } else if !name.starts_with('_')
-                && name != "updatedAt"
-                && !self.configured.iter().flatten().any(|path| path == name)
-            {
+            } else if self.is_free(name) {
                 found.unused = found.unused.or(Some(name));
             }
         }
@@ -137,6 +172,43 @@ impl Fields {
                 found.values[field] = value.map(|value| (path, value)).or(found.values[field]);
             }
         }
+
+        // postbox's own name has the rank 0, and settles the question.
+        let mut guessed = DECISIVE.into_iter().filter(|field| id_fields.is_some() && ranks[*field as usize] > 0);
+        found.rival = guessed.find_map(|field| Some((field, rivals[field as usize]?)));
+        found.rival_payload = self.rival_payload(document, &found);
         found
+    }
+
+    /// Another usual name is a rival if it holds data. An unknown field is one if the guess holds only a name or a note.
+    fn rival_payload<'a>(&self, document: &'a RawDocument, found: &Found<'a>) -> Option<&'a str> {
+        let (guess, value) = found.entry(Field::Payload)?;
+        if self.configured[Field::Payload as usize].is_some() || guess.eq_ignore_ascii_case("payload") {
+            return None;
+        }
+
+        let is_rival = |&(name, other): &(&str, RawBsonRef<'_>)| {
+            let is_doubtful = || !holds_data(value) && (holds_data(other) || guess.eq_ignore_ascii_case("event"));
+            match self.usual.get(&*names::normalize(name)) {
+                _ if name == guess || matches!(other, RawBsonRef::Null) || !self.is_free(name) => false,
+                Some((field, _)) => *field == Field::Payload as usize && (holds_data(other) || is_doubtful()),
+                None => is_doubtful(),
+            }
+        };
+        document.into_iter().flatten().map(|(name, value)| (name.as_str(), value)).find(is_rival).map(|(name, _)| name)
+    }
+
+    /// Whether neither a library nor the configuration explains the name.
+    fn is_free(&self, name: &str) -> bool {
+        !name.starts_with('_') && name != "updatedAt" && !self.configured.iter().flatten().any(|path| path == name)
+    }
+}
+
+fn holds_data(value: RawBsonRef<'_>) -> bool {
+    match value {
+        RawBsonRef::Document(_) | RawBsonRef::Array(_) => true,
+        RawBsonRef::Binary(binary) => binary.subtype == BinarySubtype::Generic,
+        RawBsonRef::String(text) => text.trim_start().starts_with(['{', '[']),
+        _ => false,
     }
 }

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{Bson, RawBsonRef};
+use postbox_input::internal::rfc3339;
 use std::borrow::Cow;
 use uuid::Uuid;
 
@@ -26,7 +27,7 @@ pub(super) fn text(value: RawBsonRef<'_>) -> Option<Cow<'_, str>> {
         RawBsonRef::String(text) => text.into(),
         RawBsonRef::ObjectId(id) => id.to_hex().into(),
         RawBsonRef::DateTime(time) => {
-            format!("{:.3}", jiff::Timestamp::from_millisecond(time.timestamp_millis()).ok()?).into()
+            format!("{:.3}Z", rfc3339::in_utc(jiff::SignedDuration::from_millis(time.timestamp_millis()))?).into()
         }
         RawBsonRef::Binary(binary) => match Uuid::from_slice(binary.bytes) {
             Ok(uuid) if binary.subtype == BinarySubtype::Uuid => uuid.to_string().into(),
@@ -92,6 +93,7 @@ mod tests {
         let document = doc! {
             "id": ObjectId::parse_str("65a1b2c3d4e5f60718293a4b").unwrap(),
             "at": DateTime::from_millis(1_700_000_000_120),
+            "never": DateTime::from_millis(253_402_300_799_000),
             "numbers": [1, i64::MAX, 1.5, 1_700_000_000_000.0, 1e300, f64::NAN, f64::NEG_INFINITY],
             "decimals": [decimal("12345678901234567890.10"), decimal("1E+30"), decimal("NaN"), decimal("-Infinity")],
             "uuid": bson::Uuid::from_bytes([17; 16]),
@@ -100,7 +102,7 @@ mod tests {
             "other": Timestamp { time: 1, increment: 2 },
         };
         let expected = concat!(
-            r#"{"id":"65a1b2c3d4e5f60718293a4b","at":"2023-11-14T22:13:20.120Z","#,
+            r#"{"id":"65a1b2c3d4e5f60718293a4b","at":"2023-11-14T22:13:20.120Z","never":"9999-12-31T23:59:59.000Z","#,
             r#""numbers":[1,9223372036854775807,1.5,1700000000000,1e+300,"NaN","-Infinity"],"#,
             r#""decimals":[12345678901234567890.10,1E+30,"NaN","-Infinity"],"#,
             r#""uuid":"11111111-1111-1111-1111-111111111111","bytes":"/wA=","#,

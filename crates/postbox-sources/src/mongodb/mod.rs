@@ -13,6 +13,7 @@ mod error;
 mod existing;
 mod feed;
 mod fields;
+mod ids;
 mod inbox;
 mod json;
 mod outbox;
@@ -22,5 +23,6 @@ mod published;
 mod recovery;
 mod start;
 mod state;
+mod url;
 
 pub(crate) use client::Mongodb;

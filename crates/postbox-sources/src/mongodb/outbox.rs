@@ -1,7 +1,7 @@
 //! The outbox collection and its change stream, as `keyed` needs them.
 
 use super::check;
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, Time};
 use super::client::{Connection, Mongodb};
 use super::document::Parser;
 use super::error::{Context, NAMESPACE_EXISTS, code};
@@ -13,7 +13,7 @@ use crate::error::refused;
 use crate::internal::{Scanned, Visit};
 use crate::keyed::state::lease::VERSION;
 use crate::keyed::state::store::Store;
-use crate::keyed::{Feed, Outbox, ReadError, Unread, Wording};
+use crate::keyed::{Feed, Kept, Outbox, ReadError, Unread, Wording, now};
 use async_trait::async_trait;
 use postbox_engine::{Event, SourceError, SourceMeter};
 use std::sync::Arc;
@@ -68,9 +68,9 @@ impl Outbox for Mongodb {
     }
 
     async fn sample(&self) -> Result<Vec<Event>, SourceError> {
-        let parser = Parser::new(&self.fields, Uuid::nil());
+        let parser = self.parser().await?;
         let newest = self.connect().await?.sample(NEWEST).await?;
-        Ok(newest.iter().map(|document| parser.read(document).event(0, 0).event).collect())
+        Ok(newest.iter().map(|document| parser.read(document).event(0, now()).event).collect())
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
@@ -88,17 +88,30 @@ impl Outbox for Mongodb {
         Ok(Migrated { from: if is_changed { 0 } else { VERSION }, to: VERSION, retention_changed: false })
     }
 
-    fn revise(&self, unreadable: &Event) -> Option<Event> {
-        Parser::new(&self.fields, Uuid::nil()).revise(unreadable)
+    fn revise(&self, unreadable: &Event, checkpoint: &str) -> Option<Event> {
+        Parser::new(&self.fields, Uuid::nil(), Checkpoint::decode(checkpoint).ok()?.id_fields).revise(unreadable)
     }
 
     async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         self.visit_published(store, selection, visit).await.map_err(|error| error.for_stream(&store.stream))
     }
 
+    fn keeps_events(&self) -> bool {
+        true
+    }
+
+    async fn kept(&self, checkpoint: &str) -> Result<Option<Box<dyn Kept>>, SourceError> {
+        Box::pin(self.kept_events(Checkpoint::decode(checkpoint)?)).await
+    }
+
+    async fn positions(&self, checkpoint: Option<&str>) -> Result<(u64, u64), SourceError> {
+        let end = self.patience.wait(self.connect().await?.committed_time()).await?;
+        let time = checkpoint.map(Checkpoint::decode).transpose()?.and_then(|checkpoint| checkpoint.position.time());
+        Ok((time.map_or(0, Time::number), end.number()))
+    }
+
     async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
-        let collection = self.connect().await?.outbox_id().await?.unwrap_or_default();
-        Ok(Some(Parser::new(&self.fields, collection).uuid(original_id)))
+        Ok(Some(self.parser().await?.uuid(original_id)))
     }
 
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {

@@ -31,7 +31,16 @@ impl Connection {
         request.upsert(true).session(&mut session).await.context("write postbox's state")?;
         self.note_write(&session);
         let witness = operation_time(&session)?;
-        Ok(Checkpoint { collection, witness, scan: None, position: Position::At(witness.next()), begin: None })
+        Ok(Checkpoint {
+            collection,
+            witness,
+            scan: None,
+            position: Position::At(witness.next()),
+            begin: None,
+            id_fields: None,
+            id_field: None,
+            ids_changed_at: None,
+        })
     }
 
     /// The time up to which a majority has committed.

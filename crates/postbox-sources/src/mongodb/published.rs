@@ -1,4 +1,4 @@
-//! Lists every published event that the collection still has, for `postbox reconcile`. A document counts as published
+//! Lists every published event that the collection still has, for `reconcile` and `replay`. A document counts as published
 //! unless its insert follows the checkpoint, or the stream holds its event.
 
 use super::changes::{NO_WAIT, Next, Operations};
@@ -6,19 +6,45 @@ use super::checkpoint::{Checkpoint, Time};
 use super::client::{Connection, Mongodb};
 use super::document::Parser;
 use super::error::Context;
+use super::existing::Scanner;
 use crate::acts::Selection;
 use crate::error::refused;
 use crate::internal::{Scanned, Visit};
 use crate::keyed::state::store::Store;
-use crate::keyed::{ReadError, now};
+use crate::keyed::{Kept, ReadError, now};
+use async_trait::async_trait;
 use mongodb::bson::doc;
 use mongodb::options::ReadConcern;
+use postbox_engine::{Event, SourceError};
 use std::collections::HashMap;
 use uuid::Uuid;
 
 const ACTION: &str = "read the published documents";
 
+struct Documents {
+    scanner: Scanner,
+    parser: Parser,
+}
+
+#[async_trait]
+impl Kept for Documents {
+    async fn next(&mut self) -> Result<Option<Event>, ReadError> {
+        let Some(existing) = self.scanner.next().await? else { return Ok(None) };
+        let document = self.parser.read(existing.document());
+        Ok(Some(document.event(0, document.created_at().unwrap_or_else(now)).event))
+    }
+}
+
 impl Mongodb {
+    pub(super) async fn kept_events(&self, checkpoint: Checkpoint) -> Result<Option<Box<dyn Kept>>, SourceError> {
+        let connection = self.connect().await?;
+        let Some(scan) = connection.plan_scan(&self.fields, None).await? else { return Ok(None) };
+
+        let scanner = Scanner::open(connection, &checkpoint, &scan).await?;
+        let parser = Parser::new(&self.fields, checkpoint.collection, checkpoint.id_fields);
+        Ok(Some(Box::new(Documents { scanner, parser })))
+    }
+
     pub(super) async fn visit_published(
         &self,
         store: &Store,
@@ -26,7 +52,7 @@ impl Mongodb {
         visit: Visit<'_>,
     ) -> Result<Scanned, ReadError> {
         let connection = self.connect().await?;
-        let checkpoint = Checkpoint::decode(&store.existing_lease().await?.checkpoint)?;
+        let checkpoint = Checkpoint::decode(&store.existing_lease().await?.checkpoint)?.with_ids_of(&self.fields);
         if checkpoint.scan.is_some() {
             return Ok(Scanned::blind("the stream is still sending the collection's existing documents"));
         }
@@ -40,7 +66,7 @@ impl Mongodb {
         let request = connection.outbox.find(doc! {}).read_concern(ReadConcern::snapshot());
         let mut cursor = request.session(&mut session).await.context(ACTION)?;
         let snapshot = session.snapshot_time().ok_or_else(|| refused("MongoDB has not named its snapshot's time"))?;
-        let parser = Parser::new(&self.fields, checkpoint.collection);
+        let parser = Parser::new(&self.fields, checkpoint.collection, checkpoint.id_fields.clone());
         for pending in connection.pending(&checkpoint, &parser, snapshot.into()).await? {
             states.entry(pending).or_insert("pending");
         }
@@ -52,7 +78,12 @@ impl Mongodb {
             let created_at = document.created_at();
             let is_outside =
                 |time: i64| since.is_some_and(|since| time < since) || until.is_some_and(|until| time >= until);
-            let state = states.get(&document.event_id()).unwrap_or(&"published");
+            let state = match states.get(&document.event_id()) {
+                Some(state) => state,
+                None if created_at < checkpoint.ids_changed_at => "older than the setting event_id",
+                None if created_at.is_none() && checkpoint.begin.is_some() => "undated", // perhaps skipped
+                None => "published",
+            };
             if !created_at.is_some_and(is_outside) && scanned.is_published(state) {
                 visit(&document.event(0, created_at.unwrap_or_default()).event, created_at);
             }

@@ -64,7 +64,13 @@ impl Mongodb {
     pub(super) async fn recovered(&self, lost: &Checkpoint, resend: Resend) -> Result<Checkpoint, ReadError> {
         let connection = self.connect().await?;
         let continued = continuation(connection, lost, resend).await?;
-        let start = Checkpoint { begin: lost.begin, ..connection.checkpoint_now().await? };
+        let start = Checkpoint {
+            begin: lost.begin,
+            id_fields: lost.id_fields.clone(),
+            id_field: lost.id_field.clone(),
+            ids_changed_at: lost.ids_changed_at,
+            ..connection.checkpoint_now().await?
+        };
         let since = match (continued, resend) {
             (Some(position), _) => {
                 // A collection in between needs an id of its own, or its event ids could equal those of the newest.

@@ -1,11 +1,12 @@
 //! Where a new stream starts. `postbox migrate` stores the origin of an empty outbox, from which the change stream has every
-//! event in commit order. Without it, or once the oplog has lost it, the stream scans the existing documents.
+//! event in commit order. Without an origin, the stream scans the existing documents.
 
 use super::checkpoint::Checkpoint;
 use super::client::Mongodb;
 use super::existing::NEWEST;
 use crate::acts::Moment;
 use crate::keyed::items::{Items, Key, Update, text};
+use crate::keyed::state::lease;
 use crate::keyed::{ReadError, now};
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -15,8 +16,9 @@ impl Mongodb {
         Key { partition: "#origin".into(), sort: self.fields.collection.clone() }
     }
 
-    /// The stored origin, if it is that of the current collection and the oplog still has it.
-    async fn origin(&self) -> Result<Option<Checkpoint>, SourceError> {
+    /// The stored origin, if it is that of the current collection. One that the oplog has lost counts until a stream has run,
+    /// so that the first streams report the loss.
+    pub(super) async fn origin(&self) -> Result<Option<Checkpoint>, SourceError> {
         let Some(item) = self.get(&self.origin_key()).await? else { return Ok(None) };
         let origin = Checkpoint::decode(&item.required::<String>("checkpoint")?)?;
         let connection = self.connect().await?;
@@ -25,7 +27,9 @@ impl Mongodb {
         }
         match connection.unread(&origin, 1).await {
             Ok(_) => Ok(Some(origin)),
-            Err(ReadError::Lost(_)) => Ok(None),
+            Err(ReadError::Lost(_)) => {
+                Ok(lease::all(self).await?.iter().all(|stored| stored.epoch == 0).then_some(origin))
+            }
             Err(ReadError::Failed(error)) => Err(error),
         }
     }
@@ -44,16 +48,18 @@ impl Mongodb {
     }
 
     pub(super) async fn first_checkpoint(&self, begin: Option<Duration>) -> Result<Checkpoint, SourceError> {
+        let id_fields = self.id_fields().await?;
         if begin.is_none()
             && let Some(origin) = self.origin().await?
         {
-            return Ok(origin);
+            return Ok(Checkpoint { id_fields, ..origin });
         }
         let connection = self.connect().await?;
         // Documents have their time in milliseconds.
         let since = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);
-        let mut start = Checkpoint { begin: since, ..connection.checkpoint_now().await? };
+        let mut start = Checkpoint { begin: since, id_fields, ..connection.checkpoint_now().await? };
         if begin != Some(Duration::ZERO) {
+            tracing::info!("the new stream starts with the existing documents, and does not send deleted ones");
             start.scan = connection.plan_scan(&self.fields, since).await?;
         }
         Ok(start)

@@ -64,7 +64,7 @@ async fn migrate_on(conn: &mut Conn, database: &str, part: &Part) -> Result<Migr
     Ok(Migrated { from, to, retention_changed: false })
 }
 
-async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
+pub(super) async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
     // A lock name has at most 64 characters, and some servers ignore the case of database names.
     let name = format!("postbox_migrate_{:016x}", key_of("mysql", &database.to_lowercase()));
     let locked: Option<Option<i64>> = conn
@@ -79,6 +79,20 @@ async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
         return Err(SourceError::new(SourceErrorKind::Unavailable, message));
     }
     Ok(())
+}
+
+/// The objects that the user may see.
+pub(super) async fn existing(conn: &mut Conn, database: &str) -> mysql_async::Result<Vec<Object>> {
+    let mut objects = Vec::new();
+    // Separate queries, because the collations of these views differ.
+    for sql in [
+        "SELECT 'table', table_name FROM information_schema.tables WHERE table_schema = ?",
+        "SELECT lower(routine_type), routine_name FROM information_schema.routines WHERE routine_schema = ?",
+        "SELECT 'event', event_name FROM information_schema.events WHERE event_schema = ?",
+    ] {
+        objects.extend(conn.exec_map(sql, (database,), |(kind, name)| Object { kind, name }).await?);
+    }
+    Ok(objects)
 }
 
 fn foreign_table(database: &str, table: &str) -> SourceError {
@@ -127,7 +141,7 @@ impl Step<'_> {
 
     /// Compares the database's objects with the recorded progress, before anything is changed. Returns where to resume.
     async fn check_objects(&mut self, statements: &[String], progress: Progress) -> Result<Progress, SourceError> {
-        let existing = self.existing().await.map_err(|error| self.failed(error))?;
+        let existing = existing(self.conn, self.database).await.map_err(|error| self.failed(error))?;
         let (mut ours, mut missing, mut taken) = (0, Vec::new(), Vec::new());
         for (index, statement) in statements.iter().enumerate() {
             let Some(object) = created(statement) else { continue };
@@ -164,19 +178,6 @@ impl Step<'_> {
                 missing.join(", ")
             ))),
         }
-    }
-
-    async fn existing(&mut self) -> mysql_async::Result<Vec<Object>> {
-        let mut objects = Vec::new();
-        // Separate queries, because the collations of these views differ.
-        for sql in [
-            "SELECT 'table', table_name FROM information_schema.tables WHERE table_schema = ?",
-            "SELECT lower(routine_type), routine_name FROM information_schema.routines WHERE routine_schema = ?",
-            "SELECT 'event', event_name FROM information_schema.events WHERE event_schema = ?",
-        ] {
-            objects.extend(self.conn.exec_map(sql, (self.database,), |(kind, name)| Object { kind, name }).await?);
-        }
-        Ok(objects)
     }
 
     async fn create_bookkeeping(&mut self) -> mysql_async::Result<()> {

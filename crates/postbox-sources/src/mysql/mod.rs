@@ -4,6 +4,8 @@
 #[cfg(feature = "mysql")]
 mod error;
 #[cfg(feature = "mysql")]
+pub(crate) mod inventory;
+#[cfg(feature = "mysql")]
 mod migrate;
 #[cfg(feature = "mysql")]
 mod options;

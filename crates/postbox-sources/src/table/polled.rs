@@ -39,7 +39,10 @@ impl Term for PolledTerm {
 
     async fn start(holder: &Arc<Holder>, lease: &Arc<TableLease>) -> Result<PolledTerm, SourceError> {
         let TableLease { mapping, config, reading, fence, .. } = &**lease;
-        let first_id = HeldRows { connection: reading, mapping, stream: &config.stream }.next_id().await?;
+        let held = HeldRows { connection: reading, mapping, stream: &config.stream };
+        held.release_reused_keys("true").await?;
+
+        let first_id = held.next_id().await?;
         let suspect = fence.crashes.suspect.as_deref().and_then(|text| text.strip_prefix(ROW_PREFIX));
         let (shared, positions) = Box::pin(open(lease, holder.has_failed_write())).await?;
         let shared = Arc::new(shared);

@@ -15,12 +15,21 @@ pub(crate) static SHARED: Shared = Shared::new("MongoDB", start_shared);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn program() -> Result<PathBuf> {
-    let folder = cache::once("mongodb-8.0", |folder| {
+    Ok(programs("mongodb=8.0")?.join("mongod"))
+}
+
+/// The folder of `mongodump` and `mongorestore`.
+pub fn tools() -> Result<PathBuf> {
+    programs("mongo-tools=100.13")
+}
+
+fn programs(package: &str) -> Result<PathBuf> {
+    let folder = cache::once(&package.replace('=', "-"), |folder| {
         let mut install = Command::new("micromamba");
-        install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "mongodb=8.0", "-p"]);
+        install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", package, "-p"]);
         cache::run(install.arg(folder.join("env")), "install micromamba")
     })?;
-    Ok(folder.join("env/bin/mongod"))
+    Ok(folder.join("env/bin"))
 }
 
 fn start_shared() -> Result<Address> {

@@ -51,7 +51,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     };
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
-    let mut preview = format!("{}: {}", verb.name(), by_state(&plan.affected));
+    let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
     if let Some(skipped) = plan.unaffected.get("skipped") {
         preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
     }
@@ -67,13 +67,18 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     if args.format.json {
         print_json(&json!({
             "verb": verb.name(),
+            "source": plan.database.name,
             "meant": plan.affected,
             "others": plan.unaffected,
             "changed": done.events,
             "record": (done.record > 0).then_some(done.record),
         }))?;
     } else if done.record > 0 {
-        print(&format!("done: {}, record {} in postbox events log\n", events(done.events), done.record))?;
+        print(&plan.database.label(&format!(
+            "done: {}, record {} in postbox events log\n",
+            events(done.events),
+            done.record
+        )))?;
     } else if !outdated {
         print(&format!("{preview}\n"))?;
     }

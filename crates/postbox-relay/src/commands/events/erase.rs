@@ -9,7 +9,8 @@ use crate::{console, escape, identity};
 use postbox_sources::internal::erasure::Erased;
 use serde_json::{Value, json};
 
-const OUT_OF_REACH: &str = "not erased: brokers, consumers' own data, backups, logs and the audit trail";
+const OUT_OF_REACH: &str =
+    "not erased: brokers, consumers' own data, backups, logs, the database's statistics and the audit trail";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -42,7 +42,8 @@ pub(super) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     }
     for index in &named {
         let exists = args.action == Action::Create;
-        console::notice(&format!("{} the index for {}", if exists { "building" } else { "dropping" }, describe(index)));
+        let verb = if exists { "building" } else { "dropping" };
+        console::notice(&database.label(&format!("{verb} the index for {}", describe(index))));
         service.set_index(database, index, exists).await?;
     }
     let indexes = Vec::from_iter(service.indexes(database).await?.iter().map(describe));

@@ -7,6 +7,7 @@ mod index;
 mod query;
 pub(super) mod selection;
 
+use super::scope::Scoped;
 use crate::failure::Failure;
 use crate::service::Service;
 use change::{ChangeArgs, ReplayOptions};
@@ -49,7 +50,7 @@ Examples:
   postbox events retry 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b
   postbox events retry --type 'invoice.*' --yes --why 'created the topic'
   postbox events retry --consumer billing --aggregate order/42 --state early")]
-    Retry(ChangeArgs),
+    Retry(Scoped<ChangeArgs>),
     /// Discard events without sending them, and release the events that wait behind them
     #[command(after_help = "\
 The default states are dead and retry. Published and pending events cannot be discarded.
@@ -57,7 +58,7 @@ The default states are dead and retry. Published and pending events cannot be di
 Examples:
   postbox events discard 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b --why 'a test order'
   postbox events discard --state replay   # cancel a replay")]
-    Discard(ChangeArgs),
+    Discard(Scoped<ChangeArgs>),
     /// Send published events again, with the same ids and a replay header
     #[command(after_help = "\
 Replayed events keep their order within an aggregate. New events do not wait for them. Each run sends each matching event
@@ -73,7 +74,7 @@ Examples:
   postbox events replay --archive --until 2026-12-01T09:00:00Z --to audit")]
     Replay {
         #[command(flatten)]
-        args: ChangeArgs,
+        scoped: Scoped<ChangeArgs>,
         #[command(flatten)]
         options: ReplayOptions,
     },
@@ -81,6 +82,7 @@ Examples:
     #[command(after_help = "\
 Deletes the events from every configured outbox, archive and receive queue, with their held copies and errors. An erased
 event cannot be replayed. Brokers, backups, the audit trail and tables that postbox does not own are not changed.
+If the sources belong to different tenants, choose one with --source.
 
 On PostgreSQL, connect as the role that runs `postbox migrate`. The command is safe to repeat.
 
@@ -88,7 +90,7 @@ Examples:
   postbox events erase --aggregate customer/42 --dry-run
   postbox events erase --aggregate customer/42 --why 'erasure request 1187'
   postbox events erase --aggregate customer/42 --discard --yes")]
-    Erase(erase::Args),
+    Erase(Scoped<erase::Args>),
     /// List past retries, discards, replays, erasures and pauses, with their operator and reason
     #[command(after_help = "\
 Examples:
@@ -107,15 +109,21 @@ Examples:
     Index(index::Args),
 }
 
-pub(crate) async fn run(service: &Service, command: Command) -> Result<(), Failure> {
+pub(crate) async fn run(service: Service, command: Command) -> Result<(), Failure> {
     match command {
-        Command::List(args) => query::list(service, &args).await,
-        Command::Show(args) => query::show(service, &args).await,
-        Command::Log(args) => query::log(service, &args).await,
-        Command::Index(args) => index::run(service, &args).await,
-        Command::Erase(args) => erase::run(service, args).await,
-        Command::Retry(args) => change::run(service, Verb::Retry, args, ReplayOptions::default()).await,
-        Command::Discard(args) => change::run(service, Verb::Discard, args, ReplayOptions::default()).await,
-        Command::Replay { args, options } => change::run(service, Verb::Replay, args, options).await,
+        Command::List(args) => query::list(&service, &args).await,
+        Command::Show(args) => query::show(&service, &args).await,
+        Command::Log(args) => query::log(&service, &args).await,
+        Command::Index(args) => index::run(&service, &args).await,
+        Command::Erase(scoped) => erase::run(&scoped.narrow(service)?, scoped.args).await,
+        Command::Retry(scoped) => {
+            change::run(&scoped.narrow(service)?, Verb::Retry, scoped.args, ReplayOptions::default()).await
+        }
+        Command::Discard(scoped) => {
+            change::run(&scoped.narrow(service)?, Verb::Discard, scoped.args, ReplayOptions::default()).await
+        }
+        Command::Replay { scoped, options } => {
+            change::run(&scoped.narrow(service)?, Verb::Replay, scoped.args, options).await
+        }
     }
 }

@@ -7,6 +7,7 @@ use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
 use postbox::schema::MYSQL;
+use postbox_sources::admin::Roles;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Dialect {
@@ -96,6 +97,10 @@ fn mysql_script(service: &Service, database: Database<'_>, args: &Args, parts: &
     }
     let mut script = String::new();
     for part in parts.iter().filter_map(|name| MYSQL.iter().find(|part| part.name == *name)) {
+        if let ("queue", Some(roles)) = (part.name, &args.roles) {
+            script += &mysql_queue_grants(&database.section.schema, roles);
+            continue;
+        }
         script += &match (part.name, args.from) {
             ("outbox", None) => service.script(database, part.name, args.roles.as_ref())?,
             ("outbox", Some(from)) => service.installer(database)?.upgrade_script(part.name, from)?,
@@ -103,6 +108,16 @@ fn mysql_script(service: &Service, database: Database<'_>, args: &Args, parts: &
         };
     }
     Ok(script)
+}
+
+fn mysql_queue_grants(schema: &str, Roles { writer, relay }: &Roles) -> String {
+    let quote = |name: &str| format!("`{}`", name.replace('`', "``"));
+    let schema = quote(schema);
+    format!(
+        "GRANT EXECUTE ON {schema}.* TO {};\nGRANT EXECUTE, SELECT, INSERT, UPDATE, DELETE ON {schema}.* TO {};\n",
+        quote(writer),
+        quote(relay.as_ref().unwrap_or(writer))
+    )
 }
 
 /// The scripts have each of these statements on a line of its own. SQLite cannot change the journal mode inside a

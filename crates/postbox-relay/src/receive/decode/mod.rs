@@ -4,10 +4,12 @@
 mod envelope;
 mod fields;
 mod identity;
+mod registry;
 mod stored;
 #[cfg(test)]
 mod tests;
 
+pub(super) use registry::Translation;
 pub(super) use stored::original;
 
 use crate::config::{DeadLetters, Field, ReceiveSettings};
@@ -15,13 +17,11 @@ use envelope::Opened;
 use fields::Parts;
 use identity::Format;
 use postbox_sinks::internal::receive::{Fetched, Incoming};
-use postbox_sinks::internal::schemas::{Decoded, ID_HEADER};
 use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
 use std::borrow::Cow;
 use uuid::Uuid;
 
 const FIELDS_HINT: &str = "name its fields in [receive.NAME.fields]";
-const REGISTRY_HINT: &str = "check that [receive.NAME.registry] names the producer's registry";
 pub(super) const TOO_LARGE: &str = "it is too large to be decoded; hint: raise event_bytes_max";
 const JSON: &str = "application/json";
 /// Of an event's topic, types and aggregate id together.
@@ -53,23 +53,14 @@ pub(super) fn decodable_bytes_max(settings: &ReceiveSettings) -> usize {
     settings.event_bytes_max.max(16 << 20) / 2 * 3
 }
 
-/// What a schema registry needs to decode a message: the body inside its wrapping, and the header that may name the schema.
-type EncodedParts<'a> = (Cow<'a, [u8]>, Option<&'a [u8]>);
-
-pub(super) fn encoded_parts<'a>(fetched: &'a Fetched, rules: Rules<'_>) -> Option<EncodedParts<'a>> {
-    let Fetched::Message(message) = fetched else { return None };
-    Some((envelope::open(message, rules).ok()?.body?, message.headers.get(ID_HEADER)))
-}
-
-/// `body` is what the schema registry has made of the message.
-pub(super) fn event(fetched: Fetched, body: Decoded, rules: Rules<'_>) -> QueueEvent {
+pub(super) fn event(fetched: Fetched, translation: Translation, rules: Rules<'_>) -> QueueEvent {
     let mut message = match fetched {
         Fetched::Message(message) => message,
         Fetched::Unreadable(message, problem) => return stored::unreadable(rules.topic, message, &problem),
         Fetched::Gap(text) => return stored::gap(rules.topic, &text),
     };
 
-    let problem = match read(&message, body, rules) {
+    let problem = match read(&message, translation, rules) {
         Ok(Reading { event, is_body: true, .. }) => return QueueEvent { payload: message.body, ..event },
         Ok(reading) => return reading.event,
         Err(problem) => problem,
@@ -90,9 +81,9 @@ pub(super) fn reason(problem: &str) -> String {
 }
 
 /// Whether a legacy consumer gives the message another id or order than a new one would.
-pub(super) fn depends_on_recognition(message: &Incoming, body: &Decoded, rules: Rules<'_>) -> bool {
+pub(super) fn depends_on_recognition(message: &Incoming, translation: &Translation, rules: Rules<'_>) -> bool {
     let identity = |recognition| {
-        let reading = read(message, body.clone(), Rules { recognition, ..rules }).ok()?;
+        let reading = read(message, translation.clone(), Rules { recognition, ..rules }).ok()?;
         Some([reading.event.event_id, reading.event.lane()])
     };
     identity(Recognition::Legacy) != identity(Recognition::Whole)
@@ -104,22 +95,14 @@ pub(super) fn is_heartbeat(aggregate_type: &str, event_type: &str) -> bool {
 }
 
 /// The error is a problem with a hint.
-pub(super) fn read(message: &Incoming, body: Decoded, rules: Rules<'_>) -> Result<Reading, String> {
+pub(super) fn read(message: &Incoming, translation: Translation, rules: Rules<'_>) -> Result<Reading, String> {
     let with_hint = |problem: String| match problem.contains("; hint: ") {
         true => problem,
         false => format!("{problem}; hint: {FIELDS_HINT}"),
     };
 
     let mut opened = envelope::open(message, rules).map_err(with_hint)?;
-    match body {
-        Decoded::Unchanged => {}
-        Decoded::Invalid(problem) => return Err(format!("{problem}; hint: {REGISTRY_HINT}")),
-        Decoded::Json(json) => {
-            let outdated = ["content_type", "content-type", "ce_datacontenttype", ID_HEADER];
-            opened.headers.retain(|name, _| !outdated.contains(&&**name));
-            opened.body = Some(json.into());
-        }
-    }
+    translation.apply(&mut opened, rules)?;
     read_fields(message, opened, rules).map_err(with_hint)
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use postbox_engine::{Event, EventParts, Headers, Route, Rule};
+use postbox_sinks::internal::schemas::ID_HEADER;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -30,7 +31,11 @@ fn decoded(message: Incoming, config: &str) -> QueueEvent {
 fn event_of(fetched: Fetched, config: &str) -> QueueEvent {
     let settings = &settings(config);
     let topic = settings.topics.first().map_or("outbox.event.order", String::as_str);
-    event(fetched, Decoded::Unchanged, Rules { settings, recognition: settings.recognition.unwrap_or_default(), topic })
+    event(
+        fetched,
+        Translation::default(),
+        Rules { settings, recognition: settings.recognition.unwrap_or_default(), topic },
+    )
 }
 
 fn is_dead_with(event: &QueueEvent, words: &str) -> bool {

@@ -80,10 +80,8 @@ pub(crate) fn assert_documented(method: &str, path: &str, status: u16, body: &Va
         route[method]["responses"].get(status.to_string()).unwrap_or(&document["components"]["responses"]["Error"]);
     document["$ref"] = response["content"]["application/json"]["schema"]["$ref"].clone();
     forbid_other_fields(&mut document);
-    let (mut schemas, mut compiler) = (boon::Schemas::new(), boon::Compiler::new());
-    compiler.add_resource("urn:openapi", document).unwrap();
-    let schema = compiler.compile("urn:openapi", &mut schemas).unwrap();
-    schemas.validate(body, schema).unwrap_or_else(|error| panic!("{method} {path}: {error:#}\n{body}"));
+    jsonschema::validate(&document, body)
+        .unwrap_or_else(|error| panic!("{method} {path}: {}: {error}\n{body}", error.instance_path()));
 }
 
 /// Clients must accept new fields, but the document must describe all that exist today.

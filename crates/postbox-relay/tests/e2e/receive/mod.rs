@@ -8,6 +8,7 @@ mod erase;
 #[cfg(feature = "server-tests")]
 mod operations;
 mod queue;
+mod setups;
 mod worker;
 
 use crate::harness::{Folder, Running, until};

@@ -130,7 +130,17 @@ fn a_receiver_decodes_what_an_independent_client_has_written() {
     scene.python("write", &json!(EVENTS).to_string());
     scene.outbox.configure(&scene.consumer(&billing));
     scene.outbox.folder.ok(&["migrate"]);
+    let receiver = scene.outbox.folder.start(&["receive"]);
+    receiver.stderr.wait_for("set registry.encoded_keys");
+    billing.wait_for(3);
+    receiver.stop();
+
+    scene.outbox.configure(&(scene.consumer(&billing) + "encoded_keys = true"));
+    scene.outbox.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
     let _receiver = scene.outbox.folder.start(&["receive"]);
+    let sql = "SELECT DISTINCT aggregate_id FROM postbox.queue_event";
+    let keys = || crate::postgres::execute(billing.0.rsplit('/').next().unwrap(), sql);
+    crate::harness::until("the keys are decoded", || keys() == [[Some("Zoë".to_owned())]]);
     assert_received_as_published(&billing);
 }
 

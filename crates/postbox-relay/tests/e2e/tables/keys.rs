@@ -104,3 +104,85 @@ fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
     shop.sql(&format!("COMMIT PREPARED '{}'", shop.database));
     assert_ne!(messages(&relay, 1)[0]["id"], before[0]["id"]);
 }
+
+#[test]
+fn a_new_event_in_the_mysql_outbox_does_not_inherit_a_dead_ones_state() {
+    for (policy, stays) in [("skip", true), ("block", true), ("block", false)] {
+        let shop = Shop::mysql().with_short_lease();
+        shop.write_config(&format!(
+            "[stream.main]\nsink = 'stdout'\ndead = '{policy}'\nroutes = [{{ event_type = 'order.*', topic = 'o' }}]"
+        ));
+        shop.folder.ok(&["migrate"]);
+        shop.folder.ok(&["publish", "order", "a", "unroutable", "0"]);
+        let mut relay = Some(shop.folder.leading_relay());
+        shop.wait_for_status("dead", 1);
+        if !stays {
+            relay.take().unwrap().stop();
+        }
+
+        shop.sql("TRUNCATE outbox");
+        shop.insert("a1 a2");
+        if !stays {
+            shop.folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
+        }
+
+        let relay = relay.unwrap_or_else(|| shop.folder.leading_relay());
+        assert!(names(&relay, 2).starts_with("a1 a2"), "{policy}");
+        shop.wait_for_status("dead", 0);
+    }
+}
+
+#[test]
+fn a_mysql_table_that_is_swapped_away_with_unsent_rows_stops_the_stream() {
+    let shop = Shop::mysql();
+    shop.install("", "");
+    shop.insert("a1");
+    shop.relay_once(1);
+    shop.insert("a2 a3");
+
+    wait_for_the_next_second(&shop);
+    shop.sql("CREATE TABLE fresh LIKE outbox; ALTER TABLE fresh AUTO_INCREMENT = 10; RENAME TABLE outbox TO former, fresh TO outbox");
+    shop.folder.run_relay(&[]).failed_with(1, &["2 unsent rows are left in", "`former`"]);
+
+    let hint = shop.check(3, &["2 unsent rows"]);
+    shop.sql(hint.split_once("hint: run ").unwrap().1.split_once("; if no row").unwrap().0);
+    assert_eq!(names(&shop.folder.leading_relay(), 2), "a2 a3");
+}
+
+#[test]
+fn two_mysql_outboxes_that_are_altered_together_are_not_taken_for_a_swap() {
+    let shop = Shop::mysql();
+    shop.sql(&format!("{OUTBOX}; CREATE TABLE twin LIKE outbox"));
+    for (table, stream) in [("outbox", "main"), ("twin", "other")] {
+        shop.write_config(&format!(
+            "source.type = 'table'\nsource.table.name = '{table}'\nstream.{stream}.sink = 'stdout'"
+        ));
+        shop.folder.ok(&["migrate"]);
+        crate::once::once(&shop.folder, 0, 0);
+    }
+
+    shop.insert("a1");
+    shop.sql("ALTER TABLE outbox FORCE; ALTER TABLE twin FORCE");
+    crate::once::once(&shop.folder, 0, 0);
+}
+
+#[test]
+fn an_archive_beside_an_altered_mysql_table_is_not_taken_for_a_swap() {
+    let shop = Shop::mysql();
+    shop.install("", "");
+    shop.insert("a1");
+    shop.sql("ALTER TABLE outbox FORCE; CREATE TABLE archive AS SELECT * FROM outbox");
+    shop.relay_once(1);
+
+    wait_for_the_next_second(&shop);
+    shop.sql("DELETE FROM outbox; ALTER TABLE outbox FORCE");
+    shop.insert("a2");
+    shop.relay_once(1);
+}
+
+/// Creation times have whole seconds.
+fn wait_for_the_next_second(shop: &Shop) {
+    let is_old =
+        "SELECT max(create_time) < current_timestamp FROM information_schema.tables WHERE table_schema = database()";
+    shop.wait_for_sql(is_old, "1");
+}

@@ -222,3 +222,12 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
     assert_eq!(header("axon-message-aggregate-seq"), 4_i64.to_be_bytes());
     assert_eq!(header("axon-message-timestamp"), 1_767_323_045_678_i64.to_be_bytes());
 }
+
+on_both_servers!(djangos_routing_key_can_have_a_slash);
+
+fn djangos_routing_key_can_have_a_slash(shop: &Shop) {
+    let fixture = Fixture::install(shop, "django-outbox-pattern");
+    shop.sql("UPDATE published SET destination = '/exchange/a%2Fb/c%2Fd'");
+    fixture.configure(shop, "", "sink = 'rabbitmq'\nrabbitmq.url = 'amqp://127.0.0.1:1'");
+    shop.check(3, &["destination: /exchanges/a%2Fb/c/d"]);
+}

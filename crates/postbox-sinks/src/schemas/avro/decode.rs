@@ -1,6 +1,6 @@
 //! Reads Avro as plain JSON, in the forms that `encode` accepts.
 
-use super::{Avro, Decimal, Shape, Type};
+use super::{Avro, BRANCH_MEMBER, Content, Field, PRECISION_MAX, Shape, Type};
 use crate::schemas::json::DEPTH_MAX;
 use crate::schemas::number::take_zigzag;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -23,8 +23,20 @@ struct Reader<'a> {
 
 pub(super) fn read(avro: &Avro, data: &[u8]) -> Read<Vec<u8>> {
     let mut reader = Reader { avro, input: data, out: Vec::with_capacity(data.len() * 2) };
-    reader.value(&avro.root, 0)?;
+    match &avro.root {
+        Type::Bytes(content) => reader.take(data.len()).and_then(|bytes| reader.bytes(bytes, *content))?,
+        root => reader.value(root, 0)?,
+    }
+
     if reader.input.is_empty() { Ok(reader.out) } else { Err("has bytes after its end") }
+}
+
+/// The unscaled number and the scale.
+pub(super) fn split_big_decimal(mut bytes: &[u8]) -> Option<(&[u8], i32)> {
+    let size = usize::try_from(take_zigzag(&mut bytes)?).ok()?;
+    let number = bytes.split_off(..size)?;
+    let scale = take_zigzag(&mut bytes)?.try_into().ok()?;
+    bytes.is_empty().then_some((number, scale))
 }
 
 impl<'a> Reader<'a> {
@@ -45,7 +57,7 @@ impl<'a> Reader<'a> {
             },
             Type::Float => self.array().map(f32::from_le_bytes).map(|number| self.float(number))?,
             Type::Double => self.array().map(f64::from_le_bytes).map(|number| self.float(number))?,
-            Type::Bytes(decimal) => self.sized().and_then(|bytes| self.bytes(bytes, *decimal))?,
+            Type::Bytes(content) => self.sized().and_then(|bytes| self.bytes(bytes, *content))?,
             Type::String | Type::Uuid => self.string()?,
             Type::Array(item) => self.blocks(*b"[]", |reader| reader.value(item, depth + 1))?,
             Type::Map(item) => self.blocks(*b"{}", |reader| {
@@ -53,7 +65,7 @@ impl<'a> Reader<'a> {
                 reader.out.push(b':');
                 reader.value(item, depth + 1)
             })?,
-            Type::Union(branches) => self.one_of(branches).and_then(|branch| self.value(branch, depth))?,
+            Type::Union(branches) => self.union(branches, depth)?,
             Type::Named(index) => self.named(&self.avro.named[*index].shape, depth)?,
         }
         Ok(())
@@ -62,19 +74,43 @@ impl<'a> Reader<'a> {
     fn named(&mut self, shape: &Shape, depth: usize) -> Read {
         match shape {
             Shape::Enum(symbols) => self.one_of(symbols).map(|symbol| self.put(symbol)),
-            Shape::Fixed(size, decimal) => self.take(*size).and_then(|bytes| self.bytes(bytes, *decimal)),
-            Shape::Record(fields) => {
-                self.out.push(b'{');
-                for (n, field) in fields.iter().enumerate() {
-                    self.out.extend((n > 0).then_some(b','));
-                    self.put(&field.name);
-                    self.out.push(b':');
-                    self.value(&field.kind, depth + 1)?;
-                }
-                self.out.push(b'}');
-                Ok(())
-            }
+            Shape::Fixed(size, content) => self.take(*size).and_then(|bytes| self.bytes(bytes, *content)),
+            Shape::Record(fields) => self.record(fields, None, depth),
         }
+    }
+
+    /// A record says its name if another branch could give the same JSON.
+    fn union(&mut self, branches: &[Type], depth: usize) -> Read {
+        let avro = self.avro;
+        let branch = self.one_of(branches)?;
+        let Some(Shape::Record(fields)) = avro.shape(branch) else { return self.value(branch, depth) };
+
+        let is_shared = |other: &Field| fields.iter().any(|field| field.name == other.name);
+        let looks_alike = |other: &Type| match avro.shape(other) {
+            Some(Shape::Record(others)) => {
+                other != branch && others.len() == fields.len() && others.iter().all(is_shared)
+            }
+            _ => matches!(other, Type::Map(_)),
+        };
+        self.record(fields, branches.iter().any(looks_alike).then(|| avro.name_of(branch)), depth)
+    }
+
+    fn record(&mut self, fields: &[Field], name: Option<&str>, depth: usize) -> Read {
+        self.out.push(b'{');
+        if let Some(name) = name {
+            self.put(BRANCH_MEMBER);
+            self.out.push(b':');
+            self.put(name);
+        }
+
+        for (n, field) in fields.iter().enumerate() {
+            self.out.extend((n > 0 || name.is_some()).then_some(b','));
+            self.put(&field.name);
+            self.out.push(b':');
+            self.value(&field.kind, depth + 1)?;
+        }
+        self.out.push(b'}');
+        Ok(())
     }
 
     fn blocks(&mut self, [open, close]: [u8; 2], item: impl Fn(&mut Self) -> Read) -> Read {
@@ -96,15 +132,29 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn bytes(&mut self, bytes: &[u8], decimal: Option<Decimal>) -> Read {
-        let Some(Decimal { scale, .. }) = decimal else {
-            self.put(&BASE64_STANDARD.encode(bytes));
-            return Ok(());
-        };
+    fn bytes(&mut self, bytes: &[u8], content: Content) -> Read {
+        match content {
+            Content::Raw => self.put(&BASE64_STANDARD.encode(bytes)),
+            Content::Uuid => self.put(&uuid::Uuid::from_slice(bytes).map_err(|_| MISMATCH)?.to_string()),
+            Content::Decimal { scale, .. } => self.decimal(bytes, scale as usize)?,
+            Content::BigDecimal => {
+                let (number, scale) = split_big_decimal(bytes).ok_or(MISMATCH)?;
+                if (0..=PRECISION_MAX as i32).contains(&scale) {
+                    return self.decimal(number, scale as usize);
+                }
+                self.decimal(number, 0)?;
+                self.out.extend(format!("e{}", -i64::from(scale)).bytes());
+            }
+        }
+        Ok(())
+    }
+
+    fn decimal(&mut self, bytes: &[u8], scale: usize) -> Read {
         if bytes.len() > DECIMAL_BYTES_MAX {
             return Err(MISMATCH);
         }
-        let (number, scale) = (BigInt::from_signed_bytes_be(bytes), scale as usize);
+
+        let number = BigInt::from_signed_bytes_be(bytes);
         let mut digits = format!("{:0>width$}", number.magnitude().to_string(), width = scale + 1);
         if scale > 0 {
             digits.insert(digits.len() - scale, '.');

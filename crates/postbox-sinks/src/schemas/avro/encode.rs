@@ -1,8 +1,11 @@
-//! Writes plain JSON as Avro. A union's value needs no wrapper: it takes the first branch that it fits exactly.
+//! Writes plain JSON as Avro.
 
-use super::{Avro, Decimal, Field, Shape, Type};
+mod union;
+
+use super::decode::split_big_decimal;
+use super::{Avro, Content, Field, PRECISION_MAX, Shape, Type};
 use crate::schemas::json::{DEPTH_MAX, Fit, Json, Misfit};
-use crate::schemas::number::{float, integer, put_zigzag, unscaled};
+use crate::schemas::number::{NON_FINITE, float, integer, put_zigzag, real, unscaled, written_scale};
 use num_bigint::BigInt;
 use std::borrow::Cow;
 
@@ -17,18 +20,20 @@ pub(super) struct Writer<'a> {
     steps_left: usize,
     /// How many defaults are being written. A default has Avro's own JSON form, in which bytes are Latin-1 text.
     defaults: usize,
+    /// A union could not choose, so the one around it must not take another branch instead.
+    is_undecided: bool,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(avro: &'a Avro, bytes: usize, out: &'a mut Vec<u8>) -> Writer<'a> {
-        Writer { avro, out, steps_left: STEPS_PER_BYTE * (bytes + 1_000), defaults: 0 }
+        Writer { avro, out, steps_left: STEPS_PER_BYTE * (bytes + 1_000), defaults: 0, is_undecided: false }
     }
 
     pub(super) fn write(&mut self, kind: &Type, value: &Json<'_>) -> Fit {
         let exhausted = || Misfit::new("fits too many branches of nested unions to choose one");
         self.steps_left = self.steps_left.checked_sub(1).ok_or_else(exhausted)?;
         match (kind, value) {
-            (Type::Union(branches), _) => self.union(branches, value)?,
+            (Type::Union(branches), _) => self.union(branches, value, None)?,
             _ if !self.may_fit(kind, value) => return Err(Misfit::expected(self.describe(kind), value)),
             (Type::Boolean, Json::Bool(flag)) => self.out.push(u8::from(*flag)),
             (Type::Int, Json::Number(text)) => put_zigzag(self.out, integer::<i32>(text)?.into()),
@@ -40,13 +45,13 @@ impl<'a> Writer<'a> {
             }
             (Type::Float, Json::Number(text)) => self.out.extend(float::<f32>(text)?.to_le_bytes()),
             (Type::Double, Json::Number(text)) => self.out.extend(float::<f64>(text)?.to_le_bytes()),
-            (Type::Uuid, Json::String(text))
-                if self.defaults == 0 && (text.len() != 36 || uuid::Uuid::try_parse(text).is_err()) =>
-            {
+            (Type::Float, Json::String(text)) => self.out.extend(real::<f32>(text)?.to_le_bytes()),
+            (Type::Double, Json::String(text)) => self.out.extend(real::<f64>(text)?.to_le_bytes()),
+            (Type::Uuid, Json::String(text)) if self.defaults == 0 && hyphenated_uuid(text).is_none() => {
                 return Err(Misfit::new("is not a UUID"));
             }
             (Type::String | Type::Uuid, Json::String(text)) => self.sized(text.as_bytes()),
-            (Type::Bytes(decimal), _) => self.bytes(*decimal, value).map(|bytes| self.sized(&bytes))?,
+            (Type::Bytes(content), _) => self.bytes(*content, value).map(|bytes| self.sized(&bytes))?,
             (Type::Array(item), Json::Array(items)) => {
                 self.block(items.iter().enumerate(), |writer, (n, value)| {
                     writer.write(item, value).map_err(|e| e.in_item(n))
@@ -70,9 +75,11 @@ impl<'a> Writer<'a> {
                 let index = symbols.iter().position(|symbol| symbol == text);
                 put_zigzag(self.out, index.ok_or_else(|| Misfit::new("is not a symbol of the enum"))? as i64);
             }
-            (Shape::Fixed(size, decimal), _) => {
-                let bytes = self.bytes(*decimal, value)?;
-                let padding = size.checked_sub(bytes.len()).filter(|padding| *padding == 0 || decimal.is_some());
+            (Shape::Fixed(size, content), _) => {
+                let bytes = self.bytes(*content, value)?;
+                let padding = size
+                    .checked_sub(bytes.len())
+                    .filter(|padding| *padding == 0 || matches!(content, Content::Decimal { .. }));
                 let padding = padding.ok_or_else(|| Misfit::new(format!("does not have {size} bytes")))?;
                 let sign = if bytes.first().is_some_and(|first| *first >= 0x80) { 0xff } else { 0 };
                 self.out.extend(std::iter::repeat_n(sign, padding).chain(bytes));
@@ -113,26 +120,7 @@ impl<'a> Writer<'a> {
         written.map_err(|_| invalid())
     }
 
-    fn union(&mut self, branches: &[Type], value: &Json<'_>) -> Fit {
-        let start = self.out.len();
-        let mut misfits = Vec::new();
-        for (index, branch) in branches.iter().enumerate() {
-            if self.may_fit(branch, value) {
-                put_zigzag(self.out, index as i64);
-                let Err(misfit) = self.write(branch, value) else { return Ok(()) };
-                self.out.truncate(start);
-                misfits.push(misfit);
-            }
-        }
-        let kinds = Vec::from_iter(branches.iter().map(|branch| self.describe(branch)));
-        Err(match <[Misfit; 1]>::try_from(misfits) {
-            Ok([only]) => only,
-            Err(misfits) if misfits.is_empty() => Misfit::expected(&kinds.join(" or "), value),
-            Err(_) => Misfit::new("fits no branch of the union"),
-        })
-    }
-
-    fn bytes(&self, decimal: Option<Decimal>, value: &Json<'_>) -> Fit<Vec<u8>> {
+    pub(super) fn bytes(&self, content: Content, value: &Json<'_>) -> Fit<Vec<u8>> {
         let text = match value {
             Json::String(text) if self.defaults > 0 => {
                 return text
@@ -144,9 +132,20 @@ impl<'a> Writer<'a> {
             Json::Number(text) => *text,
             other => other.as_str().unwrap_or_default(),
         };
-        let Some(Decimal { precision, scale }) = decimal else { return value.base64() };
-        let number: BigInt = unscaled(text, scale, precision)?.parse().expect("the text is an integer");
-        Ok(number.to_signed_bytes_be())
+
+        match content {
+            Content::Raw => value.base64(),
+            Content::Uuid => match hyphenated_uuid(text) {
+                Some(uuid) => Ok(uuid.as_bytes().into()),
+                None => {
+                    value.base64().ok().filter(|bytes| bytes.len() == 16).ok_or_else(|| Misfit::new("is not a UUID"))
+                }
+            },
+            Content::Decimal { precision, scale } => decimal(text, scale, precision),
+            // A writer may also have encoded the number itself.
+            Content::BigDecimal => big_decimal(text)
+                .or_else(|misfit| value.base64().ok().filter(|bytes| split_big_decimal(bytes).is_some()).ok_or(misfit)),
+        }
     }
 
     fn sized(&mut self, bytes: &[u8]) {
@@ -168,16 +167,22 @@ impl<'a> Writer<'a> {
 
     /// Whether the type takes this kind of JSON value at all.
     fn may_fit(&self, kind: &Type, value: &Json<'_>) -> bool {
-        let shape = if let Type::Named(index) = kind { Some(&self.avro.named[*index].shape) } else { None };
+        let shape = self.avro.shape(kind);
         match value {
             Json::Null => *kind == Type::Null,
             Json::Bool(_) => *kind == Type::Boolean,
             Json::Number(_) => {
                 matches!(
                     kind,
-                    Type::Int | Type::Long | Type::Float | Type::Double | Type::Time(_) | Type::Bytes(Some(_))
-                ) || matches!(shape, Some(Shape::Fixed(_, Some(_))))
+                    Type::Int
+                        | Type::Long
+                        | Type::Float
+                        | Type::Double
+                        | Type::Time(_)
+                        | Type::Bytes(Content::Decimal { .. } | Content::BigDecimal)
+                ) || matches!(shape, Some(Shape::Fixed(_, Content::Decimal { .. })))
             }
+            Json::String(text) if matches!(kind, Type::Float | Type::Double) => NON_FINITE.contains(&&**text),
             Json::String(_) => {
                 matches!(kind, Type::String | Type::Uuid | Type::Time(_) | Type::Bytes(_))
                     || matches!(shape, Some(Shape::Enum(_) | Shape::Fixed(..)))
@@ -192,8 +197,8 @@ impl<'a> Writer<'a> {
             Type::Null => "null",
             Type::Boolean => "a boolean",
             Type::Int | Type::Long => "a whole number",
-            Type::Float | Type::Double | Type::Bytes(Some(_)) => "a number",
-            Type::Bytes(None) => "a base64 string",
+            Type::Float | Type::Double | Type::Bytes(Content::Decimal { .. } | Content::BigDecimal) => "a number",
+            Type::Bytes(_) => "a base64 string",
             Type::String | Type::Uuid => "a string",
             Type::Time(_) => "a date or time",
             Type::Array(_) => "an array",
@@ -202,9 +207,31 @@ impl<'a> Writer<'a> {
             Type::Named(index) => match self.avro.named[*index].shape {
                 Shape::Record(_) => "an object",
                 Shape::Enum(_) => "a symbol of the enum",
-                Shape::Fixed(_, Some(_)) => "a number",
-                Shape::Fixed(_, None) => "a base64 string",
+                Shape::Fixed(_, Content::Decimal { .. }) => "a number",
+                Shape::Fixed(_, Content::Uuid) => "a UUID",
+                Shape::Fixed(..) => "a base64 string",
             },
         }
     }
+}
+
+fn hyphenated_uuid(text: &str) -> Option<uuid::Uuid> {
+    uuid::Uuid::try_parse(text).ok().filter(|_| text.len() == 36)
+}
+
+fn decimal(text: &str, scale: u32, precision: u32) -> Fit<Vec<u8>> {
+    let number: BigInt = unscaled(text, scale, precision)?.parse().expect("the text is an integer");
+    Ok(number.to_signed_bytes_be())
+}
+
+/// The unscaled number as `bytes`, and the scale as `int`.
+fn big_decimal(text: &str) -> Fit<Vec<u8>> {
+    let scale = written_scale(text).min(PRECISION_MAX);
+    let number = decimal(text, scale, PRECISION_MAX)?;
+
+    let mut out = Vec::new();
+    put_zigzag(&mut out, number.len() as i64);
+    out.extend(number);
+    put_zigzag(&mut out, scale.into());
+    Ok(out)
 }

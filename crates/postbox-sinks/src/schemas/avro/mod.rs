@@ -12,8 +12,17 @@ mod time;
 use super::json::{Fit, Json};
 use time::Time;
 
+/// Names the record that an object in a union is. No field can have this name.
+const BRANCH_MEMBER: &str = "-type";
+/// Beside that member, holds the value of a branch that is no record.
+const VALUE_MEMBER: &str = "-value";
+/// Bounds the size of a number. Databases allow 38 to 1,000 digits.
+const PRECISION_MAX: u32 = 1_000;
+
 pub(super) struct Avro {
     root: Type,
+    /// If the root is a union: the branch that every payload takes.
+    branch: Option<usize>,
     /// Records, enums and fixed types, which may be recursive.
     named: Vec<Named>,
 }
@@ -26,7 +35,7 @@ enum Type {
     Long,
     Float,
     Double,
-    Bytes(Option<Decimal>),
+    Bytes(Content),
     String,
     Uuid,
     Time(Time),
@@ -37,10 +46,17 @@ enum Type {
     Named(usize),
 }
 
+/// What the bytes of a `bytes` or `fixed` type mean.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Decimal {
-    precision: u32,
-    scale: u32,
+enum Content {
+    Raw,
+    Decimal {
+        precision: u32,
+        scale: u32,
+    },
+    /// A decimal that carries its own scale.
+    BigDecimal,
+    Uuid,
 }
 
 struct Named {
@@ -51,7 +67,7 @@ struct Named {
 enum Shape {
     Record(Vec<Field>),
     Enum(Vec<String>),
-    Fixed(usize, Option<Decimal>),
+    Fixed(usize, Content),
 }
 
 struct Field {
@@ -62,6 +78,44 @@ struct Field {
 }
 
 impl Avro {
+    /// Chooses a branch of the root. Any other `record` only names the subject.
+    pub(super) fn with_record(self, record: Option<&str>) -> Avro {
+        let Type::Union(branches) = &self.root else { return self };
+        Avro { branch: record.and_then(|record| self.branch_named(branches, record)), ..self }
+    }
+
+    fn shape(&self, kind: &Type) -> Option<&Shape> {
+        if let Type::Named(index) = kind { Some(&self.named[*index].shape) } else { None }
+    }
+
+    /// The name of a union's branch in Avro's JSON encoding.
+    fn name_of(&self, kind: &Type) -> &str {
+        match kind {
+            Type::Null => "null",
+            Type::Boolean => "boolean",
+            Type::Int | Type::Time(Time { is_int: true, .. }) => "int",
+            Type::Long | Type::Time(_) => "long",
+            Type::Float => "float",
+            Type::Double => "double",
+            Type::Bytes(_) => "bytes",
+            Type::String | Type::Uuid => "string",
+            Type::Array(_) => "array",
+            Type::Map(_) => "map",
+            Type::Union(_) => "union",
+            Type::Named(index) => &self.named[*index].name,
+        }
+    }
+
+    /// The namespace may be left out if only one branch has the name.
+    fn branch_named(&self, branches: &[Type], name: &str) -> Option<usize> {
+        let names = || branches.iter().map(|branch| self.name_of(branch));
+        let is_short_for = |full: &str| full.rsplit('.').next() == Some(name);
+
+        let by_short_name =
+            names().position(is_short_for).filter(|first| names().rposition(is_short_for) == Some(*first));
+        names().position(|full| full == name).or(by_short_name)
+    }
+
     pub(super) fn record(&self) -> Option<&str> {
         if let Type::Named(index) = self.root { Some(&self.named[index].name) } else { None }
     }
@@ -78,7 +132,13 @@ impl Avro {
 
     /// `bytes` is the size of the document's text.
     pub(super) fn encode(&self, document: &Json<'_>, bytes: usize, out: &mut Vec<u8>) -> Fit {
-        encode::Writer::new(self, bytes, out).write(&self.root, document)
+        let mut writer = encode::Writer::new(self, bytes, out);
+        match &self.root {
+            Type::Union(branches) => writer.union(branches, document, self.branch),
+            // Confluent's clients write no length for such a schema.
+            Type::Bytes(content) => writer.bytes(*content, document).map(|bytes| out.extend(bytes)),
+            root => writer.write(root, document),
+        }
     }
 
     pub(super) fn decode(&self, data: &[u8]) -> Result<Vec<u8>, String> {

@@ -1,11 +1,8 @@
 //! Parses an Avro schema. The registry has validated it, so this module checks only what the conversion relies on.
 
 use super::time::Time;
-use super::{Avro, Decimal, Field, Named, Shape, Type};
+use super::{Avro, Content, Field, Named, PRECISION_MAX, Shape, Type};
 use serde_json::Value;
-
-/// Bounds the size of a number. Databases allow 38 to 1,000 digits.
-const PRECISION_MAX: u64 = 1_000;
 
 struct Parser<'a> {
     named: Vec<Named>,
@@ -17,7 +14,7 @@ impl Avro {
     pub(in crate::schemas) fn compile(text: &str, imports: &[(String, String)]) -> Result<Avro, String> {
         let mut parser = Parser { named: Vec::new(), imports: imports.iter().collect() };
         let root = parser.document(text)?;
-        Ok(Avro { root, named: parser.named })
+        Ok(Avro { root, branch: None, named: parser.named })
     }
 }
 
@@ -34,10 +31,19 @@ fn list_of<'a>(schema: &'a Value, key: &str) -> Result<&'a Vec<Value>, String> {
 }
 
 /// As the specification demands, an invalid logical type is ignored.
-fn decimal(schema: &Value) -> Option<Decimal> {
-    let precision = schema["precision"].as_u64().filter(|precision| (1..=PRECISION_MAX).contains(precision))?;
+fn content(kind: &str, schema: &Value) -> Content {
+    match (kind, schema["logicalType"].as_str()) {
+        (_, Some("decimal")) => decimal(schema).unwrap_or(Content::Raw),
+        ("bytes", Some("big-decimal")) => Content::BigDecimal,
+        ("fixed", Some("uuid")) if schema["size"] == 16 => Content::Uuid,
+        _ => Content::Raw,
+    }
+}
+
+fn decimal(schema: &Value) -> Option<Content> {
+    let precision = schema["precision"].as_u64().filter(|precision| (1..=PRECISION_MAX.into()).contains(precision))?;
     let scale = schema.get("scale").map_or(Some(0), Value::as_u64).filter(|scale| *scale <= precision)?;
-    (schema["logicalType"] == "decimal").then_some(Decimal { precision: precision as u32, scale: scale as u32 })
+    Some(Content::Decimal { precision: precision as u32, scale: scale as u32 })
 }
 
 impl Parser<'_> {
@@ -68,7 +74,7 @@ impl Parser<'_> {
             "long" => Time::named(kind, logical).map_or(Type::Long, Type::Time),
             "float" => Type::Float,
             "double" => Type::Double,
-            "bytes" => Type::Bytes(decimal(schema)),
+            "bytes" => Type::Bytes(content(kind, schema)),
             "string" if logical == "uuid" => Type::Uuid,
             "string" => Type::String,
             "array" => Type::Array(self.parse(&schema["items"], namespace)?.into()),
@@ -91,7 +97,7 @@ impl Parser<'_> {
             }
             "fixed" => {
                 let size = schema["size"].as_u64().and_then(|size| u16::try_from(size).ok());
-                Shape::Fixed(size.ok_or("a fixed type needs a `size` below 65,536")?.into(), decimal(schema))
+                Shape::Fixed(size.ok_or("a fixed type needs a `size` below 65,536")?.into(), content(kind, schema))
             }
             _ => {
                 let fields = list_of(schema, "fields")?.iter().map(|field| self.field(field, &namespace));

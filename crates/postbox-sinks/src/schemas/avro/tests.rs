@@ -27,6 +27,17 @@ fn the_bytes_are_those_of_the_specification() {
 }
 
 #[test]
+fn plain_bytes_have_no_length_and_a_big_decimal_has_its_scale() {
+    assert_eq!(encode(r#""bytes""#, r#""AP8=""#).unwrap(), [0, 255]);
+
+    let schema = format!("[{}]", logical("bytes", "big-decimal"));
+    for json in ["12.34", r#""1234e-2""#, r#""BATSBA==""#] {
+        assert_eq!(encode(&schema, json).unwrap(), [0, 8, 4, 0x04, 0xd2, 4], "{json}");
+    }
+    assert_eq!(decode(&schema, &[0, 6, 2, 7, 5]).unwrap(), "7e3");
+}
+
+#[test]
 fn every_type_survives_a_round_trip() {
     for (schema, json) in [
         (r#""long""#.into(), "-9223372036854775808"),
@@ -36,6 +47,10 @@ fn every_type_survives_a_round_trip() {
         (r#"{"type": "map", "values": ["null", "boolean"]}"#.into(), r#"{"z":null,"é\n":true}"#),
         (logical("bytes", "decimal"), "1234567890123456789012345678.10"),
         (logical("fixed", "decimal"), "-0.05"),
+        (logical("bytes", "big-decimal"), "-12.50"),
+        (logical("fixed", "uuid").replace("13", "16"), r#""0198c0de-0000-7000-8000-00000000002a""#),
+        (logical("long", "timestamp-millis"), r#""9999-12-31T23:59:59Z""#),
+        (r#"["null", "float"]"#.into(), r#""NaN""#),
         (logical("int", "date"), r#""1969-12-31""#),
         (logical("int", "time-millis"), r#""09:30:00.5""#),
         (logical("long", "timestamp-micros"), r#""1969-12-31T23:59:59.999999Z""#),
@@ -80,12 +95,75 @@ fn a_misfit_names_the_field_and_not_its_value() {
     }
 }
 
+const DECISION: &str = r#"[
+    {"type": "record", "name": "bank.Approved", "fields": [{"name": "loan", "type": "int"}]},
+    {"type": "record", "name": "bank.Rejected", "fields": [{"name": "loan", "type": "int"}]},
+    {"type": "record", "name": "bank.Closed", "fields": [{"name": "account", "type": "int"}]}]"#;
+
+#[test]
+fn records_that_look_alike_are_told_apart_by_name() {
+    assert!(
+        encode(DECISION, r#"{"loan": 7}"#)
+            .unwrap_err()
+            .contains(r#"as in {"-type": "bank.Rejected", "-value": VALUE}"#)
+    );
+
+    let received = decode(DECISION, &[2, 14]).unwrap();
+    assert_eq!(received, r#"{"-type":"bank.Rejected","loan":7}"#);
+    for json in [&received, r#"{"bank.Rejected": {"loan": 7}}"#, r#"{"Rejected": {"loan": 7}}"#] {
+        assert_eq!(encode(DECISION, json).unwrap(), [2, 14], "{json}");
+    }
+
+    assert_eq!(decode(DECISION, &encode(DECISION, r#"{"account": 7}"#).unwrap()).unwrap(), r#"{"account":7}"#);
+}
+
+#[test]
+fn the_entrys_record_chooses_the_branch() {
+    let avro = Avro::compile(DECISION, &[]).unwrap().with_record(Some("Rejected"));
+    let encode = |json: &str| {
+        let mut out = Vec::new();
+        avro.encode(&Json::parse(json.as_bytes()).unwrap(), json.len(), &mut out).ok().map(|()| out)
+    };
+
+    let payloads = [r#"{"loan": 7}"#, r#"{"-type": "Approved", "loan": 7}"#, r#"{"account": 7}"#];
+    assert_eq!(payloads.map(encode), [Some(vec![2, 14]), None, None]);
+}
+
+#[test]
+fn no_branch_is_taken_that_changes_the_value_or_its_meaning() {
+    let state = |name| format!(r#"{{"type": "enum", "name": "{name}", "symbols": ["OPEN"]}}"#);
+    let date = logical("int", "date");
+    let holder = format!(r#"{{"type": "record", "name": "Holder", "fields": [{{"name": "x", "type": {DECISION}}}]}}"#);
+
+    for (branches, json, taken) in [
+        (r#""int", "long""#.into(), "1", Some(0)),
+        (r#""float", "double""#.into(), "0.5", Some(0)),
+        (r#""float", "double""#.into(), "0.1", Some(1)),
+        (r#""float", "long""#.into(), "0.1", Some(0)),
+        (r#""double", "string""#.into(), r#""NaN""#, Some(1)),
+        (r#""string", "bytes""#.into(), r#"{"-type": "bytes", "-value": "test"}"#, Some(1)),
+        (format!(r#"{}, {{"type": "map", "values": "string"}}"#, state("A")), r#"{"A": "OPEN"}"#, None),
+        (r#""string", "bytes""#.into(), r#""test""#, Some(0)),
+        (r#""bytes", "string""#.into(), r#""test""#, None),
+        (r#""bytes", "string""#.into(), r#"{"string": "test"}"#, Some(1)),
+        (format!(r#"{date}, "string""#), r#""2026-01-31""#, Some(0)),
+        (format!(r#"{date}, "long""#), "5", None),
+        (format!(r#"{}, "string""#, state("A")), r#""OPEN""#, Some(0)),
+        (format!("{}, {}", state("A"), state("B")), r#""OPEN""#, None),
+        (format!(r#"{holder}, {{"type": "map", "values": "bank.Approved"}}"#), r#"{"x": {"loan": 7}}"#, None),
+    ] {
+        let found = encode(&format!("[{branches}]"), json).map(|bytes| bytes[0] / 2);
+        assert_eq!(found.map_err(|error| error.contains("fits both")), taken.ok_or(true), "{branches}: {json}");
+    }
+}
+
 #[test]
 fn no_part_of_a_time_is_dropped() {
     for (schema, text) in [
         (logical("long", "timestamp-millis"), "2026-01-31T09:30:00.0001Z"),
         (logical("long", "timestamp-millis"), "2026-01-31T09:30:00"),
         (logical("long", "local-timestamp-millis"), "2026-01-31T09:30:00+01:00"),
+        (logical("long", "timestamp-millis"), "2016-12-31T23:59:60Z"),
         (logical("int", "date"), "2026-01-31T09:30:00"),
         (logical("int", "time-millis"), "2026-01-31T09:30:00"),
         (logical("int", "time-millis"), "09:30+01"),

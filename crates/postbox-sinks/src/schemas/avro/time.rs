@@ -1,8 +1,9 @@
 //! Avro's logical types for dates and times. Each is an integer in Avro, and ISO 8601 text or that integer in JSON.
 
 use crate::schemas::json::{Fit, Misfit};
+use jiff::SignedDuration;
 use jiff::civil::{self, Date, DateTime};
-use jiff::{SignedDuration, Timestamp};
+use postbox_input::internal::rfc3339;
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 const DAY_NANOS: i128 = 86_400_000_000_000;
@@ -56,12 +57,15 @@ impl Time {
                 let time = text.parse::<civil::Time>().ok().filter(|_| is_time_only);
                 (time.map(|time| time.duration_since(civil::Time::midnight()).as_nanos()), "09:30:00")
             }
-            Kind::Instant => (text.parse::<Timestamp>().ok().map(Timestamp::as_nanosecond), "2026-01-31T09:30:00Z"),
+            Kind::Instant => (rfc3339::parse(text).map(|time| time.as_nanos()), "2026-01-31T09:30:00Z"),
             Kind::Local => {
                 (text.parse::<DateTime>().ok().filter(|_| !has_offset).map(since_epoch), "2026-01-31T09:30:00")
             }
         };
         let nanos = nanos.ok_or_else(|| Misfit::new(format!("is not written like {example}")))?;
+        if text.contains(":60") {
+            return Err(Misfit::new("is a leap second, which Avro cannot express"));
+        }
         if nanos % self.unit_nanos != 0 {
             return Err(Misfit::new("has more decimal places than the schema's unit of time"));
         }
@@ -72,7 +76,7 @@ impl Time {
     pub(super) fn format(self, value: i64) -> Option<String> {
         let nanos = i128::from(value) * self.unit_nanos;
         let seconds = i64::try_from(nanos / 1_000_000_000).ok()?;
-        let time = EPOCH.checked_add(SignedDuration::new(seconds, (nanos % 1_000_000_000) as i32)).ok()?;
+        let time = rfc3339::in_utc(SignedDuration::new(seconds, (nanos % 1_000_000_000) as i32))?;
         Some(match self.kind {
             Kind::Date => time.date().to_string(),
             Kind::OfDay => (0..DAY_NANOS).contains(&nanos).then(|| time.time().to_string())?,

@@ -2,10 +2,9 @@
 //! payload always gives the same bytes. The library's own conversion rounds floats and shuffles maps.
 
 use crate::schemas::json::{Fit, Json, Misfit};
-use crate::schemas::number::{float, integer, put_varint, put_zigzag};
+use crate::schemas::number::{integer, put_varint, put_zigzag, real};
 use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
-use std::fmt::LowerExp;
 use std::str::FromStr;
 
 /// The wire types.
@@ -158,8 +157,8 @@ fn tagged(number: u32, kind: &Kind, value: &Json<'_>, out: &mut Vec<u8>) -> Fit<
 
 fn single(kind: &Kind, value: &Json<'_>, out: &mut Vec<u8>) -> Fit {
     match (kind, value) {
-        (Kind::Double, _) => out.extend(real::<f64>(value)?.to_le_bytes()),
-        (Kind::Float, _) => out.extend(real::<f32>(value)?.to_le_bytes()),
+        (Kind::Double, _) => out.extend(real::<f64>(digits(value)?)?.to_le_bytes()),
+        (Kind::Float, _) => out.extend(real::<f32>(digits(value)?)?.to_le_bytes()),
         (Kind::Int32, _) => put_varint(out, i64::from(whole::<i32>(value)?) as u64),
         (Kind::Int64, _) => put_varint(out, whole::<i64>(value)? as u64),
         (Kind::Uint32, _) => put_varint(out, whole::<u32>(value)?.into()),
@@ -207,10 +206,4 @@ fn digits<'a>(value: &'a Json<'_>) -> Fit<&'a str> {
 
 fn whole<T: FromStr>(value: &Json<'_>) -> Fit<T> {
     integer(digits(value)?)
-}
-
-fn real<T: FromStr + LowerExp>(value: &Json<'_>) -> Fit<T> {
-    let text = digits(value)?;
-    let special = ["NaN", "Infinity", "-Infinity"].contains(&text).then(|| text.parse().ok()).flatten();
-    special.map_or_else(|| float(text), Ok)
 }

@@ -1,43 +1,43 @@
 //! Protobuf schemas, and the conversion between Protobuf's JSON mapping and its binary encoding.
 
 mod encode;
+mod files;
+mod position;
 #[cfg(test)]
 mod tests;
 
 use super::json::{Fit, Json};
-use super::number::{put_zigzag, take_zigzag};
-use base64::prelude::{BASE64_STANDARD, Engine};
-use prost::Message;
+use super::options::MessageIndexes;
+use files::Files;
+use position::Positions;
 use prost_reflect::prost_types::FileDescriptorProto;
-use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
-use protox::file::{File, FileResolver, GoogleFileResolver};
+use prost_reflect::{DynamicMessage, MessageDescriptor, ReflectMessage, SerializeOptions, Value};
+use protox::file::File;
 
 const ROOT: &str = "postbox-root.proto";
 
 pub(super) struct Protobuf {
     /// The type of the messages that are encoded.
     message: MessageDescriptor,
-}
-
-/// The schema, its references and Google's well-known types. Nothing is read from disk.
-struct Files(Vec<(String, String)>);
-
-impl FileResolver for Files {
-    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
-        let Some((_, text)) = self.0.iter().find(|(known, _)| known == name) else {
-            return GoogleFileResolver::new().open_file(name);
-        };
-        // Some clients register a compiled file in base64.
-        match BASE64_STANDARD.decode(text).ok().and_then(|bytes| FileDescriptorProto::decode(&*bytes).ok()) {
-            Some(file) => Ok(File::from_file_descriptor_proto(FileDescriptorProto { name: Some(name.into()), ..file })),
-            None => File::from_source(name, text),
-        }
-    }
+    /// Its position, which precedes the data.
+    prefix: Vec<u8>,
+    positions: Positions,
+    counting: Option<MessageIndexes>,
 }
 
 impl Protobuf {
     /// Without `record`, the file's first message is encoded.
-    pub(super) fn compile(text: &str, imports: &[(String, String)], record: Option<&str>) -> Result<Protobuf, String> {
+    pub(super) fn compile(
+        text: &str,
+        imports: &[(String, String)],
+        record: Option<&str>,
+        counting: Option<MessageIndexes>,
+    ) -> Result<Protobuf, String> {
+        let parsed = File::from_source(ROOT, text).ok().map(FileDescriptorProto::from);
+        if parsed.is_none() && text.lines().any(|line| line.trim_start().starts_with("edition")) {
+            return Err("it uses Protobuf editions, and postbox reads only proto2 and proto3".into());
+        }
+
         let files = Files([&[(ROOT.into(), text.into())], imports].concat());
         let mut compiler = protox::Compiler::with_file_resolver(files);
         compiler.open_file(ROOT).map_err(|error| format!("{error:?}").replace(ROOT, "line"))?;
@@ -53,53 +53,81 @@ impl Protobuf {
                     .ok_or_else(|| format!("it defines no message {name}"))?
             }
         };
-        Ok(Protobuf { message })
+
+        let positions = Positions { file, parsed: parsed.map(Box::new) };
+        let prefix = positions.encode(&message, counting.unwrap_or(MessageIndexes::Text));
+        Ok(Protobuf { message, prefix, positions, counting })
     }
 
     pub(super) fn record(&self) -> &str {
         self.message.full_name()
     }
 
-    /// The data follows the message's position in its file: a count, then an index for each level of nesting.
     pub(super) fn encode(&self, document: &Json<'_>, out: &mut Vec<u8>) -> Fit {
-        // A descriptor's path alternates between the number of a field and an index.
-        match self.message.path() {
-            [_, 0] => out.push(0),
-            path => {
-                put_zigzag(out, path.len() as i64 / 2);
-                path.iter().skip(1).step_by(2).for_each(|index| put_zigzag(out, (*index).into()));
-            }
-        }
+        out.extend(&self.prefix);
         encode::message(&self.message, document, out)
     }
 
-    pub(super) fn decode(&self, mut data: &[u8]) -> Result<Vec<u8>, String> {
-        let descriptor = self.indexed(&mut data).ok_or("it names a Protobuf message that its schema lacks")?;
-        let mismatch = "its Protobuf data does not match the schema";
-        let message = DynamicMessage::decode(descriptor, data).map_err(|_| mismatch)?;
-        if has_unknown_fields(&message) {
-            return Err(mismatch.into());
+    pub(super) fn decode(&self, data: &[u8]) -> Result<Vec<u8>, String> {
+        let named = |counting| self.positions.split(data, self.counting.unwrap_or(counting));
+
+        match (named(MessageIndexes::Text), named(MessageIndexes::Descriptor)) {
+            (Some((first, _)), Some((second, _))) if first != second => Err(format!(
+                "it is a {} if registry.message_indexes is \"text\", as for Confluent's Java client, and a {} if that key is \
+                 \"descriptor\"",
+                first.full_name(),
+                second.full_name()
+            )),
+            (Some((descriptor, data)), _) | (_, Some((descriptor, data))) => to_json(descriptor, data),
+            (None, None) => Err("it names a Protobuf message that its schema lacks".into()),
         }
-        let options = SerializeOptions::new()
-            .use_proto_field_name(true)
-            .stringify_64_bit_integers(false)
-            .skip_default_fields(false);
-        let mut json = serde_json::Serializer::new(Vec::with_capacity(data.len() * 2));
-        message.serialize_with_options(&mut json, &options).map_err(|_| "its Protobuf data has no JSON form")?;
-        Ok(json.into_inner())
+    }
+}
+
+fn to_json(descriptor: MessageDescriptor, data: &[u8]) -> Result<Vec<u8>, String> {
+    let mismatch = "its Protobuf data does not match the schema";
+    let mut message = DynamicMessage::decode(descriptor, data).map_err(|_| mismatch)?;
+    if has_unknown_fields(&message) {
+        return Err(mismatch.into());
+    }
+    spell_out_infinities(&mut message);
+
+    let options =
+        SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false).skip_default_fields(false);
+    let mut json = serde_json::Serializer::new(Vec::with_capacity(data.len() * 2));
+    message.serialize_with_options(&mut json, &options).map_err(|_| "its Protobuf data has no JSON form")?;
+    Ok(json.into_inner())
+}
+
+/// The library would write `null` for a wrapped NaN or infinity, so those become wrapped strings.
+fn spell_out_infinities(message: &mut DynamicMessage) {
+    fn in_value(value: &mut Value) {
+        match value {
+            Value::Message(message) => spell_out_infinities(message),
+            Value::List(items) => items.iter_mut().for_each(in_value),
+            Value::Map(entries) => entries.values_mut().for_each(in_value),
+            _ => {}
+        }
     }
 
-    fn indexed(&self, data: &mut &[u8]) -> Option<MessageDescriptor> {
-        let mut next = || usize::try_from(take_zigzag(data)?).ok();
-        let count = next()?;
-        let outer = self.message.parent_file().messages().nth(if count == 0 { 0 } else { next()? })?;
-        (1..count).try_fold(outer, |outer, _| outer.child_messages().nth(next()?))
+    let descriptor = message.descriptor();
+    if !["google.protobuf.FloatValue", "google.protobuf.DoubleValue"].contains(&descriptor.full_name()) {
+        return message.fields_mut().for_each(|(_, value)| in_value(value));
     }
+
+    let number = message.get_field_by_number(1).and_then(|value| value.as_f64().or(value.as_f32().map(f64::from)));
+    let text = match number {
+        Some(f64::INFINITY) => "Infinity",
+        Some(f64::NEG_INFINITY) => "-Infinity",
+        Some(number) if number.is_nan() => "NaN",
+        _ => return,
+    };
+    *message = text.to_owned().transcode_to_dynamic();
 }
 
 /// JSON would drop them without a trace.
 fn has_unknown_fields(message: &DynamicMessage) -> bool {
-    fn in_value(value: &prost_reflect::Value) -> bool {
+    fn in_value(value: &Value) -> bool {
         value.as_message().is_some_and(has_unknown_fields)
             || value.as_list().is_some_and(|items| items.iter().any(in_value))
             || value.as_map().is_some_and(|entries| entries.values().any(in_value))

@@ -2,6 +2,7 @@
 
 use super::Protobuf;
 use crate::schemas::json::Json;
+use crate::schemas::options::MessageIndexes;
 
 const SCHEMA: &str = r#"syntax = "proto3"; package shop;
     import "google/protobuf/struct.proto"; import "google/protobuf/timestamp.proto";
@@ -18,7 +19,7 @@ const SCHEMA: &str = r#"syntax = "proto3"; package shop;
 
 fn schema(record: Option<&str>) -> Protobuf {
     let money = r#"syntax = "proto3"; package shop; message Money { fixed64 cents = 1; }"#;
-    Protobuf::compile(SCHEMA, &[("money.proto".into(), money.into())], record).unwrap()
+    Protobuf::compile(SCHEMA, &[("money.proto".into(), money.into())], record, None).unwrap()
 }
 
 fn encode(record: &str, json: &str) -> Result<Vec<u8>, String> {
@@ -38,6 +39,43 @@ fn the_position_of_the_message_precedes_its_data() {
     assert_eq!(schema(None).decode(&[4, 2, 0]).unwrap(), br#"{"price":0.0}"#);
     assert!(schema(None).decode(&[2, 4]).is_err(), "no third message");
     assert!(schema(None).decode(&[0, 8, 1]).is_err(), "an unknown field");
+}
+
+#[test]
+fn a_map_entry_has_an_index_only_if_the_text_declares_it() {
+    let compile = |tags: &str, counting| {
+        let text = format!(
+            "syntax = 'proto3'; message Account {{ {tags} message Credit {{ int32 a = 1; }} message Debit {{ int32 b = 1; }} }}"
+        );
+        Protobuf::compile(&text, &[], Some("Account.Debit"), counting).unwrap()
+    };
+    let hidden = "map<string, string> tags = 1;";
+    let declared =
+        "repeated TagsEntry tags = 1; message TagsEntry { option map_entry = true; string key = 1; string value = 2; }";
+
+    assert_eq!(compile(hidden, None).prefix, [4, 0, 2]);
+    assert_eq!(compile(hidden, Some(MessageIndexes::Descriptor)).prefix, [4, 0, 4]);
+    assert_eq!(compile(declared, None).prefix, [4, 0, 4]);
+
+    assert_eq!(compile(hidden, None).decode(&[4, 0, 0]).unwrap(), br#"{"a":0}"#);
+    assert_eq!(compile(hidden, None).decode(&[4, 0, 4]).unwrap(), br#"{"b":0}"#);
+    assert!(compile(hidden, None).decode(&[4, 0, 2]).unwrap_err().contains("message_indexes"));
+    assert_eq!(compile(hidden, Some(MessageIndexes::Text)).decode(&[4, 0, 2]).unwrap(), br#"{"b":0}"#);
+    assert_eq!(compile(declared, None).decode(&[4, 0, 2]).unwrap(), br#"{"a":0}"#);
+}
+
+#[test]
+fn common_types_need_no_reference_and_editions_are_refused() {
+    let text = r#"syntax = "proto3";
+        import "google/type/date.proto"; import "confluent/meta.proto"; import "confluent/type/decimal.proto";
+        message Bill {
+            google.type.Date due = 1;
+            confluent.type.Decimal total = 2 [(confluent.field_meta) = { params: [{ key: "scale", value: "2" }] }];
+        }"#;
+    let bill = Protobuf::compile(text, &[], None, None).unwrap();
+    assert_eq!(bill.decode(&[0, 10, 2, 16, 7]).unwrap(), br#"{"due":{"year":0,"month":7,"day":0}}"#);
+
+    assert!(Protobuf::compile("edition = '2023'; message A {}", &[], None, None).err().unwrap().contains("editions"));
 }
 
 #[test]

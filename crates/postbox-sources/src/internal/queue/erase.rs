@@ -22,14 +22,18 @@ impl Queue {
         if !erasure.proceeds(&found)? {
             return Ok(found);
         }
+
+        let mut erasing = String::new();
         for consumer in BTreeSet::from_iter(rows.iter().map(|row| row.text(0))) {
-            self.erase_queued(&consumer, &condition, erasure.discards).await?;
+            erasing += &self.erase_queued_sql(&consumer, &condition, erasure.discards).await?;
         }
         let texts = ["discard", &self.consumers[0], &erasure.words(), &erasure.who];
         let letters =
             letters.filter(|_| erasure.discards).map(|rows| format!("DELETE FROM {rows};")).unwrap_or_default();
         let record = self.record_sql(texts, erasure.why.as_deref(), found.events.cast_signed());
-        found.record = Some(self.query(ACTION, format!("BEGIN; {letters} {record}; COMMIT")).await?[0].int(0));
+        let results = self.query(ACTION, format!("BEGIN; {erasing} {letters} {record}; COMMIT")).await?;
+        found.record = results.last().map(|row| row.int(0));
+
         let left =
             self.query(ACTION, format!("SELECT count(*) FROM {schema}.queue WHERE {condition}")).await?[0].int(0);
         if left > 0 {
@@ -41,7 +45,7 @@ impl Queue {
     }
 
     /// Settling deletes the applied events. The others leave their lanes as discarded events before they are deleted.
-    async fn erase_queued(&self, consumer: &str, condition: &str, discards: bool) -> Result<(), SourceError> {
+    async fn erase_queued_sql(&self, consumer: &str, condition: &str, discards: bool) -> Result<String, SourceError> {
         let (schema, name) = (&self.schema, self.dialect.literal(consumer));
         let call = if self.dialect == Dialect::Postgres { "SELECT" } else { "CALL" };
         let settle = self.settle_sql(&name).await?;
@@ -63,7 +67,6 @@ impl Queue {
         if self.has_pieces().await? {
             statements += &format!("; {}", self.delete_orphans_sql(consumer));
         }
-        self.query(ACTION, format!("BEGIN; {lock}; {statements}; COMMIT")).await?;
-        Ok(())
+        Ok(format!("{lock}; {statements};"))
     }
 }

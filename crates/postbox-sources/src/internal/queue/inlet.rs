@@ -2,7 +2,7 @@
 
 use super::postgres::Bulk;
 use super::topics::CheckpointSql;
-use super::{Checkpoint, MIGRATE_HINT, Queue, QueueEvent, Recognition, with_grant_hint};
+use super::{Checkpoint, MIGRATE_HINT, Queue, QueueEvent, Recognition, with_queue_hint};
 use crate::error::refused;
 use crate::sql::{Connection, Dialect, Row};
 use postbox_engine::SourceError;
@@ -175,11 +175,11 @@ impl Inlet {
     }
 
     pub(super) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
-        self.connection.query(action, sql).await.map_err(with_grant_hint)
+        self.connection.query(action, sql).await.map_err(with_queue_hint)
     }
 
     async fn transaction(&self, action: &'static str, statements: Vec<String>) -> Result<Vec<Row>, SourceError> {
-        self.connection.transaction(action, statements).await.map_err(with_grant_hint)
+        self.connection.transaction(action, statements).await.map_err(with_queue_hint)
     }
 
     /// The receiver's row, if `term` holds the lease.
@@ -299,7 +299,7 @@ impl Inlet {
             self.queue.schema,
             self.name()
         );
-        Ok(self.connection.query_one("count the queue", sql).await.map_err(with_grant_hint)?.int(0).unsigned_abs())
+        Ok(self.connection.query_one("count the queue", sql).await.map_err(with_queue_hint)?.int(0).unsigned_abs())
     }
 
     /// Some of the messages that wait to be decoded again, in the order of their arrival.

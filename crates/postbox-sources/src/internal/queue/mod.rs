@@ -69,7 +69,7 @@ impl Queue {
         let part = find_part(parts, "queue")?;
         let has_ledger = connection.tables(&self.name).await?.iter().any(|table| table == "migration");
         let applied = match has_ledger {
-            true => connection.applied_migrations(&self.name, part).await.map_err(with_grant_hint)?,
+            true => connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?,
             false => Vec::new(),
         };
         if ledger::verify(&applied, part, self.dialect.checksum()).map_err(|why| problem(&why))? == 0 {
@@ -85,7 +85,7 @@ impl Queue {
             Some(connection) => connection,
             None => Box::pin(self.connect()).await?,
         };
-        let rows = connection.query(action, sql).await.map_err(with_grant_hint)?;
+        let rows = connection.query(action, sql).await.map_err(with_queue_hint)?;
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
         Ok(rows)
     }
@@ -163,8 +163,11 @@ impl Queue {
     }
 }
 
-/// The usual hint for a missing privilege prints the grants of an outbox.
-fn with_grant_hint(mut error: SourceError) -> SourceError {
+/// The usual hint for a missing privilege prints the grants of an outbox, and a sequence that is behind has none.
+fn with_queue_hint(mut error: SourceError) -> SourceError {
+    if error.message.contains("queue_operation_pkey") {
+        error.message = format!("{}; hint: after logical replication, run `postbox rebase`", error.problem());
+    }
     error.message = error.message.replace("migrate --print --roles RELAY", "migrate queue --print --roles ROLE");
     error
 }

@@ -1,6 +1,6 @@
 //! Retries and discards events, pauses consumers, and keeps the log of these operations.
 
-use super::{MIGRATE_HINT, Queue};
+use super::{MIGRATE_HINT, Queue, with_queue_hint};
 use crate::acts::{Act, Done, Record, Verb};
 use crate::admin::{Filter, PauseChange, Progress, rfc3339};
 use crate::error::refused;
@@ -36,6 +36,10 @@ impl Queue {
         if is_mysql_retry {
             self.join_pieces(&rows).await?;
         }
+
+        // A change and its record share a transaction, which no other call may use.
+        let connection = Box::pin(self.connect()).await?;
+        let run = async |sql: String| connection.query("change the events", sql).await.map_err(with_queue_hint);
 
         let mut done = Done::default();
         for consumer in
@@ -76,36 +80,31 @@ impl Queue {
                             false => format!("{call} {schema}.queue_resolve({event}, '{verb}');"),
                         }
                     });
-                    let changed =
-                        self.query("change the events", format!("BEGIN; {} COMMIT", String::from_iter(calls)));
-                    let changed: i64 = changed.await?.iter().map(|row| row.int(0)).sum();
+                    let begin = format!("BEGIN; {}", String::from_iter(calls).trim_end_matches(';'));
+                    let changed: i64 = run(begin).await?.iter().map(|row| row.int(0)).sum();
                     if changed > 0 {
-                        done.record = self.record_act(act, consumer, &mut record, changed).await?;
-                        done.events += changed.unsigned_abs();
-                        progress(done.events);
+                        done.record = run(self.record_act_sql(act, consumer, record, changed)).await?[0].int(0);
+                        record = Some(done.record);
                     }
+                    run("COMMIT".into()).await?;
+
+                    done.events += changed.unsigned_abs();
+                    progress(done.events);
                 }
             }
         }
         Ok(done)
     }
 
-    /// Adds events to the operation's record, which it creates on the first call.
-    async fn record_act(
-        &self,
-        act: &Act,
-        consumer: &str,
-        record: &mut Option<i64>,
-        events: i64,
-    ) -> Result<i64, SourceError> {
-        let sql = match record {
+    /// Adds events to the operation's record or creates it, and selects its id.
+    fn record_act_sql(&self, act: &Act, consumer: &str, record: Option<i64>, events: i64) -> String {
+        match record {
             Some(id) => format!(
                 "UPDATE {}.queue_operation SET events = events + {events} WHERE id = {id}; SELECT {id}",
                 self.schema
             ),
             None => self.record_sql([act.verb.name(), consumer, &act.words, &act.who], act.why.as_deref(), events),
-        };
-        Ok(*record.insert(self.query("record the operation", sql).await?[0].int(0)))
+        }
     }
 
     /// Inserts a record with this verb, consumer, selection and operator, and selects its id.

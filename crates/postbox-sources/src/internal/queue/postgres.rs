@@ -46,7 +46,7 @@ impl Bulk {
             }
             _ => enqueue(&self.session, inlet, part, None).await,
         };
-        stored.map_err(|error| super::with_grant_hint(crate::sql::postgres_failed("store events", error)))
+        stored.map_err(|error| super::with_queue_hint(crate::sql::postgres_failed("store events", error)))
     }
 
     /// Makes the inbox drop those events that are still queued from before its retention.

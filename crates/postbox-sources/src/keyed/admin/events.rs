@@ -1,7 +1,7 @@
 //! Lists, shows, traces, retries and discards held events. Nothing records that an event was published, so an event that
 //! is not held is reported as unknown.
 
-use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, Verb, select_streams};
+use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, select_streams};
 use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
 use crate::error::refused;
 use crate::internal::erasure::{Erased, Erasure};
@@ -21,7 +21,7 @@ const HELD_STATES: [&str; 6] = ["retry", "waiting", "delayed", "dead", "replay",
 /// How many copies are in memory at a time while their headers are compared.
 const COPIES_MAX: usize = 25;
 
-fn only_held(outbox: &Arc<dyn Outbox>) -> String {
+pub(super) fn only_held(outbox: &Arc<dyn Outbox>) -> String {
     format!(
         "a {} source knows only held events, and not which others are pending or published",
         outbox.wording().product
@@ -56,7 +56,7 @@ async fn narrowed(store: &Store, selection: &Selection, filter: &Filter) -> Resu
 }
 
 /// A value that is not a string is compared as JSON text, which is how it is sent.
-fn has_headers(json: &str, wanted: &[(String, String)]) -> bool {
+pub(super) fn has_headers(json: &str, wanted: &[(String, String)]) -> bool {
     let headers: Value = serde_json::from_str(json).unwrap_or_default();
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     wanted.iter().all(|(name, value)| headers.get(name).map(text).as_ref() == Some(value))
@@ -64,7 +64,7 @@ fn has_headers(json: &str, wanted: &[(String, String)]) -> bool {
 
 /// The named stream, or else all streams.
 async fn streams(outbox: &Arc<dyn Outbox>, name: Option<&str>) -> Result<Vec<(Store, Stored)>, SourceError> {
-    let all = lease::all(outbox).await?;
+    let all = lease::all(&**outbox).await?;
     let names = select_streams(all.iter().map(|stored| stored.stream.clone()).collect(), name).map_err(refused)?;
     let selected = all.into_iter().filter(|stored| names.contains(&stored.stream));
     Ok(selected.map(|stored| (Store::new(outbox, &stored.stream), stored)).collect())
@@ -84,7 +84,11 @@ async fn find(
         let mut found = std::collections::VecDeque::new();
         let keep = |held: Described| {
             let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
-            if held.row.id.0 <= stored.last_id && held.row.id.1 == 0 && has_state && held.matches(selection, now) {
+            if held.row.is_committed(stored.last_id)
+                && held.row.is_listed()
+                && has_state
+                && held.matches(selection, now)
+            {
                 found.push_front(held);
                 found.truncate(limit);
             }
@@ -221,26 +225,16 @@ pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Ve
     Ok(all)
 }
 
-/// The streams that an operation applies to.
-async fn targets(outbox: &Arc<dyn Outbox>, act: &Act) -> Result<Vec<(Store, Stored)>, SourceError> {
-    if act.verb == Verb::Replay {
-        let reason = only_held(outbox);
-        let hint = outbox.wording().instead_of_replay;
-        return Err(refused(format!("replay is not supported: {reason}; hint: {hint}")));
-    }
-    streams(outbox, act.selection.stream.as_deref()).await
-}
-
 pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
     let mut counts = Counts::new();
-    for (store, stored) in targets(outbox, act).await? {
+    for (store, stored) in streams(outbox, act.selection.stream.as_deref()).await? {
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
-        let affected = selected.affected.iter().map(|row| match state_name(row) {
+        let affected = selected.affected.iter().map(|row| match state_name(act, row) {
             "retry" if act.includes_failed() => crate::acts::INCLUDED_RETRY,
             state => state,
         });
-        for state in affected.chain(selected.unaffected.iter().map(state_name)) {
+        for state in affected.chain(selected.unaffected.iter().map(|row| state_name(act, row))) {
             *counts.entry(state.into()).or_default() += 1;
         }
     }
@@ -254,7 +248,7 @@ pub(super) async fn apply(
     progress: Progress<'_>,
 ) -> Result<Done, SourceError> {
     let mut total = Done::default();
-    for (store, _) in targets(outbox, act).await? {
+    for (store, _) in streams(outbox, act.selection.stream.as_deref()).await? {
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
         total.events += done.events;

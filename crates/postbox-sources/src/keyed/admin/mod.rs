@@ -1,15 +1,17 @@
-//! Implements [`Admin`]. The state knows only held events, so the commands for events see only those.
+//! Implements [`Admin`]. The state knows only held events, so the commands for events see only those, except `replay`.
 
 mod events;
+mod replay;
 mod status;
 mod streams;
 
 use super::state::lease;
 use super::state::store::Store;
 use super::{Outbox, ReadError};
-use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown, Verb};
 use crate::admin::{
-    Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Resend, RoutingSample, StreamStatus, Trace,
+    Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, RoutingSample,
+    StreamStatus, Trace,
 };
 use crate::internal::erasure::{Erased, Erasure};
 use crate::internal::{LeaseReport, Scanned, Visit};
@@ -48,22 +50,29 @@ impl Admin for KeyedAdmin {
         self.0.clone().check().await
     }
 
-    /// The log has no numbers, so the position is only before its end, or at it. The status counts the usual unread events.
+    /// A stream whose unread events the status cannot count is at position 0. A paused one has nothing else to catch up on.
     async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
-        let Some(stored) = self.store(stream).lease().await? else { return Ok(Some((0, 1))) };
+        let Some(stored) = self.store(stream).lease().await? else { return self.0.positions(None).await.map(Some) };
         let is_behind = match self.0.unread(&stored.checkpoint, 1).await {
             Ok(unread) => unread.has_uncounted,
             Err(ReadError::Lost(_)) => true,
             Err(ReadError::Failed(error)) => return Err(error),
         };
-        Ok(Some(((!is_behind).into(), 1)))
+
+        let (position, end) = self.0.positions(Some(&stored.checkpoint)).await?;
+        let position = if stored.paused_by.is_some() { end } else { position };
+        Ok(Some((if is_behind { 0 } else { position }, end)))
+    }
+
+    async fn preview(&self, _stream: &str) -> Result<Option<Preview>, SourceError> {
+        Ok(self.0.sample().await?.into_iter().next().map(|event| Preview { event, is_pending: false }))
     }
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
         let report = |stored: lease::Stored| {
             Some(LeaseReport { stream: stored.stream, shard: 0, error: stored.error?, is_failed_start: false })
         };
-        Ok(lease::all(&self.0).await?.into_iter().filter_map(report).collect())
+        Ok(lease::all(&*self.0).await?.into_iter().filter_map(report).collect())
     }
 
     async fn routing_samples(&self, _stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
@@ -131,10 +140,16 @@ impl Admin for KeyedAdmin {
     }
 
     async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
+        if act.verb == Verb::Replay {
+            return replay::count(&self.0, act, filter).await;
+        }
         events::count(&self.0, act, filter).await
     }
 
     async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        if act.verb == Verb::Replay {
+            return Box::pin(replay::apply(&self.0, act, filter, progress)).await;
+        }
         events::apply(&self.0, act, filter, progress).await
     }
 

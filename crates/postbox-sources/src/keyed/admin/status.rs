@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub(super) async fn all(outbox: &Arc<dyn Outbox>, events_max: usize) -> Result<Vec<StreamStatus>, SourceError> {
     let mut all = Vec::new();
-    for stored in lease::all(outbox).await? {
+    for stored in lease::all(&**outbox).await? {
         all.push(of_stream(outbox, &stored, events_max).await?);
     }
     Ok(all)
@@ -43,7 +43,7 @@ async fn of_stream(outbox: &Arc<dyn Outbox>, stored: &Stored, events_max: usize)
     let count = |Described { row, created_at, error, .. }: Described| {
         let since = Some(age(if row.id.1 == 0 { created_at } else { row.changed_at }));
         let (count, oldest, since) = match row.state {
-            _ if row.id.0 > stored.last_id => return,
+            _ if !row.is_committed(stored.last_id) => return,
             HeldState::Retry => (&mut status.retry, &mut status.oldest_held, since),
             HeldState::Waiting => (&mut status.waiting, &mut status.oldest_held, since),
             HeldState::Dead => (&mut status.dead, &mut status.oldest_dead, since),

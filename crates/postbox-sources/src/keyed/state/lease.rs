@@ -11,7 +11,6 @@ use crate::keyed::items::{Update, damaged, number, short_text, text};
 use crate::keyed::{micros, now};
 use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The version of the state's layout.
@@ -47,7 +46,7 @@ pub(crate) struct Stored {
 }
 
 /// The leases of all streams that read the outbox.
-pub(crate) async fn all(outbox: &Arc<dyn Outbox>) -> Result<Vec<Stored>, SourceError> {
+pub(crate) async fn all(outbox: &dyn Outbox) -> Result<Vec<Stored>, SourceError> {
     let mut all = Vec::new();
     outbox.query(outbox.name(), None, &mut |item| Stored::parse(&item).map(|stored| all.push(stored))).await?;
     Ok(all)

@@ -15,18 +15,18 @@ use postbox_engine::{HeldId, HeldState, SourceError};
 use std::collections::HashSet;
 
 /// The lease and the log record take two of a transaction's actions.
-const BATCH_ROWS: usize = WRITES_MAX - 2;
+pub(crate) const BATCH_ROWS: usize = WRITES_MAX - 2;
 /// In DynamoDB, a copy has up to four items.
 const ERASED_ROWS: usize = BATCH_ROWS / 4;
 /// An operation gives up after this many consecutive batches whose rows a relay changed first.
-const CONFLICTS_MAX: u32 = 20;
+pub(crate) const CONFLICTS_MAX: u32 = 20;
 
 /// The log record of one batch.
 pub(crate) struct Batch {
     pub(crate) number: i64,
     /// The number of the operation's first batch.
     pub(crate) request: i64,
-    /// `retry`, `discard`, `pause` or `resume`. The last two change no rows.
+    /// `retry`, `discard`, `replay`, `pause` or `resume`. The last two change no rows.
     pub(crate) verb: String,
     pub(crate) at: i64,
     pub(crate) rows: Vec<HeldId>,
@@ -40,6 +40,19 @@ fn batch_key(number: i64) -> String {
 }
 
 impl Batch {
+    pub(crate) fn of(act: &Act, number: i64, request: i64, rows: Vec<HeldId>) -> Batch {
+        Batch {
+            number,
+            request,
+            verb: act.verb.name().into(),
+            at: now(),
+            rows,
+            selection: act.words.clone(),
+            who: act.who.clone(),
+            why: act.why.clone(),
+        }
+    }
+
     /// The operation's entry in the log of admin operations, if it has changed `events` events in all its batches.
     pub(crate) fn record(&self, stream: &str, events: i64) -> Record {
         let verb = self.verb.clone();
@@ -50,8 +63,9 @@ impl Batch {
     }
 
     fn parse(item: &Item) -> Result<Batch, SourceError> {
-        let verb =
-            item.optional("verb").filter(|verb: &String| ["retry", "discard", "pause", "resume"].contains(&&**verb));
+        let verb = item
+            .optional("verb")
+            .filter(|verb: &String| ["retry", "discard", "replay", "pause", "resume"].contains(&&**verb));
         Ok(Batch {
             number: item.required("number")?,
             request: item.required("request")?,
@@ -75,8 +89,13 @@ pub(crate) struct Selected {
 }
 
 /// The state under which an operation selects a row. Discarding `replay` never includes dead letters.
-pub(crate) fn state_name(row: &Row) -> &'static str {
-    if row.state == HeldState::Replay { "letter" } else { row.state.name() }
+pub(crate) fn state_name(act: &Act, row: &Row) -> &'static str {
+    let discards_replays = act.verb == Verb::Discard && act.selection.states.iter().any(|state| state == "replay");
+    match row.id.1 {
+        1.. if discards_replays => "replay",
+        ..=-1 if row.state == HeldState::Replay => "letter",
+        _ => row.state.name(),
+    }
 }
 
 pub(crate) fn unpublished(rows: &[Row]) -> u64 {
@@ -105,10 +124,14 @@ impl Store {
         let mut rows = Vec::new();
         self.each_row(|described: Described| {
             let row = described.row;
-            if row.id.0 <= last_id && (row.state != HeldState::Discarded || row.id.1 == 0) {
+            if row.is_committed(last_id) && (row.state != HeldState::Discarded || row.id.1 == 0) {
                 let matches = described.matches(&act.selection, now);
                 let is_old = act.unchanged.is_none_or(|age| row.changed_at <= Moment::Ago(age).micros(now));
-                rows.push((row, matches, matches && is_old && states.iter().any(|state| state == state_name(&row))));
+                rows.push((
+                    row,
+                    matches,
+                    matches && is_old && states.iter().any(|state| state == state_name(act, &row)),
+                ));
             }
         })
         .await?;
@@ -230,7 +253,7 @@ impl Store {
     }
 
     /// The updates that raise the lease's operation number and store the batch's log record.
-    fn log(&self, batch: &Batch) -> [Update; 2] {
+    pub(crate) fn log(&self, batch: &Batch) -> [Update; 2] {
         let lease = Update::new(self.lease_key())
             .require("operation", number(batch.number - 1))
             .set("operation", number(batch.number));
@@ -247,16 +270,11 @@ impl Store {
     }
 
     fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
-        let at = now();
-        let ids = Vec::from_iter(rows.iter().map(|row| row.id));
-        let verb = act.verb.name().into();
-        let selection = act.words.clone();
-        let who = act.who.clone();
-        let why = act.why.clone();
-        let [lease, record] = self.log(&Batch { number: operation, request, verb, at, rows: ids, selection, who, why });
+        let batch = Batch::of(act, operation, request, rows.iter().map(|row| row.id).collect());
+        let [lease, record] = self.log(&batch);
         let lease = lease.add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
         let change = |row: &Row| {
-            row.after_operation(act.verb, operation, at).update(self).require("state", text(row.state.name()))
+            row.after_operation(act.verb, operation, batch.at).update(self).require("state", text(row.state.name()))
         };
         [lease, record].into_iter().chain(rows.iter().map(change)).map(Write::from).collect()
     }

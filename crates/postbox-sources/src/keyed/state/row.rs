@@ -141,6 +141,16 @@ impl Row {
         [row_key(self.id)].into_iter().chain((1..self.parts).map(move |n| format!("part#{id:019}#{replay}#{n}")))
     }
 
+    /// A first delivery and its dead letter count once the checkpoint has passed them. A replay has numbers of its own.
+    pub(crate) fn is_committed(&self, last_id: i64) -> bool {
+        self.id.0 <= last_id || !matches!(self.id.1, 0 | -1)
+    }
+
+    /// False for a dead letter and for a discarded replay.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.id.1 == 0 || self.id.1 > 0 && self.state != HeldState::Discarded
+    }
+
     /// What the row adds to the lease's count of dead events.
     pub(crate) fn dead_count(&self) -> i64 {
         (self.state == HeldState::Dead && self.id.1 == 0).into()
@@ -182,20 +192,31 @@ impl Described {
 
     /// Ignores the selection's states and stream.
     pub(crate) fn matches(&self, selection: &Selection, now: i64) -> bool {
-        let is_aggregate = |aggregate: &String| match aggregate.split_once('/') {
-            Some((kind, id)) => self.aggregate_type == kind && self.aggregate_id == id,
-            None => self.aggregate_type == *aggregate,
-        };
         let is_after = |moment: Moment| self.created_at >= moment.micros(now);
         (selection.events.is_empty() || selection.events.contains(&self.event_id))
-            && selection.event_type.as_ref().is_none_or(|pattern| matches_pattern(pattern, &self.event_type))
-            && selection.aggregate.as_ref().is_none_or(is_aggregate)
+            && has_names(selection, &self.event_type, &self.aggregate_type, &self.aggregate_id)
             && selection.since.is_none_or(is_after)
             && !selection.until.is_some_and(is_after)
     }
 }
 
+/// Whether the selection's type and aggregate match.
+pub(crate) fn has_names(selection: &Selection, event_type: &str, aggregate_type: &str, aggregate_id: &str) -> bool {
+    let is_aggregate = |aggregate: &String| match aggregate.split_once('/') {
+        Some((kind, id)) => aggregate_type == kind && aggregate_id == id,
+        None => aggregate_type == aggregate,
+    };
+    selection.event_type.as_ref().is_none_or(|pattern| matches_pattern(pattern, event_type))
+        && selection.aggregate.as_ref().is_none_or(is_aggregate)
+}
+
 impl Store {
+    /// Those of the rows that exist.
+    pub(crate) async fn rows(&self, ids: &[HeldId]) -> Result<Vec<Row>, SourceError> {
+        let items = self.get_all(&Vec::from_iter(ids.iter().copied().map(row_key))).await?;
+        items.values().map(|item| Ok(Described::parse(item)?.row)).collect()
+    }
+
     /// Passes every row to `each`, in the order of their ids. That includes the rows that are not committed.
     pub(crate) async fn each_row(&self, mut each: impl FnMut(Described) + Send) -> Result<(), SourceError> {
         self.query(["held#".into(), "held$".into()], |item| Described::parse(&item).map(&mut each)).await

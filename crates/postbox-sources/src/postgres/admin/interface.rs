@@ -144,7 +144,7 @@ impl Admin for PostgresAdmin {
         match (part, &roles.relay) {
             ("outbox", Some(relay)) => roles::roles_script(&self.pool.schema, &roles.writer, relay),
             ("outbox", None) => Err(refused("the outbox needs two roles, a writer and a relay, as in shop,shop_relay")),
-            _ => roles::service_script(&self.pool.schema, part, &roles.writer),
+            _ => roles::part_script(&self.pool.schema, part, roles),
         }
     }
 

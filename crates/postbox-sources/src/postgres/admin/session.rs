@@ -82,7 +82,11 @@ impl AdminSession {
         let conditions = admin.range_conditions(selection, "o", Rows::Outbox, &mut values).join(" AND ");
         // Without a filter, the primary key gives `max(id)` at once. With a filter, `+ 0` makes the planner use the
         // indexes on the time and the event id instead.
-        let (least, greatest) = if values.0.is_empty() { ("1", "max(id)") } else { ("min(id + 0)", "max(id + 0)") };
+        let (least, greatest) = if values.0.is_empty() && selection.events.is_empty() {
+            ("1", "max(id)")
+        } else {
+            ("min(id + 0)", "max(id + 0)")
+        };
         let sql = format!(
             "SELECT coalesce({least}, 1)::bigint - 1, coalesce({greatest}, 0) FROM {}.outbox o WHERE {conditions}",
             admin.schema
@@ -166,7 +170,8 @@ impl AdminSession {
         let mut all = vec!["true".to_owned()];
         if !selection.events.is_empty() {
             let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
-            all.push(format!("{t}.event_id = ANY ({}::text[]::uuid[])", values.add(ids)));
+            // The server hashes a constant list. It would convert and search a parameter again for each row.
+            all.push(format!("{t}.event_id = ANY ('{{{}}}'::uuid[])", ids.join(",")));
         }
         let created = if rows == Rows::Held { "event_created_at" } else { "created_at" };
         for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {

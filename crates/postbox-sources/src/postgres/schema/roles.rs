@@ -3,6 +3,7 @@
 
 use super::migrate::validate_name;
 use super::partitions;
+use crate::admin::Roles;
 use crate::postgres::connection::values::literal;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
@@ -63,6 +64,8 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
             "GRANT SELECT ON {s}.migration, {s}.queue_event TO {w};\nGRANT SELECT, INSERT ON {s}.inbox TO {w};\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue, {s}.queue_applied, {s}.queue_consumer, {s}.queue_lane,\n  \
              {s}.queue_lease, {s}.queue_operation, {s}.queue_position, {s}.queue_receiver TO {w};\n\
+             GRANT SELECT, DELETE ON {s}.inbox_dead TO {w}; -- for postbox events erase\n\
+             GRANT SELECT ON SEQUENCE {s}.queue_operation_id_seq TO {w};\n\
              GRANT EXECUTE ON ALL PROCEDURES IN SCHEMA {s} TO {w};\n\
              DO $postbox$ BEGIN\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_counter, {s}.queue_worker TO {w};\n\
@@ -82,6 +85,12 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
     Ok(format!(
         "{text}\nGRANT USAGE ON SCHEMA {s} TO {w};\nGRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w};\n{grants}COMMIT;\n"
     ))
+}
+
+/// The grants for a part besides the outbox. A relay fills the queue, so it needs those too.
+pub(crate) fn part_script(schema: &str, part: &str, roles: &Roles) -> Result<String, SourceError> {
+    let relay = roles.relay.iter().filter(|_| part == "queue");
+    [&roles.writer].into_iter().chain(relay).map(|role| service_script(schema, part, role)).collect()
 }
 
 /// SQL that begins the transaction and creates the roles that do not exist.

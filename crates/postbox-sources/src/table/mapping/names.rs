@@ -95,7 +95,7 @@ pub(super) fn is_pending_value(value: &str) -> bool {
     PENDING_VALUES.contains(&&*value.to_ascii_lowercase())
 }
 
-pub(in crate::table) fn is_event_id(name: &str) -> bool {
+pub(crate) fn is_event_id(name: &str) -> bool {
     EVENT_ID.contains(&&*normalize(name))
 }
 

@@ -17,6 +17,7 @@ pub(super) use unrecorded::{ReadRow, Unrecorded};
 
 use super::mapping::Mapping;
 use super::rows::Fetcher;
+use super::state::held::HeldRows;
 use crate::sql::Connection;
 use baseline::Watch;
 use checkpoint::{Checkpoint, START};
@@ -177,6 +178,9 @@ impl Reader {
         let keys: Vec<String> = self.listed.drain(..fetch.keys).collect();
         if self.repeats_a_key(&keys) {
             self.check_table().await?;
+
+            let has_key = format!("row_key IN {}", mapping.dialect.literals(&keys));
+            HeldRows { connection, mapping, stream }.release_reused_keys(&has_key).await?;
         }
         let pending = fetch.rows.iter().filter(|(_, row)| row.is_pending()).map(|(key, _)| &**key);
         let doubted = rehearsals.doubted(pending);

@@ -15,7 +15,7 @@ const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
 pub(in crate::table) fn script(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
     let (dialect, options) = (table.dialect(), &table.options);
     if part != "outbox" {
-        return crate::postgres::roles::service_script(&table.location.schema, part, &roles.writer);
+        return crate::postgres::roles::part_script(&table.location.schema, part, roles);
     }
     let (schema, relay) = (dialect.identifier(&table.location.schema), roles.relay.as_ref().unwrap_or(&roles.writer));
     let relay = dialect.identifier(relay);

@@ -15,7 +15,10 @@ const ACTION: &str = "read the held events";
 const SEPARATE_KEYS_MAX: usize = 32;
 /// The pause before the next query, while rows without an event await their removal.
 const ORPHAN_PAUSE: Duration = Duration::from_millis(100);
+const RELEASED_ROWS_MAX: usize = 1_000;
 const COLUMNS: &str = "id, replay, row_key, order_key, state, attempts, failing, due_at, operation, marked, created_at";
+/// Compares the held row `h` with a row of postbox's own outbox on MySQL.
+const IS_SAME_EVENT: &str = "h.event_id = CAST(lower(outbox.event_id) AS BINARY)";
 
 /// The SQL condition that a row of the source table has no unfinished held row.
 ///
@@ -26,8 +29,9 @@ pub(in crate::table) fn is_not_held(mapping: &Mapping, stream: &str) -> String {
 
 /// `table_held h WHERE ..` for the first deliveries of the enclosing query's row.
 pub(in crate::table) fn first_deliveries(mapping: &Mapping, stream: &str) -> String {
+    let same_event = if mapping.table.is_own { format!(" AND {IS_SAME_EVENT}") } else { String::new() };
     format!(
-        "{} h{} WHERE h.row_key = {} AND h.stream = {} AND h.replay = 0",
+        "{} h{} WHERE h.row_key = {} AND h.stream = {} AND h.replay = 0{same_event}",
         mapping.table.side_table("held"),
         mapping.dialect.force_index("table_held_row"),
         mapping.key_text(),
@@ -67,6 +71,31 @@ impl HeldRows<'_> {
     fn rows(&self, index: &str) -> String {
         let (table, dialect) = (self.mapping.table.side_table("held"), self.mapping.dialect);
         format!("{table}{} WHERE stream = {}", dialect.force_index(index), dialect.literal(self.stream))
+    }
+
+    /// After `TRUNCATE`, new events in postbox's own outbox get the keys of held ones. Those that meet `condition` get a key
+    /// that no row has, and are then discarded like any event whose row was deleted.
+    pub(in crate::table) async fn release_reused_keys(&self, condition: &str) -> Result<(), SourceError> {
+        if !self.mapping.table.is_own {
+            return Ok(());
+        }
+
+        let held = self.mapping.table.side_table("held");
+        let stream = self.mapping.dialect.literal(self.stream);
+        let sql = format!(
+            "SELECT id, replay
+             FROM {held} h
+             WHERE stream = {stream}
+               AND {condition}
+               AND NOT (SELECT {IS_SAME_EVENT} FROM {} WHERE outbox.id = CAST(h.row_key AS SIGNED))",
+            self.mapping.name
+        );
+        for rows in self.connection.query(ACTION, sql).await?.chunks(RELEASED_ROWS_MAX) {
+            let ids = with_ids(rows.iter().map(|row| (row.int(0), row.int(1))));
+            let sql = format!("UPDATE {held} SET row_key = '-1' WHERE stream = {stream} AND {ids}");
+            self.connection.query(ACTION, sql).await?;
+        }
+        Ok(())
     }
 
     /// The lowest id that sorts after every held row.

@@ -5,7 +5,7 @@
 //! to itself, and must drop it after an error.
 
 use super::FINISHED;
-use super::held::with_ids;
+use super::held::{HeldRows, with_ids};
 use super::record::HeldWriter;
 use crate::acts::{self, Act, Done, Verb};
 use crate::error::refused;
@@ -129,6 +129,9 @@ impl Operation<'_> {
     /// Retries or discards those of `candidates` that still meet `condition`, in one batch.
     pub(in crate::table) async fn apply(&mut self, candidates: &[Target], condition: &str) -> Result<(), SourceError> {
         let id = self.begin().await?;
+        let held = HeldRows { connection: self.connection, mapping: self.mapping, stream: self.stream };
+        held.release_reused_keys(&ids_of(candidates)).await?;
+
         let targets = self.select(&format!("{} AND {condition}", ids_of(candidates))).await?;
         let statements = match self.act.verb {
             Verb::Retry => self.retry(id, &targets).await?,

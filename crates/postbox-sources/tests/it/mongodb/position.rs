@@ -60,6 +60,38 @@ async fn existing_documents_come_by_any_of_their_time_fields_and_then_by_sequenc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn text_times_are_compared_as_times() {
+    let shop = Shop::without_origin().await;
+    let times = ["10:00:00+02:00", "09:00:00Z", "09:00:00.1Z", "09:00:00.12Z", "09:00:00.120000001Z", "05:00:00-05:00"];
+    let document = |(n, time)| doc! { "_id": 9 - n, "key": "a", "payload": format!("{n}"), "createdAt": format!("2026-01-31T{time}") };
+    shop.outbox().insert_many((0..).zip(times).map(document)).await.unwrap();
+    shop.write("a6").await;
+
+    assert_eq!(publish(&shop.acquired().await, 7).await, ["a0", "a1", "a2", "a3", "a4", "a5", "a6"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_stream_reports_that_the_oplog_has_passed_the_migration_full_tier() {
+    let server = Mongod::replica_set(1, &["--oplogSize", "1", "--syncdelay", "1"]).unwrap().remove(0);
+    let shop = Shop::at(url(&[server.port], "shop")).await;
+    let overwrite_oplog = async {
+        while !shop.admin().check().await.iter().any(|finding| finding.what.contains("no longer reaches back")) {
+            shop.database.collection("filler").insert_one(doc! { "text": "x".repeat(1 << 20) }).await.unwrap();
+        }
+    };
+    timeout(DEADLINE, overwrite_oplog).await.unwrap();
+
+    shop.write("a1").await;
+    shop.outbox().delete_many(doc! {}).await.unwrap();
+    shop.admin().migrate("outbox").await.unwrap();
+    shop.write("a2").await;
+
+    assert!(shop.lost("oplog no longer contains", Resend::All).await.contains("Not recoverable"));
+    shop.admin().recover("main", Resend::All).await.unwrap();
+    assert_eq!(publish(&shop.acquired().await, 1).await, ["a2"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_stream_reads_every_insert_since_the_migration_in_commit_order() {
     let shop = Shop::new().await;
     shop.outbox().insert_many((1..4).map(|n| doc! { "_id": -n, "key": "a", "payload": n.to_string() })).await.unwrap();

@@ -125,7 +125,8 @@ impl Keys {
     }
 }
 
-/// What reused keys would do to the stream, with a hint. `None` if its events have ids of their own, and none is held.
+/// What reused keys would do to the stream, with a hint. `None` if its events have ids of their own, and none is held. postbox's
+/// own outbox tells held events apart by those ids.
 pub(super) async fn harm_of_reuse(
     connection: &Connection,
     mapping: &Mapping,
@@ -139,7 +140,7 @@ pub(super) async fn harm_of_reuse(
     let harm = match mapping.marker() {
         None => "they would never be sent",
         Some(_) if mapping.fields.event_id.is_none() => "consumers would drop them as duplicates",
-        Some(_) if connection.query(ACTION, held).await?.is_empty() => return Ok(None),
+        Some(_) if mapping.table.is_own || connection.query(ACTION, held).await?.is_empty() => return Ok(None),
         Some(_) => "they would get the state of held events",
     };
     let steps = (!mapping.has_baseline).then_some("run `postbox migrate`").into_iter().chain(["run `postbox rebase`"]);

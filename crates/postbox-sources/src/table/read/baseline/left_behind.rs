@@ -96,7 +96,7 @@ impl Former {
 }
 
 /// `RELATION WHERE ..` for the rows that are unsent, and of which the table has no copy.
-fn unsent_rows(
+pub(super) fn unsent_rows(
     mapping: &Mapping,
     stream: &str,
     relation: &str,
@@ -114,9 +114,6 @@ fn unsent_rows(
         ),
     };
     let digest = if mapping.has_numbered_keys() { mapping.digest_sql() } else { "1".into() };
-    format!(
-        "{relation} {alias} WHERE {unsent} AND (SELECT {digest} FROM {} copied WHERE copied.{key} = {alias}.{key} LIMIT 1) \
-         IS DISTINCT FROM {digest}",
-        mapping.name
-    )
+    let copy = format!("SELECT {digest} FROM {} copied WHERE copied.{key} = {alias}.{key} LIMIT 1", mapping.name);
+    format!("{relation} {alias} WHERE {unsent} AND (({copy}) = {digest}) IS NOT TRUE")
 }

@@ -6,6 +6,7 @@
 
 mod keys;
 mod left_behind;
+mod swapped;
 
 pub(in crate::table) use keys::Witness;
 
@@ -35,9 +36,11 @@ pub(in crate::table) struct Baseline {
     structure: Structure,
     keys: Keys,
     pub(in crate::table) closed: ClosedGaps,
+    #[serde(skip_serializing_if = "swapped::LookAlikes::is_empty")]
+    look_alikes: swapped::LookAlikes,
 }
 
-/// Empty on MySQL, which shows no ids of its tables to an ordinary user.
+/// MySQL shows no ids of its tables to an ordinary user, so it has only `created`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Structure {
@@ -45,6 +48,9 @@ struct Structure {
     members: Vec<u32>,
     /// The id of the key's sequence, and that of its file, which each restart replaces.
     sequence: (u32, u32),
+    /// Seconds since the Unix epoch. A swap changes it, but so can `ALTER TABLE`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    created: Option<i64>,
 }
 
 pub(in crate::table) enum Verdict {
@@ -83,6 +89,14 @@ pub(in crate::table) async fn verify(
     former
         .require_sent(connection, mapping, &stored.stream, checkpoint.as_ref().map(|at| (at, &baseline.closed)))
         .await?;
+
+    if let Some(now) = structure.created {
+        if let Some(before) = baseline.structure.created.filter(|before| *before != now) {
+            swapped::require_sent(connection, mapping, &stored.stream, &baseline.look_alikes, before, now).await?;
+        }
+        baseline.look_alikes = swapped::look_alikes(connection, mapping, now).await?;
+    }
+
     let change = baseline.structure.describe_change(&structure);
     let evidence =
         Evidence { highest: checkpoint.as_ref().map(|at| at.highest), counter, is_restarted: change.is_some() };
@@ -122,13 +136,14 @@ impl Structure {
                 let sequence = mapping.key_sequence().map_or("NULL".into(), |sequence| sequence.id.to_string());
                 format!(
                     "{} SELECT {is_unchanged}, CASE WHEN has_sequence_privilege(s, 'SELECT') THEN pg_sequence_last_value(s) END,
-                       (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members), s, pg_relation_filenode(s)
+                       (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members), s, pg_relation_filenode(s), NULL
                      FROM (SELECT {sequence}::oid) sequence (s)",
                     catalog::members_sql(&dialect.literal(&mapping.name))
                 )
             }
             Dialect::MySql => format!(
-                "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0 FROM information_schema.tables
+                "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time)
+                 FROM information_schema.tables
                  WHERE table_schema = {} AND table_name = {}",
                 dialect.literal(&table.schema),
                 dialect.literal(&table.name)
@@ -137,7 +152,10 @@ impl Structure {
         let row = connection.query(ACTION, sql).await?.pop().filter(|row| row.flag(0)).ok_or_else(table_changed)?;
         let members = row.text(2).split(' ').filter_map(|id| id.parse().ok()).collect();
         let counter = row.optional_int(1).filter(|_| mapping.key_sequence().is_some());
-        Ok((Structure { members, sequence: (row.int(3) as u32, row.int(4) as u32) }, counter))
+        Ok((
+            Structure { members, sequence: (row.int(3) as u32, row.int(4) as u32), created: row.optional_int(5) },
+            counter,
+        ))
     }
 
     /// The members that `now` no longer has.
@@ -193,7 +211,10 @@ impl Watch {
         };
         let evidence = Evidence { highest, counter, is_restarted: earlier.describe_change(&structure).is_some() };
         let former = left_behind::Former { ids: earlier.without(&structure), keeps_keys: true };
-        if former.any_exists(connection).await? || keys.are_reused(connection, &self.mapping, evidence).await? {
+        if earlier.created != structure.created
+            || former.any_exists(connection).await?
+            || keys.are_reused(connection, &self.mapping, evidence).await?
+        {
             return Err(table_changed());
         }
         let mut state = self.state();

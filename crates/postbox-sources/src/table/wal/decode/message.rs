@@ -6,6 +6,7 @@ use crate::table::definition::Wal;
 use crate::table::mapping::{is_event_id, usual_kind};
 use crate::table::options::TableOptions;
 use bytes::Bytes;
+use postbox_input::internal::rfc3339;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
@@ -52,7 +53,7 @@ fn type_name(name: &str, json: &str, options: &TableOptions) -> &'static str {
         [&options.created_at, &options.available_at].into_iter().flatten().any(|time| time == name);
     let kind = if is_configured_time { Some(ColumnKind::Timestamp) } else { usual_kind(name) };
     match (json.as_bytes()[0], kind) {
-        (b'"', Some(ColumnKind::Timestamp)) if json.trim_matches('"').parse::<jiff::Timestamp>().is_err() => TIMESTAMP,
+        (b'"', Some(ColumnKind::Timestamp)) if rfc3339::parse(json.trim_matches('"')).is_none() => TIMESTAMP,
         (b'"' | b'n', Some(ColumnKind::Timestamp)) => TIMESTAMP_WITH_ZONE,
         (_, Some(ColumnKind::Binary)) => "bytea",
         (b'-' | b'0'..=b'9', _) | (_, Some(ColumnKind::Integer)) => "numeric",

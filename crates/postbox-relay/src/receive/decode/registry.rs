@@ -1,0 +1,76 @@
+//! Replaces a message's body and key with what a schema registry makes of them.
+
+use super::Rules;
+use super::envelope::{self, Opened};
+use postbox_sinks::internal::receive::Fetched;
+use postbox_sinks::internal::schemas::{Decoded, Decoder, ID_HEADER};
+use postbox_sources::internal::queue::Recognition;
+
+const KEY_ID_HEADER: &str = "__key_schema_id";
+const REGISTRY_HINT: &str = "check that [receive.NAME.registry] names the producer's registry";
+
+#[derive(Clone, Default)]
+pub(in crate::receive) struct Translation {
+    body: Decoded,
+    key: Decoded,
+    /// The key looks encoded, and `encoded_keys` is not set. A binary number can look the same.
+    is_key_doubtful: bool,
+}
+
+impl Translation {
+    /// The error says why the registry is unavailable.
+    pub(in crate::receive) async fn of(
+        fetched: &Fetched,
+        registry: &dyn Decoder,
+        rules: Rules<'_>,
+    ) -> Result<Translation, String> {
+        let mut translation = Translation::default();
+        let Fetched::Message(message) = fetched else { return Ok(translation) };
+
+        if let Some(body) = envelope::open(message, rules).ok().and_then(|opened| opened.body) {
+            translation.body = registry.decode(&body, message.headers.get(ID_HEADER)).await?;
+        }
+
+        let Some(key) = message.key.as_deref().filter(|_| rules.settings.fields.aggregate_id.is_none()) else {
+            return Ok(translation);
+        };
+        let header = message.headers.get(KEY_ID_HEADER);
+        match rules.settings.registry.as_ref().and_then(|options| options.encoded_keys) {
+            Some(true) => translation.key = registry.decode(key, header).await?,
+            Some(false) => {}
+            None => translation.is_key_doubtful = header.is_some() || key.len() > 5 && key[0] == 0,
+        }
+        Ok(translation)
+    }
+
+    /// The error is a problem with a hint.
+    pub(super) fn apply(self, opened: &mut Opened<'_>, rules: Rules<'_>) -> Result<(), String> {
+        if self.is_key_doubtful && rules.recognition == Recognition::Whole {
+            return Err("its key may be encoded with a schema; hint: set registry.encoded_keys to true or false".into());
+        }
+
+        match self.key {
+            Decoded::Unchanged => {}
+            Decoded::Invalid(problem) => {
+                return Err(format!("the key is invalid: {problem}; hint: check registry.encoded_keys"));
+            }
+            Decoded::Json(json) => {
+                let text =
+                    serde_json::from_slice::<String>(&json).unwrap_or_else(|_| envelope::text(&json).into_owned());
+                opened.key = Some(text.into());
+                opened.headers.remove(KEY_ID_HEADER);
+            }
+        }
+
+        match self.body {
+            Decoded::Unchanged => {}
+            Decoded::Invalid(problem) => return Err(format!("{problem}; hint: {REGISTRY_HINT}")),
+            Decoded::Json(json) => {
+                let outdated = ["content_type", "content-type", "ce_datacontenttype", ID_HEADER];
+                opened.headers.retain(|name, _| !outdated.contains(&&**name));
+                opened.body = Some(json.into());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! Queues with several tenants, with separate roles, and with objects that a copy has left out.
+
+use super::{Server, Shop, on_both};
+use crate::harness::Folder;
+use crate::hints::follow_hint;
+use crate::once::once;
+
+on_both!(a_missing_routine_is_found_and_created_again each_printed_role_can_do_its_job);
+
+fn a_missing_routine_is_found_and_created_again(server: Server) {
+    let shop = Shop::direct(server, "");
+    shop.publish("a1");
+    once(&shop.folder, 0, 0);
+
+    for (object, name) in [("FUNCTION", "complete"), ("VIEW", "queue_event")] {
+        shop.sql(&format!("DROP {object} postbox.{name}"));
+        follow_hint(&shop.folder, name);
+    }
+    assert_eq!(shop.apply(1), "a1");
+}
+
+fn each_printed_role_can_do_its_job(server: Server) {
+    let mut shop = Shop::direct(server, "");
+    let [worker, relay] = ["worker", "relay"].map(postbox_testkit::unique_name);
+    shop.sql(&format!("CREATE USER {worker}; CREATE USER {relay}"));
+    shop.sql(&shop.folder.ok(&["migrate", "queue", "--print", "--roles", &format!("{worker},{relay}")]).stdout);
+
+    shop.url = shop.url.replace(if server == Server::Postgres { "postgres@" } else { "root@" }, &format!("{relay}@"));
+    shop.configure("sink = 'queue'", "from = 'queue'");
+    shop.publish("a1");
+    once(&shop.folder, 0, 0);
+    assert!(!shop.folder.ok(&["check"]).stdout.contains("lacks"));
+    shop.folder.ok(&["events", "erase", "--aggregate", "order/a", "--discard", "--yes", "--source", "billing"]);
+    assert_eq!(shop.states(), "");
+
+    shop.sql("DROP FUNCTION postbox.complete");
+    assert_eq!(shop.folder.run(&["check"]).code, Some(3));
+}
+
+/// Logical replication copies no values of sequences.
+#[test]
+fn an_operation_without_its_record_changes_nothing_and_rebase_helps() {
+    let shop = Shop::direct(Server::Postgres, "retry.attempts_max = 1");
+    shop.publish("a1");
+    once(&shop.folder, 0, 0);
+    shop.end(shop.next(1), "fail", ", 'no'");
+    assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
+    for verb in ["pause", "resume", "pause"] {
+        shop.folder.ok(&[verb, "billing"]);
+    }
+    shop.sql("ALTER SEQUENCE postbox.queue_operation_id_seq RESTART");
+
+    for command in [["retry", "--consumer=billing", "--state=dead"], ["erase", "--aggregate=order/a", "--discard"]] {
+        shop.folder.run(&[&["events"][..], &command, &["--yes"]].concat()).failed_with(1, &["postbox rebase"]);
+        assert_eq!(shop.states(), "a1:dead");
+    }
+
+    follow_hint(&shop.folder, "behind its ids");
+    shop.folder.ok(&["resume", "billing"]);
+    shop.events("retry", &[]);
+    assert_eq!(shop.apply(1), "a1");
+}
+
+#[test]
+fn a_consumer_gets_only_the_streams_that_it_names() {
+    let shops = [(); 2].map(|()| Shop::direct(Server::Postgres, ""));
+    let tenant = |(name, shop): (&str, &Shop)| {
+        format!(
+            "sources.{name}.url = '{}'\nstream.{name} = {{ source = '{name}', sink = 'queue' }}\n\
+             receive.of_{name} = {{ source = '{name}', from = 'queue' }}\n",
+            shop.url
+        )
+    };
+    let folder = Folder::with_config(&String::from_iter(["a", "b"].into_iter().zip(&shops).map(tenant)));
+    folder.ok(&["migrate"]);
+    assert!(folder.ok(&["check"]).stdout.contains("consumer of_a gets the events of 2 sources"));
+
+    let folder = folder.env("POSTBOX__RECEIVE__OF_A__STREAMS", "a").env("POSTBOX__RECEIVE__OF_B__STREAMS", "b");
+    assert!(!folder.ok(&["check"]).stdout.contains("2 sources"));
+    for name in ["a", "b"] {
+        folder.ok(&["publish", "order", "1", name, "{}", "--source", name]);
+    }
+    once(&folder, 0, 0);
+    assert_eq!(shops.each_ref().map(Shop::states), ["a:pending", "b:pending"]);
+
+    folder.env("POSTBOX__RECEIVE__OF_A__STREAMS", "c").run(&["status"]).failed_with(2, &["choose from: a, b"]);
+}

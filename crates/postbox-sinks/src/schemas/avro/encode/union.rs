@@ -1,0 +1,134 @@
+//! Chooses a union's branch: the one that the value names, or else the only one that it can mean.
+
+use super::Writer;
+use crate::schemas::avro::{BRANCH_MEMBER, Shape, Type, VALUE_MEMBER};
+use crate::schemas::json::{Fit, Json, Misfit};
+use crate::schemas::number::put_zigzag;
+
+impl Writer<'_> {
+    /// `configured` is the branch that the schema's entry names.
+    pub(in crate::schemas::avro) fn union(
+        &mut self,
+        branches: &[Type],
+        value: &Json<'_>,
+        configured: Option<usize>,
+    ) -> Fit {
+        let members = if let Json::Object(members) = value { &members[..] } else { &[] };
+        let avro = self.avro;
+
+        let tag = members.iter().find(|(name, _)| name == BRANCH_MEMBER).and_then(|(_, tag)| tag.as_str());
+        if let Some(index) = tag.and_then(|tag| avro.branch_named(branches, tag)) {
+            if configured.is_some_and(|configured| configured != index) {
+                return Err(Misfit::new("is not the entry's `record`").in_field(BRANCH_MEMBER));
+            }
+
+            let rest = Vec::from_iter(members.iter().filter(|(name, _)| name != BRANCH_MEMBER).cloned());
+            match (&rest[..], avro.shape(&branches[index])) {
+                ([(name, value)], _) if name == VALUE_MEMBER => return self.branch(branches, index, value),
+                (_, Some(Shape::Record(_))) => return self.branch(branches, index, &Json::Object(rest)),
+                _ => {}
+            }
+        }
+        if let Some(index) = configured {
+            return self.branch(branches, index, value);
+        }
+
+        // Avro's own JSON wraps a value in its branch's name. That could also be a map with one entry.
+        if let [(name, _)] = members
+            && self.defaults == 0
+            && let Some(index) =
+                avro.branch_named(branches, name).filter(|index| avro.shape(&branches[*index]).is_some())
+            && let Some(map) = branches.iter().find(|branch| matches!(branch, Type::Map(_)))
+        {
+            return Err(self.undecided(map, &branches[index]));
+        }
+
+        let Err(misfit) = self.unnamed_branch(branches, value) else { return Ok(()) };
+        match members {
+            [(name, wrapped)] if !self.is_undecided => {
+                let index = avro.branch_named(branches, name).ok_or(misfit)?;
+                self.branch(branches, index, wrapped).map_err(|misfit| misfit.in_field(name))
+            }
+            _ => Err(misfit),
+        }
+    }
+
+    fn branch(&mut self, branches: &[Type], index: usize, value: &Json<'_>) -> Fit {
+        put_zigzag(self.out, index as i64);
+        self.write(&branches[index], value)
+    }
+
+    /// Writes nothing if no branch fits.
+    fn unnamed_branch(&mut self, branches: &[Type], value: &Json<'_>) -> Fit {
+        let start = self.out.len();
+        let mut chosen: Option<&Type> = None;
+        let mut misfits = Vec::new();
+
+        // "NaN" is a text before it is a number.
+        let is_last_resort = |branch: &Type| value.as_str().is_some() && matches!(branch, Type::Float | Type::Double);
+        let usual = branches.iter().enumerate().filter(|(_, branch)| !is_last_resort(branch));
+        for (index, branch) in usual {
+            if !self.may_fit(branch, value) || chosen.is_some_and(|chosen| self.prevails(chosen, branch, value)) {
+                continue;
+            }
+
+            let end = self.out.len();
+            match (self.branch(branches, index, value), chosen) {
+                (Err(misfit), _) if self.is_undecided || self.steps_left == 0 => return Err(misfit),
+                (Err(misfit), _) => {
+                    self.out.truncate(end);
+                    misfits.push(misfit);
+                }
+                (Ok(()), Some(first)) if *first != Type::Float || matches!(branch, Type::Time(_)) => {
+                    return Err(self.undecided(first, branch));
+                }
+                // A wider number replaces a float that would round the value.
+                (Ok(()), _) => {
+                    self.out.drain(start..end);
+                    chosen = Some(branch);
+                }
+            }
+        }
+
+        if chosen.is_some() {
+            return Ok(());
+        }
+        if let Some(index) = branches.iter().position(|branch| is_last_resort(branch) && self.may_fit(branch, value)) {
+            return self.branch(branches, index, value);
+        }
+
+        let kinds = Vec::from_iter(branches.iter().map(|branch| self.describe(branch)));
+        Err(match <[Misfit; 1]>::try_from(misfits) {
+            Ok([only]) => only,
+            Err(misfits) if misfits.is_empty() => Misfit::expected(&kinds.join(" or "), value),
+            Err(_) => Misfit::new("fits no branch of the union"),
+        })
+    }
+
+    /// Whether the first branch that fits keeps a number or a text as it is, so that a later one has no other meaning.
+    fn prevails(&self, first: &Type, later: &Type, value: &Json<'_>) -> bool {
+        let is_enum = |kind| matches!(self.avro.shape(kind), Some(Shape::Enum(_)));
+
+        match (first, value) {
+            _ if self.defaults > 0 => true, // the specification gives a default the first branch
+            (Type::Float, Json::Number(text)) => text.parse::<f32>().map(f64::from) == text.parse(),
+            (Type::Time(time), Json::String(text)) => {
+                time.parse(text).ok().and_then(|number| time.format(number)).is_some_and(|same| same == *text)
+            }
+            (Type::Time(_), _) => false,
+            (Type::String | Type::Uuid, _) | (_, Json::Number(_)) => true,
+            _ => is_enum(first) && !is_enum(later),
+        }
+    }
+
+    fn undecided(&mut self, first: &Type, second: &Type) -> Misfit {
+        self.is_undecided = true;
+
+        let first = self.avro.name_of(first);
+        let second = self.avro.name_of(second);
+        Misfit::new(format!(
+            "fits both {first} and {second}, so it must name its branch, as in \
+             {{\"{BRANCH_MEMBER}\": \"{second}\", \"{VALUE_MEMBER}\": VALUE}}"
+        ))
+    }
+}

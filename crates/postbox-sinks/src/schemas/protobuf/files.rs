@@ -1,0 +1,34 @@
+//! The files that a schema can import: its references, and the common types. Nothing is read from disk.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use prost::Message;
+use prost_reflect::prost_types::FileDescriptorProto;
+use protox::file::{File, FileResolver, GoogleFileResolver};
+
+const COMMON_TYPES: &str = include_str!("common_types.txt");
+
+/// Names and texts.
+pub(super) struct Files(pub(super) Vec<(String, String)>);
+
+impl FileResolver for Files {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        let Some((_, text)) = self.0.iter().find(|(known, _)| known == name) else { return open_common(name) };
+
+        // Some clients register a compiled file in base64.
+        match BASE64_STANDARD.decode(text).ok().and_then(|bytes| FileDescriptorProto::decode(&*bytes).ok()) {
+            Some(file) => Ok(File::from_file_descriptor_proto(FileDescriptorProto { name: Some(name.into()), ..file })),
+            None => File::from_source(name, text),
+        }
+    }
+}
+
+fn open_common(name: &str) -> Result<File, protox::Error> {
+    // Older releases of Confluent's Python client have the plural.
+    let wanted = name.replace("confluent/types/", "confluent/type/");
+    let mut sections = COMMON_TYPES.split("// file: ").filter_map(|section| section.split_once('\n'));
+
+    match sections.find(|(known, _)| known.trim_end() == wanted) {
+        Some((_, text)) => File::from_source(name, &format!("syntax = \"proto3\"; {text}")),
+        None => GoogleFileResolver::new().open_file(name),
+    }
+}
