@@ -49,6 +49,9 @@ impl Scanned {
     }
 }
 
+/// The states of documents that may have been published, but cannot be sent again safely.
+pub const NOT_REPLAYABLE: [&str; 2] = ["undated", "older than the setting event_id"];
+
 /// The error that a relay has stored with a shard's lease.
 #[derive(Clone, Debug)]
 pub struct LeaseReport {

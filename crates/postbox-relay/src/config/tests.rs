@@ -87,6 +87,9 @@ fn the_default_file_names_every_key() {
             if table == "receive.billing.registry" && ["subjects", "schemas"].contains(&&*key) {
                 continue; // only a stream uses them
             }
+            if table == "stream.main.registry" && key == "encoded_keys" {
+                continue; // only a consumer uses it
+            }
             let is_table = is_sink || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
             assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");
         }

@@ -97,6 +97,7 @@ fn check_names_the_parts_that_are_outdated() {
     let report = folder.ok(&["check"]).stdout;
     assert!(ALL_PARTS[1..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
     assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
+    folder.ok(&["migrate", "queue"]);
     assert!(!folder.ok(&["check"]).stdout.contains("postbox migrate"));
 }
 

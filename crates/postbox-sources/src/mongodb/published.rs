@@ -9,7 +9,7 @@ use super::error::Context;
 use super::existing::Scanner;
 use crate::acts::Selection;
 use crate::error::refused;
-use crate::internal::{Scanned, Visit};
+use crate::internal::{NOT_REPLAYABLE, Scanned, Visit};
 use crate::keyed::state::store::Store;
 use crate::keyed::{Kept, ReadError, now};
 use async_trait::async_trait;
@@ -72,6 +72,7 @@ impl Mongodb {
         }
         let since = selection.since.map(|moment| moment.micros(now())).max(checkpoint.begin);
         let until = selection.until.map(|moment| moment.micros(now()));
+        let [undated, with_other_id] = NOT_REPLAYABLE;
         let mut scanned = Scanned::default();
         while let Some(raw) = cursor.next(&mut session).await.transpose().context(ACTION)? {
             let document = parser.read(&raw);
@@ -80,8 +81,8 @@ impl Mongodb {
                 |time: i64| since.is_some_and(|since| time < since) || until.is_some_and(|until| time >= until);
             let state = match states.get(&document.event_id()) {
                 Some(state) => state,
-                None if created_at < checkpoint.ids_changed_at => "older than the setting event_id",
-                None if created_at.is_none() && checkpoint.begin.is_some() => "undated", // perhaps skipped
+                None if created_at < checkpoint.ids_changed_at => with_other_id,
+                None if created_at.is_none() && checkpoint.begin.is_some() => undated, // perhaps skipped
                 None => "published",
             };
             if !created_at.is_some_and(is_outside) && scanned.is_published(state) {

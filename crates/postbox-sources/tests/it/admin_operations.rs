@@ -31,6 +31,8 @@ pub(crate) enum History {
     Held,
     /// Only held events. A replay looks for rows, which the writers have deleted.
     HeldAndRemainingRows,
+    /// Only a replay also finds the documents that still exist.
+    HeldAndDocuments,
     /// Not even discarded events, because their rows are deleted.
     None,
 }
@@ -168,7 +170,7 @@ pub(crate) async fn case_o8_each_request_sends_each_event_once_more_in_order(out
     settle(&source, &first, |_| Verdict::Published).await;
     let act = an_act(Verb::Replay, Selection::default());
     match outbox.history() {
-        History::Complete => {}
+        History::Complete | History::HeldAndDocuments => {}
         History::HeldAndRemainingRows => return assert_eq!(apply(admin, &act).await.events, 0),
         History::Held | History::None => {
             let error = admin.apply(&act, &mut |_| ()).await.unwrap_err();

@@ -7,6 +7,7 @@ use crate::failure::Failure;
 use crate::service::{OperationRequest, Service, parse_rate};
 use crate::{console, identity};
 use postbox_sources::acts::{Counts, Done, PIECE, Verb};
+use postbox_sources::internal::NOT_REPLAYABLE;
 use serde_json::json;
 
 #[derive(Debug, clap::Args)]
@@ -54,6 +55,9 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
     if let Some(skipped) = plan.unaffected.get("skipped") {
         preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
+    }
+    for (state, count) in plan.unaffected.iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())) {
+        preview += &format!("; excluding up to {} ({state})", events(*count));
     }
     if let Some(stream) = &plan.ignoring_stream {
         preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");

@@ -4,6 +4,7 @@ use super::events::{has_headers, only_held};
 use crate::acts::{self, Act, Counts, Done};
 use crate::admin::{Filter, Progress};
 use crate::error::refused;
+use crate::internal::NOT_REPLAYABLE;
 use crate::keyed::items::Write;
 use crate::keyed::state::lease;
 use crate::keyed::state::operation::{BATCH_ROWS, Batch, CONFLICTS_MAX};
@@ -71,9 +72,8 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
         )));
     }
 
-    for (state, documents) in scanned.others.iter().filter(|(state, _)| *state != "pending") {
-        tracing::warn!(documents, "a replay leaves out the documents that are {state}");
-    }
+    // These are counted whatever their names.
+    counts.extend(scanned.others.into_iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())));
     Ok(Selected { store, ids, counts })
 }
 

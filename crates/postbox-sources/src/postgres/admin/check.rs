@@ -45,6 +45,7 @@ async fn check_database(
                 remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
                 ..good(match name {
                     "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
+                    "queue" => format!("queue: version {newest} is available"),
                     _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
                 })
             }),

@@ -55,7 +55,7 @@ impl Administered for Shop {
     }
 
     fn history(&self) -> History {
-        History::Held
+        History::HeldAndDocuments
     }
 }
 
