@@ -35,8 +35,10 @@ fn a_topic_without_a_subscription_gets_nothing() {
         let sink = sink(&topic.options());
         assert_error(&send_one(&sink, &topic.topic()).await, PlaceUnavailable, "has no subscription");
         assert!(diagnostics(&sink, &topic.topic()).await[0].contains("has no subscription"));
+
+        // The first sink remembers the failure for a few seconds.
         topic.subscribe().await.unwrap();
-        send_one(&sink, &topic.topic()).await.unwrap();
+        send_one(&self::sink(&topic.options()), &topic.topic()).await.unwrap();
         assert_eq!(arrived(&topic).await.len(), 1);
     });
 }
