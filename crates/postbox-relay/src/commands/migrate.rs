@@ -45,7 +45,8 @@ pub(crate) struct Args {
     /// Omit BEGIN and COMMIT, for a migration tool that runs the SQL in its own transaction
     #[arg(long, requires = "print")]
     no_transaction: bool,
-    /// Print the grants for these roles instead. In a queue, they are the worker and the receiver. An existing table needs only the relay
+    /// Print the grants for these roles instead. In a queue, they are the worker and the receiver. An existing table needs
+    /// only the relay
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
     /// MySQL, MariaDB and SQLite: print only the migrations after this installed version

@@ -30,8 +30,10 @@ impl QueueSink {
             consumers.push((section.clone(), Store::new(settings, name)?));
         }
         if consumers.is_empty() {
-            return Err(Failure::usage(format!("stream.{stream}.sink is \"queue\", but no consumer reads it"))
-                .remedy("add a table such as [receive.billing], with from = \"queue\", or add the stream to a consumer's `streams`"));
+            return Err(Failure::usage(format!("stream.{stream}.sink is \"queue\", but no consumer reads it")).remedy(
+                "add a table such as [receive.billing], with from = \"queue\", or add the stream to a \
+                 consumer's `streams`",
+            ));
         }
         Ok(QueueSink { consumers })
     }

@@ -141,7 +141,8 @@ fn a_mysql_table_that_is_swapped_away_with_unsent_rows_stops_the_stream() {
     shop.insert("a2 a3");
 
     wait_for_the_next_second(&shop);
-    shop.sql("CREATE TABLE fresh LIKE outbox; ALTER TABLE fresh AUTO_INCREMENT = 10; RENAME TABLE outbox TO former, fresh TO outbox");
+    shop.sql("CREATE TABLE fresh LIKE outbox; ALTER TABLE fresh AUTO_INCREMENT = 10");
+    shop.sql("RENAME TABLE outbox TO former, fresh TO outbox");
     shop.folder.run_relay(&[]).failed_with(1, &["2 unsent rows are left in", "`former`"]);
 
     let hint = shop.check(3, &["2 unsent rows"]);

@@ -63,7 +63,10 @@ async fn existing_documents_come_by_any_of_their_time_fields_and_then_by_sequenc
 async fn text_times_are_compared_as_times() {
     let shop = Shop::without_origin().await;
     let times = ["10:00:00+02:00", "09:00:00Z", "09:00:00.1Z", "09:00:00.12Z", "09:00:00.120000001Z", "05:00:00-05:00"];
-    let document = |(n, time)| doc! { "_id": 9 - n, "key": "a", "payload": format!("{n}"), "createdAt": format!("2026-01-31T{time}") };
+    let document = |(n, time)| {
+        let created_at = format!("2026-01-31T{time}");
+        doc! { "_id": 9 - n, "key": "a", "payload": format!("{n}"), "createdAt": created_at }
+    };
     shop.outbox().insert_many((0..).zip(times).map(document)).await.unwrap();
     shop.write("a6").await;
 
