@@ -101,7 +101,7 @@ impl Log for Server {
             Target::Start => Position::at_start(&state),
             Target::End => Position::at_end(&state),
             Target::Time(millis) => match stream.read_back(&(millis - 1).max(0).to_string(), 1).await?.first() {
-                Some(entry) => Position { digest: Some(entry.digest()), ..Position::after(entry.id, None) },
+                Some(entry) => Position { digest: Some(entry.digest()), ..Position::after(entry.id, None, &state) },
                 None => Position::at_start(&state),
             },
         };
@@ -113,7 +113,7 @@ impl Log for Server {
             from = Some(stored.last);
 
             if position.last <= stored.highest && target != Target::End {
-                position = Position { last: position.last, is_moved: true, ..stored };
+                position = Position { last: position.last, is_moved: true, end_when_moved: state.last, ..stored };
             }
         }
 
@@ -214,6 +214,12 @@ impl Reader for RedisReader {
         if self.followed.is_none() {
             let mut create = stream.on_group(&["XGROUP", "CREATE"]);
             stream.run::<()>(create.arg(self.position.last.to_string()).arg("MKSTREAM")).await?;
+        }
+
+        // A stream that has replaced the opened one must not get its mark. Any later one lacks the group, so marking fails.
+        let state = stream.state().await?;
+        if !resume(&mut self.position.clone(), stream, &state).await?.gaps.is_empty() {
+            return Err(GROUP_CHANGED.into());
         }
 
         for member in [positions::mark(&stream.subscription), &self.position.member()] {

@@ -23,26 +23,30 @@ pub(super) struct Position {
     pub(super) generation: u64,
     /// The group has not followed yet, so its position means nothing.
     pub(super) is_moved: bool,
+    /// The stream's last id at the time of that move.
+    #[serde(default)]
+    pub(super) end_when_moved: Id,
 }
 
 impl Position {
-    pub(super) fn after(id: Id, counted: Option<u64>) -> Position {
+    pub(super) fn after(id: Id, counted: Option<u64>, state: &State) -> Position {
         Position {
             last: id,
             highest: id,
             counted: counted.unwrap_or(0),
             is_count_exact: counted.is_some(),
             is_moved: true,
+            end_when_moved: state.last,
             ..Position::default()
         }
     }
 
     pub(super) fn at_start(state: &State) -> Position {
-        Position::after(Id::default(), state.added.map(|added| added.saturating_sub(state.length)))
+        Position::after(Id::default(), state.added.map(|added| added.saturating_sub(state.length)), state)
     }
 
     pub(super) fn at_end(state: &State) -> Position {
-        Position::after(state.last, state.added)
+        Position::after(state.last, state.added, state)
     }
 
     /// The position of a consumer that has stored none.
@@ -50,7 +54,7 @@ impl Position {
         match &state.group {
             Some(group) if group.last >= state.last => Position::at_end(state),
             Some(group) if group.last == Id::default() && start != Start::Resume => Position::at_start(state),
-            Some(group) => Position { is_count_exact: false, ..Position::after(group.last, group.read) },
+            Some(group) => Position { is_count_exact: false, ..Position::after(group.last, group.read, state) },
             None if start == Start::Now => Position::at_end(state),
             None => Position::at_start(state),
         }
@@ -77,12 +81,20 @@ impl Position {
         }
     }
 
+    /// Whether the ids alone show that this is the stream that was read, or in which the position was placed.
+    fn recognises(&self, state: &State) -> bool {
+        let reaches_back_to = |id: Id| state.first.is_some_and(|first| first <= id);
+        let end = self.end_when_moved;
+
+        reaches_back_to(self.highest)
+            || self.is_moved && (reaches_back_to(end) || end == state.last || end == Id::default())
+    }
+
     /// `digest` is that of the stream's entry `highest`.
     pub(super) fn resume(&mut self, state: &State, digest: Option<u64>) -> Opening {
         // Deleting a stream also deletes the member that marks it.
         let is_contradicted = self.is_contradicted(state, digest);
-        let has_old_entries = state.first.is_some_and(|first| first <= self.highest);
-        let is_same_stream = state.has_member(&self.member()) || !is_contradicted && (has_old_entries || self.is_moved);
+        let is_same_stream = state.has_member(&self.member()) || !is_contradicted && self.recognises(state);
 
         let mut opening = Opening::default();
         let highest = self.highest;
@@ -94,7 +106,7 @@ impl Position {
         } else if is_contradicted {
             opening.gaps.push(format!("Redis has lost the end of the stream, which had been read up to {highest}"));
             let last = self.last.min(followed).min(state.last);
-            *self = Position { generation: self.generation, ..Position::after(last, None) };
+            *self = Position { generation: self.generation, ..Position::after(last, None, state) };
         } else {
             opening.is_group_ahead = followed > highest;
             self.last = self.last.min(followed);

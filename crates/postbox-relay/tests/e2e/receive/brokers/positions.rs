@@ -16,6 +16,8 @@ on_brokers!(a_restore_from_before_the_first_read_leaves_a_gap: kafka nats redis)
 on_brokers!(a_queue_leaves_a_gap_for_lost_commits: amqp pubsub rabbitmq sqs);
 on_brokers!(a_lost_group_continues_where_it_was: kafka nats redis);
 on_brokers!(a_recreated_topic_is_read_from_its_start: kafka nats redis);
+on_brokers!(a_topic_that_is_recreated_during_the_start_leaves_a_gap: kafka nats redis);
+on_brokers!(a_topic_that_is_recreated_after_a_seek_leaves_a_gap: kafka nats redis);
 on_brokers!(only_unread_messages_leave_a_gap: kafka nats redis);
 on_brokers!(a_group_is_adopted_and_moves_the_consumer_only_back: kafka nats redis);
 on_brokers!(seek_previews_and_moves_a_running_receiver: kafka nats redis);
@@ -148,6 +150,49 @@ fn a_recreated_redis_stream_may_repeat_its_ids() {
         scene.redis::<()>(&format!("XADD KEY 1-0 type {name}"));
         scene.receives(name);
     }
+}
+
+/// The receiver has inspected the old topic, and is storing what it found there.
+fn a_topic_that_is_recreated_during_the_start_leaves_a_gap(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let shop = &scene.shop;
+    scene.write("a1");
+    scene.receives("a1");
+    scene.write("a2");
+    scene.delete_group();
+
+    let (holder, connection) =
+        scene.runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
+    scene.runtime.spawn(connection);
+    let run = |sql| scene.runtime.block_on(holder.execute(sql, &[])).unwrap();
+    run("BEGIN");
+    run("LOCK TABLE postbox.queue_topic IN SHARE MODE");
+
+    let _receiver = shop.receiver();
+    let waiting = "SELECT 1
+                   FROM pg_locks
+                   WHERE NOT granted
+                     AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+    until("the receiver stores its position", || run(waiting) > 0);
+    scene.recreate();
+    scene.write("a3 a4");
+    run("COMMIT");
+
+    assert_eq!(shop.apply(2), "a3 a4");
+    assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
+}
+
+fn a_topic_that_is_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.write("a1");
+    scene.receives("a1");
+    scene.shop.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
+
+    scene.write("a2");
+    scene.recreate();
+    scene.write("a3 a4");
+    scene.receives("a3 a4");
+    assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
 }
 
 fn only_unread_messages_leave_a_gap(sink: &'static str) {
