@@ -35,6 +35,10 @@ impl ClientOptions {
         if self.choice("group.protocol").as_deref() != Some("consumer") {
             config.set("partition.assignment.strategy", "cooperative-sticky");
         }
+        // While all brokers are down, librdkafka connects twice per backoff, and does not lengthen it.
+        if self.choice("reconnect.backoff.max.ms").is_none() {
+            config.set("reconnect.backoff.ms", "500");
+        }
         if self.tokens.is_some() {
             config.set("security.protocol", "sasl_ssl").set("sasl.mechanism", "OAUTHBEARER");
         }

@@ -253,6 +253,8 @@ impl KafkaConfig {
             // Reconnect within a second of a broker's recovery.
             ("reconnect.backoff.ms", "50"),
             ("reconnect.backoff.max.ms", "1000"),
+            // Each new bootstrap would reset that backoff. After an outage, postbox creates a new client anyway.
+            ("metadata.recovery.strategy", "none"),
             ("socket.nagle.disable", "true"),
             ("log.connection.close", "false"), // Brokers routinely close idle connections.
         ] {

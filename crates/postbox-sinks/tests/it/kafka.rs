@@ -578,3 +578,20 @@ async fn every_codec_round_trips() {
         assert_eq!(seen(&topic, 1).len(), 1, "{codec}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_broker_is_not_flooded_with_connections() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let options = serde_json::json!({ "brokers": listener.local_addr().unwrap().to_string() });
+    let sink = KafkaSink::new(&serde_json::from_value(options).unwrap()).unwrap();
+
+    let mut check = std::pin::pin!(sink.check());
+    let mut connections = 0;
+    let result = loop {
+        tokio::select! {
+            result = &mut check => break result,
+            _ = listener.accept() => connections += 1,
+        }
+    };
+    assert!(result.is_err() && (1..30).contains(&connections), "{connections} connections");
+}
