@@ -139,6 +139,11 @@ impl<M: Clone> Backlog<M> {
         (self.buffered.events + self.being_written.events, self.buffered.bytes + self.being_written.bytes)
     }
 
+    /// Notes that the last changes are persisted.
+    pub(crate) fn written(&mut self) {
+        self.being_written = Size::default();
+    }
+
     /// Number of events that are claimed and not yet settled.
     pub fn in_hand(&self) -> usize {
         self.claimed_in_pages + self.claimed_held.len()

@@ -2,7 +2,8 @@
 //! remove its items, which is why the crates depend on each other's exact version.
 
 pub use crate::route::encoder::{Encoder, Encoding, with_encoder};
-use crate::{Event, PageBuilder};
+use crate::{Event, Log, LogSource, PageBuilder};
+use std::time::Duration;
 
 /// What precedes the name of a row's header, if postbox or the sink needs that name.
 pub const ROW_HEADER_PREFIX: &str = "row_";
@@ -14,6 +15,12 @@ pub const ID_HEADER_MARK: char = ' ';
 /// Splits an error's text into the problem and its hint. The released error types, and stored errors, have one text for both.
 pub fn split_hint(message: &str) -> (&str, Option<&str>) {
     message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
+}
+
+/// Makes a source record a trickle of published events at most once per `pause`.
+pub fn with_write_pause<L: Log>(mut source: LogSource<L>, pause: Duration) -> LogSource<L> {
+    source.write_pause = pause;
+    source
 }
 
 /// Whether [`block_last`] was applied to the event.

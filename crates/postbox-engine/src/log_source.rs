@@ -1,14 +1,15 @@
 //! [`LogSource`] keeps an in-memory [`Backlog`] in sync with a [`Log`] in a database.
 //!
-//! The backlog makes the ordering decisions and the log runs the queries. This file handles the lease and writes.
-//! `claim` waits for new and held events, and `isolation` restricts claims after crashes.
+//! The backlog makes the ordering decisions and the log runs the queries. This file handles the lease.
+//! `claim` waits for new and held events, `write` persists results, and `isolation` restricts claims after crashes.
 
 mod claim;
 mod isolation;
+mod write;
 
 use crate::backlog::Backlog;
 use crate::failpoint::{self, Failpoint};
-use crate::held::{DeadPolicy, HeldChange, HeldState};
+use crate::held::DeadPolicy;
 use crate::log::{Changes, Log};
 use crate::planted::{self, Bug};
 use crate::poison::{Hands, Isolation, NO_SUSPECT, Permit};
@@ -30,6 +31,8 @@ pub struct LogSource<L: Log> {
     letters: bool,
     /// The most that the relay claims at a time.
     window: ClaimLimit,
+    /// The shortest time between two writes that only record a few published events.
+    pub(crate) write_pause: Duration,
     /// Shared by all sources in this process.
     permits: Arc<Hands>,
     /// Locked briefly, never across an await.
@@ -77,6 +80,10 @@ struct Inner<M> {
     is_paused: bool,
     /// The newest admin operation that `is_paused` reflects.
     pause_read_at: i64,
+    /// When the last write ended.
+    written_at: Option<Instant>,
+    /// How often the pending changes were collected for a write.
+    collections: u64,
 }
 
 impl<M: Clone> Inner<M> {
@@ -92,6 +99,8 @@ impl<M: Clone> Inner<M> {
             sink_unavailable: false,
             is_paused: false,
             pause_read_at: 0,
+            written_at: None,
+            collections: 0,
         }
     }
 
@@ -111,6 +120,7 @@ impl<L: Log> LogSource<L> {
             policy,
             letters: false,
             window: RelayOptions::default().hand(),
+            write_pause: Duration::ZERO,
             permits: Arc::default(),
             inner,
             writing: tokio::sync::Mutex::new(Writing { changes: None, failed: false }),
@@ -154,46 +164,6 @@ impl<L: Log> LogSource<L> {
             }
             error
         })
-    }
-
-    /// Persists all pending changes. The returned guard blocks other writes. Cancel-safe: the next call repeats the
-    /// write, which is idempotent.
-    async fn write(&self) -> Result<WriteGuard<'_, L::Mark>, SourceError> {
-        let mut writing = self.writing.lock().await;
-        loop {
-            if writing.failed && !planted::is(Bug::WritesAfterFailure) {
-                return Err(SourceError::new(
-                    SourceErrorKind::Unavailable,
-                    "an earlier write in this lease term failed",
-                ));
-            }
-            if writing.changes.is_none() {
-                writing.changes = self.inner().backlog.changes();
-            }
-            let Some(changes) = &writing.changes else { return Ok(writing) };
-            let recorded = self.log.record(changes).await.and_then(|()| failpoint::pass(Failpoint::Settled));
-            if let Err(error) = self.classify(recorded) {
-                writing.failed = true;
-                return Err(error);
-            }
-            let now = Instant::now();
-            let due = |c: &HeldChange| match c.state {
-                HeldState::Retry | HeldState::Replay => Some(now + c.due),
-                // Only the log knows the remaining delay: the page may have been in memory for hours.
-                HeldState::Delayed => Some(now),
-                _ => None,
-            };
-            let mut inner = self.inner();
-            if let Some(due) = changes.held.iter().filter_map(due).min() {
-                inner.query_held_by(due);
-            }
-            if inner.backlog.has_open() {
-                inner.query_held_by(now);
-            }
-            drop(inner);
-            writing.changes = None;
-            self.changed.notify_waiters();
-        }
     }
 
     fn note_admin_operation(&self, newest: i64) {
@@ -359,7 +329,11 @@ impl<L: Log> Source for LogSource<L> {
             if inner.backlog.in_hand() == 0 { inner.permit.take().filter(Permit::is_exclusive) } else { None }
         };
         self.changed.notify_waiters();
-        drop(self.write().await?);
+
+        let collections = self.inner().collections;
+        while let Some(due) = self.write_or_defer(collections, settlements).await? {
+            sleep_until(due).await;
+        }
         if exclusive.is_some() {
             // Clear the suspect before dropping the permit, so that it is not blamed for another source's crash.
             self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;

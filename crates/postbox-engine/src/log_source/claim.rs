@@ -53,7 +53,9 @@ impl<L: Log> LogSource<L> {
             }
             drop(permit);
             // Advance the cursor past pages with nothing to send, where every event is delayed or waiting.
-            drop(self.write().await?);
+            let collections = self.inner().collections;
+            let write_at = self.write_or_defer(collections, &[]).await?;
+
             let held_query_at = self.inner().held_query_at;
             let held_due = async {
                 match held_query_at {
@@ -66,6 +68,7 @@ impl<L: Log> LogSource<L> {
                 biased; // held events are older than unread ones
                 () = held_due => log_first = false,
                 () = changed, if !log_first => {} // usually a settled held event, which must not end the log's turn
+                () = tokio::time::sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {}
                 page = self.log.read(limit), if !full => {
                     let page = self.classify(page)?;
                     failpoint::pass(Failpoint::Read)?;

@@ -1,6 +1,7 @@
 //! Guarantees of `LogSource` under a slow or failing log: it never overstates the remaining lease time and never
 //! forgets a query for held events. Runs in paused time.
 
+use postbox_engine::internal::with_write_pause;
 use postbox_engine::{
     Changes, ClaimLimit, Claimed, Crashes, DeadPolicy, Event, EventParts, Hands, HeldEvent, HeldId, HeldPage,
     HeldQuery, HeldState, Loaded, Log, LogPage, LogSource, Settlement, Source, SourceError, Verdict,
@@ -170,6 +171,93 @@ async fn new_events_have_their_turn_however_many_are_sent_again() {
         claimed = next.unwrap().events;
     }
     assert_eq!(replays.iter().filter(|replay| !**replay).count(), 1, "{replays:?}");
+}
+
+/// A log with an event after each `gap`. It remembers the number of events in each write.
+struct Trickle {
+    began: Instant,
+    gap: Duration,
+    read: AtomicU32,
+    writes: Mutex<Vec<u32>>,
+    /// How often it still answers that another relay has the lease.
+    refusals: AtomicU32,
+}
+
+impl Log for Trickle {
+    type Mark = ();
+
+    async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        Ok(if self.refusals.fetch_sub(1, Relaxed) > 0 { Err(HOUR) } else { Ok(HOUR) })
+    }
+    async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        Ok((HOUR, 0))
+    }
+    async fn release(&self) -> Result<(), SourceError> {
+        Ok(())
+    }
+    async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
+        Ok(Loaded::default())
+    }
+    async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
+        tokio::time::sleep_until(self.began + self.gap * self.read.load(Relaxed)).await;
+        Ok(LogPage { events: vec![event(self.read.fetch_add(1, Relaxed), 0)], delays: Vec::new(), mark: () })
+    }
+    async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
+        pending().await
+    }
+    async fn record(&self, changes: &Changes<()>) -> Result<(), SourceError> {
+        sleep(Duration::from_millis(6)).await; // further events arrive meanwhile
+        self.writes.lock().unwrap().push(changes.events);
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
+    for (gap_ms, writes_max, largest_max) in [(500, 1_000, 1), (50, 210, 6), (5, 25, 53), (1, 15, 107)] {
+        let log = Trickle {
+            gap: Duration::from_millis(gap_ms),
+            began: Instant::now(),
+            read: AtomicU32::new(0),
+            writes: Mutex::default(),
+            refusals: AtomicU32::new(0),
+        };
+        let source = Arc::new(with_write_pause(LogSource::new(log, DeadPolicy::Skip), SECOND / 4));
+        source.acquire().await.unwrap();
+
+        let mut settles = tokio::task::JoinSet::new();
+        for _ in 0..1_000 {
+            let ticket = source.claim(LIMIT).await.unwrap().events[0].ticket;
+            let source = source.clone();
+            settles.spawn(async move {
+                sleep(Duration::from_millis(3)).await; // the broker's response
+                source.settle(&[Settlement { ticket, verdict: Verdict::Published }], Instant::now()).await.unwrap();
+            });
+        }
+        settles.join_all().await;
+
+        let writes = source.log().writes.lock().unwrap();
+        assert_eq!(writes.iter().sum::<u32>(), 1_000);
+        assert!(
+            writes.len() <= writes_max && writes.iter().all(|events| *events <= largest_max),
+            "{gap_ms} ms: {writes:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_asks_four_times_a_second() {
+    let began = Instant::now();
+    let log = Trickle {
+        gap: SECOND,
+        began,
+        read: AtomicU32::new(0),
+        writes: Mutex::default(),
+        refusals: AtomicU32::new(240),
+    };
+
+    LogSource::new(log, DeadPolicy::Skip).acquire().await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 60);
 }
 
 /// A log with an event for now and one for in an hour; its clock began with it.

@@ -1,0 +1,96 @@
+//! Persists the backlog's changes, one write at a time. A trickle of published events shares a write.
+
+use super::{LogSource, WriteGuard, Writing};
+use crate::failpoint::{self, Failpoint};
+use crate::planted::{self, Bug};
+use crate::{HeldChange, HeldState, Log, Settlement, SourceError, SourceErrorKind, Verdict};
+use tokio::time::Instant;
+
+/// Progress is written at once when this many events are unrecorded, which keeps the duplicates after a crash few.
+const DEFERRED_EVENTS_MAX: usize = 100;
+
+impl<L: Log> LogSource<L> {
+    /// Persists all pending changes. The returned guard blocks other writes.
+    pub(super) async fn write(&self) -> Result<WriteGuard<'_, L::Mark>, SourceError> {
+        let mut writing = self.writing.lock().await;
+        while self.write_once(&mut writing).await? {}
+        Ok(writing)
+    }
+
+    /// Persists the changes that were pending at this count of `collections`, or returns the time until which they can wait.
+    pub(super) async fn write_or_defer(
+        &self,
+        collections: u64,
+        settlements: &[Settlement],
+    ) -> Result<Option<Instant>, SourceError> {
+        let mut writing = self.writing.lock().await;
+        if writing.changes.is_some() || writing.failed {
+            self.write_once(&mut writing).await?;
+        }
+        if self.inner().collections > collections {
+            return Ok(None);
+        }
+
+        let due = self.deferred_until(settlements);
+        if due.is_none() {
+            self.write_once(&mut writing).await?;
+        }
+        Ok(due)
+    }
+
+    /// Returns whether there were changes. Cancel-safe: the next call repeats the write, which is idempotent.
+    async fn write_once(&self, writing: &mut Writing<L::Mark>) -> Result<bool, SourceError> {
+        if writing.failed && !planted::is(Bug::WritesAfterFailure) {
+            return Err(SourceError::new(SourceErrorKind::Unavailable, "an earlier write in this lease term failed"));
+        }
+
+        if writing.changes.is_none() {
+            let mut inner = self.inner();
+            inner.collections += 1;
+            writing.changes = inner.backlog.changes();
+        }
+        let Some(changes) = &writing.changes else { return Ok(false) };
+
+        let recorded = self.log.record(changes).await.and_then(|()| failpoint::pass(Failpoint::Settled));
+        if let Err(error) = self.classify(recorded) {
+            writing.failed = true;
+            return Err(error);
+        }
+
+        let now = Instant::now();
+        let due = |c: &HeldChange| match c.state {
+            HeldState::Retry | HeldState::Replay => Some(now + c.due),
+            // Only the log knows the remaining delay: the page may have been in memory for hours.
+            HeldState::Delayed => Some(now),
+            _ => None,
+        };
+        let mut inner = self.inner();
+        inner.written_at = Some(now);
+        inner.backlog.written();
+        if let Some(due) = changes.held.iter().filter_map(due).min() {
+            inner.query_held_by(due);
+        }
+        if inner.backlog.has_open() {
+            inner.query_held_by(now);
+        }
+        drop(inner);
+
+        writing.changes = None;
+        self.changed.notify_waiters();
+        Ok(true)
+    }
+
+    /// The time until which the write of these verdicts can wait for more, if nothing else waits for it.
+    fn deferred_until(&self, settlements: &[Settlement]) -> Option<Instant> {
+        let inner = self.inner();
+        let due = inner.written_at? + self.write_pause;
+
+        let (events, bytes) = inner.backlog.unrecorded();
+        let is_little =
+            events < DEFERRED_EVENTS_MAX.min(self.window.events_max / 4) && bytes < self.window.bytes_max / 4;
+        let is_routine = inner.isolation.is_none()
+            && !inner.backlog.has_open()
+            && settlements.iter().all(|settlement| settlement.verdict == Verdict::Published);
+        (is_little && is_routine && due > Instant::now()).then_some(due)
+    }
+}
