@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 
 import pytest
 from harness import until
@@ -51,3 +52,24 @@ def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(ada
     queue.add("later", f"sql {write('later', 'b')}")
     assert (queue.settled(), queue.db.effects()) == ({"hopeless": 2}, ["a", "b"])
     assert queue.db.column("SELECT refuses_commit FROM postbox.queue_consumer") == [False]
+
+
+@pytest.mark.postgres
+@pytest.mark.slow
+def test_polls_become_rare_after_an_event(queue):
+    queue.register()
+    queue.db.sql("CREATE SEQUENCE polls")
+    queue.db.sql("ALTER FUNCTION postbox.queue_dispatch RENAME TO counted")
+    queue.db.sql(
+        """CREATE FUNCTION postbox.queue_dispatch(text, uuid, text, integer, text, integer, integer) RETURNS text
+           LANGUAGE sql AS $$ SELECT nextval('polls'); SELECT postbox.counted($1, $2, $3, $4, $5, $6, $7) $$"""
+    )
+    queue.add("only")
+    queue.worker(concurrency=4)
+    queue.settled()
+
+    # A slow machine can only lengthen this: the pauses double from 10 ms to 500 ms.
+    began = time.monotonic()
+    [first] = queue.db.column("SELECT last_value FROM polls")
+    until("the worker polls 12 times", lambda: queue.db.column("SELECT last_value FROM polls") >= [first + 12])
+    assert time.monotonic() - began > 1

@@ -3,6 +3,8 @@
 
 #[allow(missing_docs, reason = "the names and the module's description say it")]
 pub mod capture;
+#[cfg(feature = "postgres")]
+pub mod connection_limit;
 pub mod erasure;
 #[allow(missing_docs, reason = "the names and the module's description say it")]
 pub mod lease;

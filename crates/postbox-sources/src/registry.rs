@@ -39,6 +39,8 @@ pub struct OwnOutbox {
     pub location: Location,
     /// How long published events are kept.
     pub retention: Duration,
+    /// Replaces the database's default.
+    pub poll_interval: Option<Duration>,
 }
 
 impl SourceOptions for OwnOutbox {
@@ -58,9 +60,20 @@ impl SourceOptions for OwnOutbox {
     ) -> Result<BoxGroup, SourceError> {
         #[cfg(feature = "postgres")]
         if self.location.is_mysql() {
-            return Table::own(&self.location, self.retention)?.group(shared, config, event_bytes_max);
+            let mut table = Table::own(&self.location, self.retention)?;
+            table.options.poll_interval = self.poll_interval;
+            return table.group(shared, config, event_bytes_max);
         }
-        Ok(BoxGroup::new(shared.stream(config)?.with_event_bytes_max(event_bytes_max)))
+
+        let group = match shared.stream(config)? {
+            #[cfg(feature = "postgres")]
+            crate::AnyGroup::Postgres(mut group, config, in_flight) => {
+                group.poll_interval = self.poll_interval;
+                crate::AnyGroup::Postgres(group, config, in_flight)
+            }
+            undivided @ crate::AnyGroup::Undivided(..) => undivided,
+        };
+        Ok(BoxGroup::new(group.with_event_bytes_max(event_bytes_max)))
     }
 }
 

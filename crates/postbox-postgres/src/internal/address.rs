@@ -36,7 +36,7 @@ impl Address {
         if let Some(password) = &self.password {
             target.config.password(password);
         }
-        Ok(Connection(connect_target(target, Role::Sink, |_| ()).await?.0))
+        Ok(Connection(connect_target(target, Role::Sink).await?.0))
     }
 }
 

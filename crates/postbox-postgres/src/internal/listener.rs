@@ -1,13 +1,14 @@
 //! Listens for the writers' notifications on one connection, and wakes every reader that has subscribed.
 
 use super::error::with_timeout;
-use super::session::{Role, Session, connect, listen};
+use super::session::{Session, listen};
+use super::shared::SharedSession;
 use postbox_engine::SourceError;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 /// One reader's subscription to the writers' notifications.
@@ -42,7 +43,7 @@ impl Subscription {
 /// The delay before the listener reconnects. Readers poll in the meantime.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// The `LISTEN` connection that all readers of this process share. It closes when the last subscription is dropped. If
+/// The task that listens for all readers of this process. It ends when the last subscription is dropped. If
 /// the connection is lost, the readers fall back to polling.
 #[derive(Debug, Default)]
 pub struct Listener {
@@ -52,9 +53,9 @@ pub struct Listener {
 }
 
 impl Listener {
-    pub fn start(url: String, channel: String) -> Arc<Listener> {
+    pub fn start(shared: Arc<SharedSession>, url: String, channel: String) -> Arc<Listener> {
         let listener = Arc::new(Listener::default());
-        let task = tokio::spawn(listen_loop(Arc::downgrade(&listener), url, channel));
+        let task = tokio::spawn(listen_loop(Arc::downgrade(&listener), shared, url, channel));
         listener.task.set(task.abort_handle()).expect("the task is set only once");
         listener
     }
@@ -79,15 +80,15 @@ impl Drop for Listener {
     }
 }
 
-async fn listen_loop(listener: Weak<Listener>, url: String, channel: String) {
+async fn listen_loop(listener: Weak<Listener>, shared: Arc<SharedSession>, url: String, channel: String) {
     let set_listening = |listening| listener.upgrade().inspect(|listener| listener.set_listening(listening));
     loop {
-        let lost = Arc::new(Notify::new());
-        match connect_and_listen(&url, &channel, &listener, &lost).await {
-            Ok(Some(session)) => {
+        match start_listening(&shared, &url, &channel).await {
+            Ok(Some(mut notifications)) => {
                 set_listening(true);
-                lost.notified().await;
-                drop(session);
+                while notifications.changed().await.is_ok() {
+                    listener.upgrade().inspect(|listener| listener.wake_all());
+                }
                 set_listening(false);
             }
             Ok(None) => {
@@ -100,26 +101,19 @@ async fn listen_loop(listener: Weak<Listener>, url: String, channel: String) {
     }
 }
 
-/// Connects and runs `LISTEN`. Returns `None` if writers do not notify. That is the default on a server with prepared
+/// Runs `LISTEN`. Returns `None` if writers do not notify. That is the default on a server with prepared
 /// transactions enabled, because a transaction that has run `NOTIFY` cannot be prepared.
-async fn connect_and_listen(
+async fn start_listening(
+    shared: &SharedSession,
     url: &str,
     channel: &str,
-    listener: &Weak<Listener>,
-    lost: &Arc<Notify>,
-) -> Result<Option<Session>, SourceError> {
-    let listener = listener.clone();
-    let lost = lost.clone();
-    let session = connect(url, Role::Listener, move |notice| match notice {
-        Some(()) => drop(listener.upgrade().inspect(|listener| listener.wake_all())),
-        None => lost.notify_one(),
-    })
-    .await?;
+) -> Result<Option<watch::Receiver<()>>, SourceError> {
+    let session = shared.get(url).await?;
     if !writers_notify(&session).await? {
         return Ok(None);
     }
     listen(&session, channel).await?;
-    Ok(Some(session))
+    Ok(Some(session.notifications.clone()))
 }
 
 /// Whether the outbox's trigger would send notifications for a writer with this session's settings.

@@ -29,7 +29,7 @@ pub(super) async fn is_pooled(session: &Session, url: &str, role: Role) -> Resul
     if own.starts_with(&format!("{} of ", session.backend_pid)) {
         return Ok(false);
     }
-    let (second, _) = connect_target(Target::parse(url)?, role, |_| ()).await?;
+    let (second, _) = connect_target(Target::parse(url)?, role).await?;
     let other = first_cell(&second, IDENTITY).await?;
     // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
     for (connection, expected) in [(session, &own), (session, &own), (&second, &other)].repeat(PROBE_ROUNDS) {

@@ -18,6 +18,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Client, Connection, SimpleQueryMessage, Socket};
@@ -40,13 +41,13 @@ pub enum Role {
     Reader,
     /// Writes the lease and the cursor.
     Settler,
-    /// Reads held events and sends membership heartbeats.
+    /// Reads held events, sends membership heartbeats, listens, and runs the short queries of retention and the status.
     State,
     /// Loads the keys that have held events. There may be millions.
     Loader,
     /// Removes expired events.
     Retention,
-    /// Receives notifications.
+    /// Receives notifications from another URL.
     Listener,
     /// Runs admin commands.
     Admin,
@@ -85,9 +86,11 @@ pub struct Session {
     pub backend_pid: i32,
     /// Whether the database's encoding cannot represent all of Unicode.
     limited_encoding: bool,
-    pub(super) role: Role,
+    pub role: Role,
     /// Present behind a pooler in transaction mode.
     pub(super) pooled: Option<Pooled>,
+    /// Changes with each notification, and closes with the connection.
+    pub(super) notifications: watch::Receiver<()>,
 }
 
 impl Session {
@@ -130,17 +133,12 @@ impl std::ops::Deref for Session {
     }
 }
 
-/// Connects, verifies the server and configures the session. The driver task calls `on_notice` with `Some` for each
-/// notification, and once with `None` when the connection closes.
+/// Connects, verifies the server and configures the session.
 ///
 /// # Errors
 /// `Refused` if an operator must fix the problem, otherwise `Unavailable`.
-pub async fn connect(
-    url: &str,
-    role: Role,
-    on_notice: impl FnMut(Option<()>) + Send + 'static,
-) -> Result<Session, SourceError> {
-    let (session, sql_ascii) = probe(url, role, on_notice).await?;
+pub async fn connect(url: &str, role: Role) -> Result<Session, SourceError> {
+    let (session, sql_ascii) = probe(url, role).await?;
     if session.is_pooled() {
         return Err(pooler_error(if role == Role::Admin { "this operation" } else { "the relay" }));
     }
@@ -150,28 +148,20 @@ pub async fn connect(
 /// Like [`connect`] for [`Role::Admin`], but also accepts a pooler in transaction mode. The caller must leave nothing in
 /// the server's session; see `pooler`.
 pub async fn connect_admin(url: &str) -> Result<Session, SourceError> {
-    let (session, sql_ascii) = probe(url, Role::Admin, |_| ()).await?;
+    let (session, sql_ascii) = probe(url, Role::Admin).await?;
     configure(session, sql_ascii).await
 }
 
 /// Connects and examines the server. Sets nothing, because other clients of a pooler would inherit the settings.
-async fn probe(
-    url: &str,
-    role: Role,
-    on_notice: impl FnMut(Option<()>) + Send + 'static,
-) -> Result<(Session, bool), SourceError> {
-    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role, on_notice).await?;
+async fn probe(url: &str, role: Role) -> Result<(Session, bool), SourceError> {
+    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role).await?;
     require_supported(&session, role).await?;
     session.pooled = is_pooled(&session, url, role).await?.then(Pooled::default);
     Ok((session, sql_ascii))
 }
 
 /// Opens a connection without verifying or configuring it. Also returns whether the database's encoding is SQL_ASCII.
-pub(super) async fn connect_target(
-    mut target: Target,
-    role: Role,
-    on_notice: impl FnMut(Option<()>) + Send + 'static,
-) -> Result<(Session, bool), SourceError> {
+pub(super) async fn connect_target(mut target: Target, role: Role) -> Result<(Session, bool), SourceError> {
     let config = &mut target.config;
     if config.get_application_name().is_none() {
         config.application_name(role.application_name());
@@ -196,7 +186,7 @@ pub(super) async fn connect_target(
                 connected => connected,
             };
             let (client, connection) = connected.map_err(unreachable)?;
-            Ok(spawn_driver(client, connection, &connector, role, on_notice))
+            Ok(spawn_driver(client, connection, &connector, role))
         }
         Some(path) => {
             let stream = UnixStream::connect(path).await;
@@ -206,7 +196,7 @@ pub(super) async fn connect_target(
             let connecting = hosts[0].connect_raw(stream, connector.clone());
             let (client, connection) =
                 with_timeout(attempt_timeout(&target), &action, connecting).await.map_err(unreachable)?;
-            Ok(spawn_driver(client, connection, &connector, role, on_notice))
+            Ok(spawn_driver(client, connection, &connector, role))
         }
     }
 }
@@ -271,22 +261,21 @@ fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     mut connection: Connection<S, SharedStream>,
     connector: &Connector,
     role: Role,
-    mut on_notice: impl FnMut(Option<()>) + Send + 'static,
 ) -> (Session, bool) {
     let encoding = connection.parameter("server_encoding").unwrap_or("UTF8");
     let sql_ascii = encoding == "SQL_ASCII";
     let limited_encoding = !matches!(encoding, "SQL_ASCII" | "UTF8");
+    let (notify, notifications) = watch::channel(());
     let driver = tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
             if matches!(message, AsyncMessage::Notification(_)) {
-                on_notice(Some(()));
+                notify.send_replace(());
             }
         }
-        on_notice(None);
     });
     let stream = connector.take_stream().expect("a connection has a stream");
     let backend_pid = stream.finish_startup().unwrap_or_default();
-    (Session { client, driver, stream, backend_pid, limited_encoding, role, pooled: None }, sql_ascii)
+    (Session { client, driver, stream, backend_pid, limited_encoding, role, pooled: None, notifications }, sql_ascii)
 }
 
 /// Selects the session's read-only state: `standby`, `on` or `off`.
@@ -400,7 +389,7 @@ fn unsupported_reason(version: &str) -> Option<String> {
     number.filter(|n| *n < 14).map(|_| format!("unsupported server {name}; hint: use PostgreSQL 14 or later"))
 }
 
-/// Runs `LISTEN channel`. The session must be dedicated to listening.
+/// Runs `LISTEN channel`.
 pub async fn listen(session: &Session, channel: &str) -> Result<(), SourceError> {
     let sql = format!("LISTEN {}", quote(channel));
     tokio::time::timeout(CONNECT_TIMEOUT, session.batch_execute(&sql))

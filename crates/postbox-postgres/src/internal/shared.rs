@@ -2,14 +2,27 @@
 
 use super::session::{Role, Session, connect};
 use postbox_engine::SourceError;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// The state connections of this process, by URL.
+static STATE_SESSIONS: Mutex<BTreeMap<String, Weak<Session>>> = Mutex::new(BTreeMap::new());
+
+/// The state connection that a relay in this process has open, for a short query outside a transaction.
+pub fn open_state_session(url: &str) -> Option<Arc<Session>> {
+    state_sessions().get(url)?.upgrade().filter(|session| !session.is_closed())
+}
+
+fn state_sessions() -> MutexGuard<'static, BTreeMap<String, Weak<Session>>> {
+    STATE_SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Opens a connection on first use, and again after the connection is closed or discarded.
 pub struct SharedSession {
     role: Role,
     session: tokio::sync::Mutex<Weak<Session>>,
     /// Keeps the connection open between uses, because heartbeats continue without a lease. The retention connection is
-    /// not pinned, so it closes with the last lease.
+    /// not pinned, so it closes when its work is done.
     pinned: Mutex<Option<Arc<Session>>>,
 }
 
@@ -23,8 +36,11 @@ impl SharedSession {
         if let Some(session) = shared.upgrade().filter(|session| !session.is_closed()) {
             return Ok(session);
         }
-        let session = Arc::new(connect(url, self.role, |_| ()).await?);
+        let session = Arc::new(connect(url, self.role).await?);
         *shared = Arc::downgrade(&session);
+        if self.role == Role::State {
+            state_sessions().insert(url.into(), shared.clone());
+        }
         self.pin((self.role != Role::Retention).then(|| session.clone()));
         Ok(session)
     }
@@ -33,6 +49,7 @@ impl SharedSession {
     pub async fn discard(&self, session: &Arc<Session>) {
         let mut shared = self.session.lock().await;
         if shared.ptr_eq(&Arc::downgrade(session)) {
+            state_sessions().retain(|_, known| !known.ptr_eq(&shared));
             *shared = Weak::new();
             self.pin(None);
         }

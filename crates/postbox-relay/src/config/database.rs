@@ -240,7 +240,8 @@ impl<'a> Database<'a> {
         } else if let Some(table) = self.table()? {
             Ok(Box::new(table))
         } else {
-            Ok(Box::new(OwnOutbox { location: self.location(), retention: self.section.retention }))
+            let SourceSettings { retention, poll_interval, .. } = *self.section;
+            Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval }))
         }
     }
 

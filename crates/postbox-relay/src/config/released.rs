@@ -187,7 +187,10 @@ macro_rules! convert_source {
     ($($field:ident)*) => {
         impl From<SourceSection> for SourceSettings {
             fn from(SourceSection { $($field),* }: SourceSection) -> SourceSettings {
-                SourceSettings { kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None, $($field),* }
+                SourceSettings {
+                    kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None,
+                    poll_interval: None, $($field),*
+                }
             }
         }
 
@@ -196,10 +199,13 @@ macro_rules! convert_source {
 
             fn try_from(settings: SourceSettings) -> Result<SourceSection, ConfigError> {
                 match settings {
-                    SourceSettings { kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None, $($field),* } => {
+                    SourceSettings {
+                        kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None,
+                        poll_interval: None, $($field),*
+                    } => {
                         Ok(SourceSection { $($field),* })
                     }
-                    _ => Err(invalid("`Config` holds only sources of type `log`", "use `Settings` instead")),
+                    _ => Err(invalid("`Config` holds only sources of type `log` without poll_interval", "use `Settings` instead")),
                 }
             }
         }

@@ -95,6 +95,8 @@ pub(crate) struct SourceSettings {
     pub(crate) archive: Option<PathBuf>,
     #[serde(deserialize_with = "units::some_duration")]
     pub(crate) dead_retention: Option<Duration>,
+    #[serde(deserialize_with = "units::some_duration")]
+    pub(crate) poll_interval: Option<Duration>,
     #[serde(rename = "type")]
     pub(crate) kind: SourceType,
     pub(crate) table: Option<TableSection>,
@@ -116,6 +118,7 @@ impl Default for SourceSettings {
             retention: Duration::from_secs(7 * 24 * 3600),
             archive: None,
             dead_retention: None,
+            poll_interval: None,
             kind: SourceType::Log,
             table: None,
             event_store: None,

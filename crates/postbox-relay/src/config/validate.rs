@@ -158,6 +158,16 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
         let problem = "heartbeat.every: a heartbeat is an event, and postbox never inserts into a table of yours";
         return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
     }
+    if let Some(interval) = section.poll_interval {
+        check_range(&format!("{key}.poll_interval"), interval, MS..=MS * 500, show_duration)?;
+        if !database.is_own_outbox() {
+            let problem = format!("{key}.poll_interval is only for postbox's own outbox");
+            return Err(invalid(
+                problem,
+                format!("remove the key; a source that polls has its own under [{key}.{kind}]"),
+            ));
+        }
+    }
     if let Some(dynamodb) = &section.dynamodb {
         return dynamodb.validate(&key, section);
     }

@@ -5,6 +5,7 @@
 //! steps: `plan_..` applies the guards and returns a plan, and only that plan can be executed.
 
 mod check;
+mod connections;
 mod consumers;
 mod erase;
 mod error;

@@ -2,7 +2,7 @@
 //! nothing goes on, loses nothing, and goes on by itself when it is over.
 
 use crate::harness::{Folder, until};
-use crate::monitoring::{address, not_ready, ready, reasons};
+use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::postgres::{execute, migrated};
 use crate::writer::Writer;
 use postbox_testkit::services::{FILL_DISK, PgVersion, Postgres};
@@ -120,19 +120,18 @@ fn case_l5_a_server_that_takes_no_writes_for_a_while_is_followed_without_a_resta
     relay.stop();
 }
 
-/// What the relay has is enough to work; it wants more only to tell how things are.
+/// What the relay has is enough to work, and to tell how things are.
 #[test]
 fn case_l5_a_relay_at_work_needs_no_further_connection() {
     let (relay, database) = limited(Postgres::shared(PgVersion::installed()));
     let running = relay.leading_relay();
     let ours = format!("usename = 'relay_{database}'");
     execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 1"));
-    let watch = format!(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {ours} AND application_name = 'postbox admin'"
-    );
-    execute(&database, &watch);
+    let open = format!("SELECT count(*) FROM pg_stat_activity WHERE {ours}");
+    until("three connections are left", || execute(&database, &open)[0][0].as_deref() == Some("3"));
     relay.run(&["status"]).failed_with(1, &["too many connections", "CONNECTION LIMIT"]);
-    running.stderr.wait_for("could not query the stream status");
+    let address = address(&running);
+    until("the metrics have the status", || get(&address, "/metrics").2.contains("postbox_pending_age_seconds{"));
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
     writer.writes();
     writer.all_comes(&[&running.stdout]);
@@ -140,6 +139,21 @@ fn case_l5_a_relay_at_work_needs_no_further_connection() {
     let lease = execute(&database, "SELECT epoch FROM postbox.lease");
     assert_eq!(lease[0][0].as_deref(), Some("1"), "it was never thrown out");
     running.stop();
+}
+
+#[test]
+fn check_compares_the_connections_with_the_roles_limit() {
+    let (relay, database) = limited(Postgres::shared(PgVersion::installed()));
+    execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 9"));
+    assert!(
+        relay
+            .ok(&["check"])
+            .stdout
+            .contains("keep 3 open and at times need 5; the CONNECTION LIMIT of the role allows 9")
+    );
+
+    let report = relay.env("POSTBOX__STREAM__MAIN__SHARDS", "4").run(&["check"]);
+    assert!(report.code == Some(3) && report.stdout.contains("at times need 11"), "{report:?}");
 }
 
 /// A folder whose relay has a role of its own.

@@ -107,6 +107,8 @@ fn a_wrong_password_through_a_pooler_stops_the_relay() {
     folder.leading_relay().stop();
 }
 
+const WRITERS_NOTIFY: &str = "SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake";
+
 #[test]
 fn case_d4_through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
     let (direct, database) = migrated();
@@ -118,13 +120,12 @@ fn case_d4_through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
     folder.ok(&["check"]);
     let relay = folder.leading_relay();
     for _ in 0..3 {
-        // It lies down only while it listens: then the wake lease is over, and writers notify.
-        until("it sleeps", || one("SELECT last_value FROM postbox.wake") == "1");
+        until("it sleeps", || one(WRITERS_NOTIFY) == "t");
         let id = direct.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
         relay.stdout.wait_for(id.trim());
     }
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
-    assert_eq!(one(listening), "1");
+    until("it listens", || one(listening) == "1");
     folder.ok(&["status"]);
     relay.stop();
 }
@@ -136,9 +137,7 @@ fn case_d4_writers_through_a_pooler_in_transaction_mode_write_and_wake() {
     let (folder, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let (pooler, relay) = (pooler("transaction"), folder.leading_relay());
-    let asleep = || {
-        until("it sleeps", || execute(&database, "SELECT last_value FROM postbox.wake")[0][0].as_deref() == Some("1"))
-    };
+    let asleep = || until("it sleeps", || execute(&database, WRITERS_NOTIFY)[0][0].as_deref() == Some("t"));
     let came = |id: &str| relay.stdout.wait_for(id);
     asleep();
     came(

@@ -20,6 +20,10 @@ pub enum AnySource {
     Sqlite(LogSource<crate::sqlite::SqliteLog>),
 }
 
+/// How often a trickle of events moves the cursor.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+const WRITE_PAUSE: Duration = Duration::from_millis(100);
+
 /// Evaluates an expression with the inner source.
 macro_rules! inner {
     ($any:expr, $source:ident => $call:expr) => {
@@ -97,12 +101,11 @@ impl AnyGroup {
             #[cfg(feature = "postgres")]
             AnyGroup::Postgres(group, config, in_flight) => {
                 let log = group.log(shard, shards, in_flight_limit.events_max).limited(event_bytes_max);
-                AnySource::Postgres(Box::new(
-                    LogSource::new(log, config.policy)
-                        .with_letters(config.letters)
-                        .for_hand(in_flight_limit)
-                        .beside(in_flight.clone()),
-                ))
+                let source = LogSource::new(log, config.policy)
+                    .with_letters(config.letters)
+                    .for_hand(in_flight_limit)
+                    .beside(in_flight.clone());
+                AnySource::Postgres(Box::new(postbox_engine::internal::with_write_pause(source, WRITE_PAUSE)))
             }
         }
     }
@@ -168,12 +171,11 @@ fn unsharded_source(
                 halts: config.halts,
                 told: config.told,
             };
-            AnySource::Sqlite(
-                LogSource::new(crate::sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
-                    .with_letters(config.letters)
-                    .for_hand(in_flight_limit)
-                    .beside(in_flight),
-            )
+            let source = LogSource::new(crate::sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
+                .with_letters(config.letters)
+                .for_hand(in_flight_limit)
+                .beside(in_flight);
+            AnySource::Sqlite(postbox_engine::internal::with_write_pause(source, WRITE_PAUSE))
         }
         Ok(Database::Memory { events }) => AnySource::Memory(
             LogSource::new(crate::memory::MemoryLog::new(events), config.policy).for_hand(in_flight_limit),

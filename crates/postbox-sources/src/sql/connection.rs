@@ -4,6 +4,7 @@
 use super::dialect::Dialect;
 #[cfg(feature = "mysql")]
 use super::mysql;
+use super::plan::PollPlan;
 use super::postgres;
 use super::row::{Row, Rows};
 use super::zone::Zone;
@@ -11,7 +12,7 @@ use crate::error::refused;
 use crate::location::{Database, Location};
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -100,6 +101,8 @@ pub(crate) struct Connection {
     pub(super) dialect: Dialect,
     /// Whether the connection leads to a pooler in transaction mode, which only `Purpose::Admin` accepts.
     pub(crate) is_pooled: bool,
+    /// Present on a relay's connection to PostgreSQL.
+    plan: Option<Mutex<PollPlan>>,
 }
 
 impl Connection {
@@ -137,7 +140,8 @@ impl Connection {
 
     fn spawn(driver: Driver, dialect: Dialect, purpose: Purpose, is_pooled: bool) -> Connection {
         let (requests, receiver) = mpsc::unbounded_channel();
-        Connection { requests, task: tokio::spawn(drive(driver, receiver, purpose)), dialect, is_pooled }
+        let plan = (dialect == Dialect::Postgres && purpose == Purpose::Relay).then(Mutex::default);
+        Connection { requests, task: tokio::spawn(drive(driver, receiver, purpose)), dialect, is_pooled, plan }
     }
 
     /// Attributes a rejected statement to a configuration key. An error of the connection stays as it is.
@@ -153,6 +157,18 @@ impl Connection {
     /// "could not ...". An error rolls back an open transaction.
     pub(crate) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
         Ok(self.request(action, vec![sql], Rows::default()).await?.rows)
+    }
+
+    /// Like `query`, for one that is repeated many times a second with the same text.
+    pub(crate) async fn poll(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        let Some(plan) = self.plan.as_ref().filter(|_| sql.starts_with("SELECT")) else {
+            return self.query(action, sql).await;
+        };
+
+        let mut plan = plan.lock().await;
+        let rows = self.query(action, plan.statements(sql)).await?;
+        plan.confirm();
+        Ok(rows)
     }
 
     /// Runs a query that returns exactly one row.

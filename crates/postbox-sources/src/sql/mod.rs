@@ -7,6 +7,7 @@ mod filter;
 mod migrations;
 #[cfg(feature = "mysql")]
 mod mysql;
+mod plan;
 mod postgres;
 mod row;
 mod zone;

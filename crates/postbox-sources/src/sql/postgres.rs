@@ -17,7 +17,7 @@ pub(crate) const TABLE_CHANGED: &str = "postbox_table_changed";
 
 pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<'_>>) -> Result<Session, SourceError> {
     let session = match purpose {
-        Purpose::Relay => postgres::connect(url, Role::Table, |_| ()).await?,
+        Purpose::Relay => postgres::connect(url, Role::Table).await?,
         Purpose::Admin => postgres::connect_admin(url).await?,
     };
     // Bitmap scans stay off: unlike index scans, they do not remove the index entries of published rows.

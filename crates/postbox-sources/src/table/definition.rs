@@ -41,7 +41,7 @@ pub struct Table {
     pub(super) location: Location,
     pub(super) server: Server,
     pub(super) kind: TableKind,
-    pub(super) options: TableOptions,
+    pub(crate) options: TableOptions,
     pub(super) preset: Option<&'static Preset>,
     /// Whether this is the outbox that `postbox migrate` creates on MySQL.
     pub(super) is_own: bool,

@@ -43,7 +43,13 @@ impl Maintenance {
             [self.mapping.table.options.delete_after, self.config.dead_retention, Some(self.config.retention)];
         let retention_interval =
             periods.into_iter().flatten().fold(RETENTION_INTERVAL_MAX, |least, period| least.min(period / 2));
-        let (mut search_at, mut retention_at) = (Instant::now() + orphans::INTERVAL, Instant::now());
+
+        // The other streams already keep a third connection, for replication or to watch for dead events.
+        let keeps_connection = self.mapping.table.wal.is_none() && !self.config.halts;
+        let search_interval = if keeps_connection { orphans::INTERVAL } else { RETENTION_INTERVAL_MAX };
+
+        let mut search_at = Instant::now() + search_interval;
+        let mut retention_at = Instant::now();
         loop {
             let reported = match timeout_at(search_at.min(retention_at), suspects.recv()).await {
                 Ok(None) => return,
@@ -51,7 +57,7 @@ impl Maintenance {
                 Err(_) => None,
             };
             if reported.is_some() || search_at <= Instant::now() {
-                search_at = Instant::now() + orphans::INTERVAL;
+                search_at = Instant::now() + search_interval;
                 if let Err(error) = self.discard_orphans(reported).await {
                     tracing::warn!(stream = %self.config.stream, %error, "could not check the held events");
                 }
@@ -64,6 +70,10 @@ impl Maintenance {
                 if let (None, Some(error)) = (meter.retention_is(error.clone()), error) {
                     tracing::warn!(stream = %self.config.stream, %error, "retention failed; delivery continues");
                 }
+            }
+
+            if !keeps_connection {
+                self.connection = None;
             }
         }
     }

@@ -3,9 +3,13 @@
 use super::{LeaseStore, LeasedLog, Term};
 use crate::SourceConfig;
 use crate::error::refused;
+use postbox_engine::internal::with_write_pause;
 use postbox_engine::{ClaimLimit, Closed, Group, Hands, LogSource, SourceError, View};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// How often a trickle of events is recorded. Each write is a transaction of several statements.
+const WRITE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The time within which a relay notices that a stream has halted or resumed.
 const HALT_DETECTION_TIME: Duration = Duration::from_secs(1);
@@ -59,7 +63,7 @@ impl<T: Term> Group for LeasedGroup<T> {
 
     fn source(&self, _shard: u16, _shards: u16, window: ClaimLimit) -> Self::Source {
         let log = LeasedLog::new((self.new_store)(), self.config.clone(), self.event_bytes_max, window);
-        LogSource::new(log, self.config.policy)
+        with_write_pause(LogSource::new(log, self.config.policy), WRITE_PAUSE)
             .with_letters(self.config.letters)
             .for_hand(window)
             .beside(self.in_flight.clone())

@@ -5,6 +5,7 @@ use super::pool::Pool;
 use super::session::rfc3339;
 use crate::admin::{Pause, PauseChange};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, refused, with_timeout};
+use crate::postgres::connection::session::Session;
 use crate::postgres::schema::migrate;
 use crate::postgres::state::lease;
 use postbox::schema::quote;
@@ -14,15 +15,24 @@ use postbox_engine::SourceError;
 const VERSION_MIN: i32 = 4;
 
 pub(super) async fn list(pool: &Pool) -> Result<Vec<Pause>, SourceError> {
+    if let Some(session) = pool.borrowed() {
+        return pauses(&session, &pool.schema).await;
+    }
+
     let session = pool.for_polling().await?;
+    let pauses = pauses(&session, &pool.schema).await?;
+    pool.release(session);
+    Ok(pauses)
+}
+
+async fn pauses(session: &Session, schema: &str) -> Result<Vec<Pause>, SourceError> {
     let sql = format!(
         "SELECT DISTINCT ON (stream) id, {}, verb, stream, selection, events, who, why FROM {}.act \
          WHERE verb IN ('pause', 'resume') ORDER BY stream, id DESC",
         rfc3339("at"),
-        quote(&pool.schema)
+        quote(schema)
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "list the paused streams", session.query(&sql, &[])).await?;
-    pool.release(session);
     Ok(rows.iter().map(record).filter_map(Pause::after).collect())
 }
 

@@ -6,9 +6,11 @@
 use crate::postgres::connection::error::with_timeout;
 use crate::postgres::connection::pooler::pooler_error;
 use crate::postgres::connection::session::{READ_ONLY_SQL, Session, connect_admin};
+use crate::postgres::connection::shared::open_state_session;
 use crate::postgres::schema::migrate;
 use postbox_engine::SourceError;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// An idle connection that takes longer to answer is replaced.
@@ -18,11 +20,13 @@ pub(crate) struct Pool {
     pub(super) url: String,
     pub(super) schema: String,
     idle: Mutex<Option<Session>>,
+    /// Whether the last status query was slow, or has not finished.
+    pub(super) is_slow: AtomicBool,
 }
 
 impl Pool {
     pub(crate) fn new(url: &str, schema: &str) -> Pool {
-        Pool { url: url.into(), schema: schema.into(), idle: Mutex::default() }
+        Pool { url: url.into(), schema: schema.into(), idle: Mutex::default(), is_slow: AtomicBool::new(false) }
     }
 
     /// A working connection. The idle one is reused only if its server still accepts writes, because a demoted primary
@@ -57,6 +61,11 @@ impl Pool {
             Some(session) => Ok(session),
             None => self.verified().await,
         }
+    }
+
+    /// The connection of a relay in this process, unless a status query would hold up that relay.
+    pub(super) fn borrowed(&self) -> Option<Arc<Session>> {
+        open_state_session(&self.url).filter(|_| !self.is_slow.load(Relaxed))
     }
 
     /// The session must have no open transaction and no changed settings.

@@ -18,7 +18,7 @@ const DOING: &str = "repair the schema";
 
 /// See [`crate::AnyAdmin::repair`]. After an error the connection closes, which rolls the transaction back.
 pub(crate) async fn repair(url: &str, schema: &str) -> Result<Vec<String>, SourceError> {
-    let session = connect(url, Role::Admin, |_| ()).await?;
+    let session = connect(url, Role::Admin).await?;
     let (identity, database) = current_identity(&session).await?;
     let mut repair = Repair { session: &session, schema, name: quote(schema), changes: Vec::new() };
     repair.begin().await?;

@@ -12,8 +12,12 @@ use crate::postgres::state::identity::verify_identity;
 use crate::postgres::state::lease::LEASE_ROW;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 use tokio_postgres::Row;
+
+/// After a slower status query, the next one gets a connection of its own.
+const SLOW: Duration = Duration::from_millis(500);
 
 /// One row for each shard of every stream that a relay has registered.
 pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
@@ -29,10 +33,21 @@ pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError
 
 /// The status in one statement, without verifying the cursor.
 pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
+    let timed = async |session: &Session| {
+        let started = Instant::now();
+        pool.is_slow.store(true, Relaxed);
+        let (streams, is_writable) = streams(session, &pool.schema).await?;
+        pool.is_slow.store(started.elapsed() > SLOW, Relaxed);
+        Ok::<_, SourceError>((streams, is_writable))
+    };
+    if let Some(session) = pool.borrowed() {
+        return Ok(timed(&session).await?.0);
+    }
+
     let session = pool.for_polling().await?;
-    let (streams, is_writable) = streams(&session, &pool.schema).await?;
+    let (streams, is_writable) = timed(&session).await?;
     // A demoted primary keeps answering, so the next poll must connect again to find the new one.
-    if is_writable {
+    if is_writable && pool.borrowed().is_none() {
         pool.release(session);
     }
     Ok(streams)

@@ -6,11 +6,13 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::state::membership::Membership;
 use postbox_engine::{SourceError, View};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// This process's membership in the group of relays that serve one stream.
 pub struct PostgresGroup {
     membership: Membership,
     resources: Arc<SharedResources>,
+    pub(crate) poll_interval: Option<Duration>,
 }
 
 impl PostgresGroup {
@@ -42,7 +44,11 @@ impl PostgresGroup {
     }
 
     fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
-        PostgresGroup { membership: Membership::new(resources.connections.clone(), options, shards), resources }
+        PostgresGroup {
+            membership: Membership::new(resources.connections.clone(), options, shards),
+            resources,
+            poll_interval: None,
+        }
     }
 
     /// The log of one shard out of `shards`. A page has at most `page_events_max` events.
@@ -55,7 +61,10 @@ impl PostgresGroup {
             page_events_max,
             ..self.membership.options.clone()
         };
-        PostgresLog::with_resources(self.resources.clone(), options)
+
+        let mut log = PostgresLog::with_resources(self.resources.clone(), options);
+        log.poll_interval = self.poll_interval;
+        log
     }
 
     /// Sends a heartbeat and returns the state of the group. See [`postbox_engine::Group::look`].

@@ -3,13 +3,14 @@
 
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::schema::event_row::{sent_columns, stored_columns};
-use crate::postgres::schema::layout::{Layout, sequence_value_sql};
+use crate::postgres::schema::layout::{Layout, regclass, sequence_value_sql};
 use crate::postgres::state::id_bounds;
 use postbox::schema::quote;
 
 /// The reading statements.
 pub(super) struct ReadSql {
     pub(super) poll: String,
+    pub(super) peek: String,
     pub(super) open: String,
     pub(super) ids: String,
     pub(super) next_id: String,
@@ -18,7 +19,6 @@ pub(super) struct ReadSql {
     pub(super) barrier: String,
     pub(super) hold: String,
     pub(super) release_wake: String,
-    pub(super) transaction_id: String,
 }
 
 impl ReadSql {
@@ -27,6 +27,15 @@ impl ReadSql {
         let PostgresOptions { shard, shards, poll_events_max: poll_max, page_events_max: page_max, .. } = *options;
         let (schema, generation, guard) = (quote(&options.schema), layout.generation, &layout.guard);
         let sequence_value = sequence_value_sql(&schema);
+
+        // Read before the id sequence, which then covers every writer that has skipped its notification.
+        let wake = regclass(&options.schema, "wake");
+        let writers_skip = format!(
+            "CASE WHEN has_sequence_privilege({wake}, 'SELECT, USAGE')
+             THEN (pg_sequence_last_value({wake}) > date_part('epoch', clock_timestamp()) * 1000)::integer::bigint
+             ELSE -1 END"
+        );
+
         // Skip older generations, whose transaction ids come from another cluster, and `outbox_kept`, which all streams
         // have passed.
         let live = format!("bin >= {} AND ", 6 * generation);
@@ -47,7 +56,9 @@ impl ReadSql {
             // once. The ranges exclude transactions that run at both snapshots or began after s2, because a bulk writer
             // may have millions of uncommitted rows.
             poll: format!(
-                "SELECT s.s2::text, s.drawn, found, k, {sent} FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, {sequence_value} AS drawn {guard}) s \
+                "SELECT s.s2::text, s.writers_skip, s.drawn, found, k, {sent} \
+                 FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, \
+                 {writers_skip} AS writers_skip, {sequence_value} AS drawn {guard}) s \
                  LEFT JOIN LATERAL (SELECT * FROM (SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.* FROM (\
                  (SELECT {event} {from_poll} txid >= pg_snapshot_xmax($1::pg_snapshot) AND txid < pg_snapshot_xmax(s.s2) \
                  AND pg_visible_in_snapshot(txid, s.s2) ORDER BY txid, id LIMIT {n}) \
@@ -56,6 +67,8 @@ impl ReadSql {
                  CROSS JOIN LATERAL (SELECT {event} {from_poll} txid >= t.x AND txid <= t.x ORDER BY txid, id LIMIT {n}) r LIMIT {n})\
                  ) u) w WHERE found < {n} OR k = 1 ORDER BY id) o ON true"
             ),
+            // Touches no partition. It needs no guard, because it never moves the position.
+            peek: format!("SELECT {writers_skip}, {sequence_value}"),
             // Reads the sequence after taking the snapshot, so that its value covers every visible id.
             open: format!("SELECT s.s2::text, {sequence_value} FROM (SELECT pg_current_snapshot() AS s2 OFFSET 0) s"),
             ids: format!("{} {guard}", id_bounds::bounds_sql(&options.schema, generation, shard, shards)),
@@ -84,7 +97,6 @@ impl ReadSql {
             hold: "SELECT setval($1::text::regclass, (extract(epoch FROM clock_timestamp()) * 1000)::bigint + $2)"
                 .into(),
             release_wake: "SELECT setval($1::text::regclass, 1)".into(),
-            transaction_id: "SELECT pg_current_xact_id()::text".into(),
         }
     }
 }

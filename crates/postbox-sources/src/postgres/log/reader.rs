@@ -7,9 +7,10 @@
 //! If the channel is full, the page is parked. After `SEND_TIMEOUT` the reader drops its connection, because an open
 //! statement would hold back vacuum.
 
+mod waking;
 mod window;
 
-use super::pacing::{PollPacer, WAKE_LEASE, WakeAction};
+use super::pacing::{Observation, PollPacer};
 use super::read_sql::ReadSql;
 use super::shared_reader::{Feed, FeedHandle, Leadership, Pages, PendingJoin, ReaderCoordinator, SharingKey};
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, unavailable, with_timeout};
@@ -20,7 +21,6 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::state::cursor::{EMPTY_SNAPSHOT, Mark};
 use crate::postgres::state::id_bounds::{self, Bounds};
 use crate::postgres::state::lease;
-use postbox::schema::quote;
 use postbox_engine::{SourceError, SourceMeter};
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -53,6 +53,7 @@ pub(super) struct ReaderContext {
     /// The backend process id of the settle connection. See `lease::require_same_server`.
     pub(super) settler: i32,
     pub(super) reads: ReadSql,
+    pub(super) poll_interval: Duration,
     /// A lower limit on the events per page during poison isolation, and otherwise `usize::MAX`.
     pub(super) page_max: Arc<AtomicUsize>,
 }
@@ -60,13 +61,19 @@ pub(super) struct ReaderContext {
 impl ReaderContext {
     /// A reading connection with its statements prepared.
     pub(super) async fn open(&self) -> Result<Wire, SourceError> {
-        let session = connect(&self.options.url, Role::Reader, |_| ()).await?;
+        let session = connect(&self.options.url, Role::Reader).await?;
         lease::require_same_server(&session, self.settler, &self.options, &self.owner, self.epoch).await?;
         let mut wire = session.into_wire().await?;
-        let ReadSql { poll, open, ids, next_id, late, page, .. } = &self.reads;
-        for (name, sql) in
-            [("poll", poll), ("open", open), ("ids", ids), ("next_id", next_id), ("late", late), ("page", page)]
-        {
+        let ReadSql { poll, peek, open, ids, next_id, late, page, .. } = &self.reads;
+        for (name, sql) in [
+            ("poll", poll),
+            ("peek", peek),
+            ("open", open),
+            ("ids", ids),
+            ("next_id", next_id),
+            ("late", late),
+            ("page", page),
+        ] {
             wire.prepare(name, sql).await?;
         }
         Ok(wire)
@@ -82,6 +89,8 @@ pub(super) struct Reader {
     wake: Arc<Subscription>,
     meter: Arc<SourceMeter>,
     pacer: PollPacer,
+    /// False if the role may not read the wake lease. The reader then does not rely on notifications.
+    sees_wake: bool,
     /// Present while this reader leads the shared read.
     lead: Option<Leadership>,
     /// Where the next page begins.
@@ -110,13 +119,13 @@ pub(super) struct Reader {
     invisible_at: i64,
 }
 
-/// Columns of a poll's row before those of the event: snapshot, id sequence, events found, and the row's number.
-const HEAD_COLUMNS: usize = 4;
+/// Columns of a poll's row before those of the event: snapshot, wake lease, id sequence, events found, and row number.
+const HEAD_COLUMNS: usize = 5;
 
 /// What a poll found.
 enum Found {
-    Nothing,
-    Events(usize),
+    /// All new events, if any.
+    Events(Observation),
     /// More events than one poll returns. Carries the value of the id sequence.
     Window(i64),
 }
@@ -135,7 +144,7 @@ impl Reader {
             with_timeout(STATEMENT_TIMEOUT, "prepare the reader's statements", settler.prepare(&context.reads.barrier))
                 .await?;
         let (feed, pages) = Feed::new(context.options.shard, sharing_key, at.clone());
-        let pacer = PollPacer::new(Instant::now(), context.options.shards.unsigned_abs().into());
+        let pacer = PollPacer::new(Instant::now(), context.poll_interval);
         let reader = Reader {
             width: i64::try_from(context.options.page_events_max).expect("the page size is bounded"),
             context,
@@ -145,6 +154,7 @@ impl Reader {
             wake,
             meter,
             pacer,
+            sees_wake: true,
             at,
             feeds: vec![FeedHandle::own(feed)],
             full: false,
@@ -192,6 +202,7 @@ impl Reader {
             if self.at.until.is_some() {
                 self.gather().await?;
                 self.read_window().await?; // usually the short remainder of a window after a restart
+                self.pacer = PollPacer::new(Instant::now(), self.context.poll_interval);
                 continue;
             }
             // In a large backlog few events may belong to this shard, and a poll would scan all the others to find
@@ -208,29 +219,19 @@ impl Reader {
             }
             let elsewhere = self.lead.as_ref().map(Leadership::receive).unwrap_or_default();
             let elsewhere = self.join(elsewhere);
-            let (begun, sequence_before) = (Instant::now(), self.at.sequence_value);
-            let (found, xmin, took) = self.poll("").await?;
-            if let Found::Window(sequence_value) = found {
-                drop(elsewhere);
-                self.open_window(sequence_value).await?;
-                continue;
-            }
+            let begun = Instant::now();
+            let seen = match self.poll("").await? {
+                Found::Events(seen) => seen,
+                Found::Window(sequence_value) => {
+                    drop(elsewhere);
+                    self.open_window(sequence_value).await?;
+                    continue;
+                }
+            };
             for lent in elsewhere {
                 self.catch_up(lent).await;
             }
-            let events = if let Found::Events(n) = found { n } else { 0 };
-            if events == 0 && self.at.sequence_value != sequence_before {
-                self.pacer.on_other_shard_events(Instant::now());
-            }
-            self.pacer.set_readers(
-                self.wake.readers(),
-                u32::try_from(self.feeds.len()).expect("a stream has at most 256 shards"),
-            );
-            let wake_action = self.pacer.polled(Instant::now(), took, events, xmin, self.wake.is_listening());
-            self.apply_wake_action(wake_action).await?;
-            // A notification that came during the poll is still there: `Notify` keeps one.
-            let due = tokio::time::Instant::from_std(begun + self.pacer.interval());
-            let _ = tokio::time::timeout_at(due, self.wake.notified.notified()).await;
+            self.wait_for_writes(begun, seen).await?;
         }
     }
 
@@ -283,7 +284,7 @@ impl Reader {
             own.blocked_others = Duration::ZERO;
             let served = std::mem::take(&mut own.served);
             if served {
-                self.pacer = PollPacer::new(Instant::now(), self.context.options.shards.unsigned_abs().into());
+                self.pacer = PollPacer::new(Instant::now(), self.context.poll_interval);
             }
             self.feeds.push(FeedHandle::own(own));
             if !served && !self.feeds[0].is_parked() {
@@ -359,9 +360,8 @@ impl Reader {
     }
 
     /// Reads, in one statement, the events that became visible since the last poll. The new position is the snapshot
-    /// `until`, or the statement's own snapshot if `until` is empty. Also returns that snapshot's xmin and the response
-    /// time.
-    async fn poll(&mut self, until: &str) -> Result<(Found, u64, Duration), SourceError> {
+    /// `until`, or the statement's own snapshot if `until` is empty.
+    async fn poll(&mut self, until: &str) -> Result<Found, SourceError> {
         let (mut wire, asked, asked_us) = (self.take_connection().await?, Instant::now(), self.meter.database_us());
         let shard_filter = self.shard_filter();
         self.invisible_at = self.snapshot_time(&self.at.since);
@@ -370,8 +370,9 @@ impl Reader {
         let took = asked.elapsed();
         self.meter.polls.observe([u64::try_from(took.as_micros()).unwrap_or(u64::MAX)]);
         let now: Arc<str> = first.text().expect("a snapshot is not null").into();
+        let writers_skip = self.writers_skip(first.i64());
         let (sequence_value, found) = (first.i64().unwrap_or_default(), first.i64().unwrap_or_default());
-        let (xmin, nth) = (xmin(&now), first.i64());
+        let nth = first.i64();
         if sequence_value < self.at.sequence_value {
             return Err(unavailable("PostgreSQL: the sequence outbox_id_seq moved backwards; reloading the cursor"));
         }
@@ -381,32 +382,35 @@ impl Reader {
         if until.is_empty() {
             self.record_snapshot(&now, asked_us);
         }
+
+        let drawn = sequence_value.abs_diff(self.at.sequence_value);
+        let events = Found::Events(Observation { drawn, events: found.unsigned_abs(), writers_skip, took: Some(took) });
         if nth.is_none()
             || found > i64::try_from(self.context.options.poll_events_max).expect("the poll size is bounded")
         {
             wire.finish().await?;
             self.wire = Some(wire);
             if nth.is_some() {
-                return Ok((Found::Window(sequence_value), xmin, took));
+                return Ok(Found::Window(sequence_value));
             }
             self.at = Mark { since: now, until: None, last_id: 0, sequence_value };
             self.offer(false).await?;
-            return Ok((Found::Nothing, xmin, took));
+            return Ok(events);
         }
-        let events = Found::Events(usize::try_from(found).expect("the poll size is bounded"));
+
         self.at = Mark { until: Some(now.clone()), last_id: 0, sequence_value, ..self.at.clone() };
         self.push_event(first);
         while let Some(mut row) = wire.row().await? {
             row.nth(HEAD_COLUMNS - 1);
             if self.page_ends_before(row) && !self.offer_partial(asked).await? {
-                return Ok((events, xmin, took)); // the rest is paged once the engine accepts pages again
+                return Ok(events); // the rest is paged once the engine accepts pages again
             }
             self.push_event(row);
         }
         self.wire = Some(wire);
         self.at = Mark { since: now, until: None, last_id: 0, sequence_value };
         self.offer(false).await?;
-        Ok((events, xmin, took))
+        Ok(events)
     }
 
     fn record_snapshot(&mut self, snapshot: &Arc<str>, at_us: Option<i64>) {
@@ -552,39 +556,6 @@ impl Reader {
             None => self.context.open().await,
         }
     }
-
-    /// Updates the wake lease on the settle connection, because the reader's connection may have results in flight.
-    async fn apply_wake_action(&mut self, wake_action: WakeAction) -> Result<(), SourceError> {
-        let wake = format!("{}.wake", quote(&self.context.options.schema));
-        match wake_action {
-            WakeAction::None => {}
-            WakeAction::Hold => {
-                let ahead = i64::try_from(WAKE_LEASE.as_millis()).expect("the wake lease lasts only seconds");
-                with_timeout(
-                    STATEMENT_TIMEOUT,
-                    "extend the wake lease",
-                    self.settler.execute(&self.context.reads.hold, &[&wake, &ahead]),
-                )
-                .await?;
-            }
-            WakeAction::Release => {
-                with_timeout(
-                    STATEMENT_TIMEOUT,
-                    "release the wake lease",
-                    self.settler.execute(&self.context.reads.release_wake, &[&wake]),
-                )
-                .await?;
-                let row = with_timeout(
-                    STATEMENT_TIMEOUT,
-                    "allocate a transaction id",
-                    self.settler.query_one(&self.context.reads.transaction_id, &[]),
-                )
-                .await?;
-                self.pacer.closing(row.get::<_, &str>(0).parse().unwrap_or(u64::MAX));
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Mark {
@@ -606,9 +577,4 @@ fn snapshot_order(snapshot: &str) -> (u64, Reverse<usize>) {
 fn with_shards<'a>(parameters: &[&'a str], shard_filter: &'a Option<(String, &str)>) -> Vec<&'a str> {
     let shard_filter = shard_filter.iter().flat_map(|(shards, all)| [*all, &**shards]);
     parameters.iter().copied().chain(shard_filter).collect()
-}
-
-/// The oldest running transaction of a snapshot, which is the first field of its text form.
-fn xmin(snapshot: &str) -> u64 {
-    snapshot.split(':').next().and_then(|x| x.parse().ok()).unwrap_or_default()
 }

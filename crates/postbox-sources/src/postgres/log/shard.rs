@@ -4,6 +4,7 @@
 //!
 //! `ActiveTerm` has all state of a lease term. It is loaded when the lease is acquired and dropped when the term ends.
 
+use super::pacing;
 use super::read_sql::ReadSql;
 use super::reader::{Reader, ReaderContext};
 use super::resources::SharedResources;
@@ -44,6 +45,7 @@ pub struct PostgresLog {
     lease_sql: Box<LeaseSql>,
     held_sql: Box<HeldSql>,
     event_bytes_max: i64,
+    pub(super) poll_interval: Option<Duration>,
     term: Mutex<Option<Arc<ActiveTerm>>>,
     /// The epoch of the last acquired lease, unless it was released or another relay is known to hold it.
     acquired_epoch: Mutex<Option<i64>>,
@@ -94,6 +96,7 @@ impl PostgresLog {
             lease_sql: Box::new(LeaseSql::new(&options.schema)),
             held_sql: Box::new(HeldSql::new(&options.schema, UNLIMITED)),
             event_bytes_max: UNLIMITED,
+            poll_interval: None,
             options: Arc::new(options),
             resources,
             term: Mutex::default(),
@@ -137,7 +140,7 @@ impl PostgresLog {
         if let Some(kept) = kept.filter(|kept| !kept.0.is_closed()) {
             return Ok(*kept);
         }
-        let session = connect(&self.options.url, Role::Settler, |_| ()).await?;
+        let session = connect(&self.options.url, Role::Settler).await?;
         migrate::require(&session, &self.options.schema).await?;
         let identity = verify_identity(&session, &self.options.schema).await?;
         let o = &self.options;
@@ -231,6 +234,7 @@ impl PostgresLog {
             epoch,
             settler: settler.backend_pid,
             reads,
+            poll_interval: self.poll_interval.unwrap_or(pacing::INTERVAL),
             page_max: page_max_too,
         };
         let state_session = self.resources.connections.verified_session(Role::State, settler.backend_pid, o, epoch);
@@ -242,7 +246,7 @@ impl PostgresLog {
         let (reader, pages) =
             Reader::new(context, wire, settler.clone(), wake, meter, (sharing_key, pending_join), mark).await?;
         let (connections, options, backend_pid) = (self.resources.connections.clone(), o.clone(), settler.backend_pid);
-        let connected = async move || connections.verified_session(Role::Retention, backend_pid, &options, epoch).await;
+        let connected = async move |role| connections.verified_session(role, backend_pid, &options, epoch).await;
         let tasks = vec![
             tokio::spawn(reader.run()),
             tokio::spawn(orphans::run(state_session.clone(), o.clone(), layout)),

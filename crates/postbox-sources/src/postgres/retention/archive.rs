@@ -43,7 +43,7 @@ impl Archiver {
     pub(super) async fn acquire(o: &PostgresOptions) -> Result<Option<Archiver>, SourceError> {
         let schema = quote(&o.schema);
         let folder = o.archive.clone().expect("an archive is configured");
-        let session = connect(&o.url, Role::Admin, |_| ()).await?;
+        let session = connect(&o.url, Role::Admin).await?;
         // The archive's disk determines how long a page takes, so the server must not time out.
         let settings = "SET TimeZone = 'UTC'; SET statement_timeout = 0; SET tcp_user_timeout = '5min'";
         with_timeout(STATEMENT_TIMEOUT, "configure the session", session.batch_execute(settings)).await?;

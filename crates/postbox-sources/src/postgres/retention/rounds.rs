@@ -5,7 +5,7 @@
 use super::task::{BUSY_INTERVAL, RetentionTask};
 use crate::common::crashes::LeaseError;
 use crate::postgres::connection::error::{STATEMENT_TIMEOUT, with_timeout};
-use crate::postgres::connection::session::Session;
+use crate::postgres::connection::session::{Role, Session};
 use crate::postgres::options::PostgresOptions;
 use crate::postgres::schema::partitions;
 use postbox_engine::failpoint::{self, Failpoint};
@@ -20,14 +20,16 @@ const DOUBLINGS_MAX: u32 = 5;
 const IDLE_INTERVAL: Duration = Duration::from_secs(20);
 /// The interval for deleting the cursor rows of removed shards.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+/// A slower round would hold up heartbeats and notifications on the state connection.
+const SLOW_ROUND: Duration = Duration::from_millis(500);
 
 /// Runs until the lease term ends. An error is logged and reported to `meter`, and the next round tries again.
-/// `connect` provides the first connection and replaces a lost one.
+/// A round shares the state connection only if the last one was quick and complete, and nothing large is due.
 pub(crate) async fn run(
     options: Arc<PostgresOptions>,
     generation: i16,
     meter: Arc<SourceMeter>,
-    connect: impl AsyncFn() -> Result<Arc<Session>, SourceError>,
+    connect: impl AsyncFn(Role) -> Result<Arc<Session>, SourceError>,
 ) {
     let idle = (options.retention / 8).clamp(BUSY_INTERVAL / 10, IDLE_INTERVAL); // a partition expires every quarter
     let (mut working, mut failed) = (None, false);
@@ -36,18 +38,35 @@ pub(crate) async fn run(
             let task = match &mut working {
                 Some(task) => task,
                 none => {
-                    let task = RetentionTask::new(options.clone(), connect().await?, generation);
+                    let task = RetentionTask::new(options.clone(), connect(Role::State).await?, generation);
                     if let Some(what) = task.mismatch().await? {
                         tracing::warn!("{what}; hint: run `postbox migrate`");
                     }
                     none.insert(task)
                 }
             };
-            if failed || task.session.is_closed() {
-                task.session = connect().await?;
+            if failed || task.session.is_closed() || task.is_sweep_due() {
+                task.session = connect(Role::Retention).await?;
                 task.move_progress.clear(); // more events may have become held
             }
-            task.round().await
+
+            let started = Instant::now();
+            let is_pruning = task.prune().await?;
+            let expired = task.candidates().await?;
+            let has_expired = !expired.is_empty();
+            if has_expired && task.session.role != Role::Retention {
+                task.session = connect(Role::Retention).await?;
+            }
+
+            // This step comes last, because it fails while the archive's disk is full.
+            let continues = task.remove_events(expired).await? || is_pruning;
+
+            let is_heavy = continues || has_expired || started.elapsed() > SLOW_ROUND;
+            let role = if is_heavy { Role::Retention } else { Role::State };
+            if role != task.session.role {
+                task.session = connect(role).await?;
+            }
+            Ok::<_, SourceError>(continues)
         };
         let done = round.await;
         if let (Err(_), Some(task)) = (&done, &mut working) {
@@ -73,18 +92,25 @@ pub(crate) async fn run(
 }
 
 impl RetentionTask {
-    /// Returns true if the next round should follow soon, because an expired partition was in use or rows remain to
-    /// delete.
-    async fn round(&mut self) -> Result<bool, SourceError> {
+    fn is_sweep_due(&self) -> bool {
+        self.options.shard == 0 && Instant::now() >= self.sweep_at
+    }
+
+    /// Returns whether rows remain to delete.
+    async fn prune(&mut self) -> Result<bool, SourceError> {
         self.other_relay_archives = false;
         let thinning = self.thin_cursor().await? | self.prune_expired_rows().await?;
         self.discard_expired_dead().await?;
-        if self.options.shard == 0 && Instant::now() >= self.sweep_at {
+        if self.is_sweep_due() {
             self.sweep_at += SWEEP_INTERVAL;
             self.prune_former_shards().await?;
         }
-        // This step comes last, because it fails while the archive's disk is full.
-        let (mut again, expired) = (false, self.candidates().await?);
+        Ok(thinning)
+    }
+
+    /// Returns true if the next round should follow soon, because an expired partition was in use or events remain.
+    async fn remove_events(&mut self, expired: Vec<String>) -> Result<bool, SourceError> {
+        let mut again = false;
         self.move_progress.retain(|bin, _| expired.contains(bin));
         for bin in expired {
             again |= !self.truncate_if_expired(&bin).await?;
@@ -93,7 +119,7 @@ impl RetentionTask {
         if !again {
             self.archiver = None;
         }
-        Ok(again || thinning)
+        Ok(again)
     }
 
     async fn mismatch(&self) -> Result<Option<String>, SourceError> {

@@ -1,7 +1,7 @@
 //! The connections and the lease owner name that all streams of one process share on one database.
 //!
-//! There are three shared connections: one for held events and membership, one for retention, whose queries may be
-//! slow, and one for `LISTEN`. Each shard adds two of its own, and a temporary third while it loads its held keys.
+//! They keep one connection, for held events, membership and `LISTEN`. Retention opens another while it has slow work. Each
+//! shard adds two of its own, and a temporary third while it loads its held keys.
 
 use super::lease;
 use crate::postgres::connection::listener::{Listener, Subscription};
@@ -17,7 +17,7 @@ pub(crate) struct RelayConnections {
     schema: String,
     /// The name under which this process holds leases. A random suffix distinguishes relays with the same name.
     pub(crate) owner: String,
-    state_session: SharedSession,
+    state_session: Arc<SharedSession>,
     retention: SharedSession,
     listener: Mutex<Weak<Listener>>,
 }
@@ -31,7 +31,7 @@ impl RelayConnections {
             listen_url: options.listen_url.clone(),
             schema: options.schema.clone(),
             owner: format!("{} {}", options.relay, &random[20..]),
-            state_session: SharedSession::new(Role::State),
+            state_session: Arc::new(SharedSession::new(Role::State)),
             retention: SharedSession::new(Role::Retention),
             listener: Mutex::default(),
         })
@@ -60,7 +60,7 @@ impl RelayConnections {
         options: &PostgresOptions,
         epoch: i64,
     ) -> Result<Arc<Session>, SourceError> {
-        let shared = if role == Role::Retention { &self.retention } else { &self.state_session };
+        let shared = if role == Role::Retention { &self.retention } else { &*self.state_session };
         let session = shared.get(&self.url).await?;
         match lease::require_same_server(&session, settler_pid, options, &self.owner, epoch).await {
             Ok(()) => Ok(session),
@@ -79,18 +79,22 @@ impl RelayConnections {
         options: &PostgresOptions,
         epoch: i64,
     ) -> Result<Option<Session>, SourceError> {
-        let Ok(session) = connect(&self.url, Role::Loader, |_| ()).await else { return Ok(None) };
+        let Ok(session) = connect(&self.url, Role::Loader).await else { return Ok(None) };
         lease::require_same_server(&session, settler_pid, options, &self.owner, epoch).await?;
         Ok(Some(session))
     }
 
-    /// Subscribes a reader to notifications. All subscriptions share one connection, which closes with the last of
-    /// them.
+    /// Subscribes a reader to notifications. All subscriptions share one connection.
     pub(crate) fn subscribe(&self) -> Arc<Subscription> {
         let mut listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner);
         let shared = listener.upgrade().unwrap_or_else(|| {
             let url = self.listen_url.as_ref().unwrap_or(&self.url);
-            Listener::start(url.clone(), self.schema.clone())
+            let session = if *url == self.url {
+                self.state_session.clone()
+            } else {
+                Arc::new(SharedSession::new(Role::Listener))
+            };
+            Listener::start(session, url.clone(), self.schema.clone())
         });
         *listener = Arc::downgrade(&shared);
         Subscription::new(shared)

@@ -10,11 +10,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// The poll interval while events arrive. Polling adds half of it to the average latency.
-const POLL_MIN: Duration = Duration::from_millis(2);
-/// The poll interval when idle. The next event waits half of it on average, and an idle relay uses less than 1% of a
-/// core.
-const POLL_MAX: Duration = Duration::from_millis(16);
+/// The pause after an empty poll. An event waits half of it on average, and an idle relay uses less than 1% of a core.
+const POLL_INTERVAL: Duration = Duration::from_millis(16);
 /// How long to wait for a request when no poll and no retention step is scheduled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -34,7 +31,6 @@ pub(in crate::sqlite) struct Worker {
     reading: Option<(ClaimLimit, oneshot::Sender<Page>)>,
     /// When to poll next for the waiting read. Other requests do not postpone it.
     poll_at: Instant,
-    poll_interval: Duration,
     meter: Arc<SourceMeter>,
     event_bytes_max: i64,
     orphans: Orphans,
@@ -50,7 +46,6 @@ impl Worker {
             epoch,
             reading,
             poll_at: Instant::now(),
-            poll_interval: POLL_MIN,
             event_bytes_max,
             orphans: Orphans::new(),
         }
@@ -93,12 +88,10 @@ impl Worker {
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
         match read.transpose() {
             None => {
-                self.poll_interval = (self.poll_interval * 9 / 8).min(POLL_MAX);
-                self.poll_at = Instant::now() + self.poll_interval;
+                self.poll_at = Instant::now() + POLL_INTERVAL;
                 self.reading = Some((limit, reply));
             }
             Some(page) => {
-                self.poll_interval = POLL_MIN;
                 // The receiver is dropped only when a new lease term starts, and that term reads the page again.
                 let _ = reply.send(page);
             }

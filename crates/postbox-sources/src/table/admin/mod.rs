@@ -113,6 +113,13 @@ impl Admin for TableAdmin {
         in_session!(self.status())
     }
 
+    /// Closes the connection, which would otherwise be a running stream's fourth.
+    async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        let status = self.status().await?;
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(status)
+    }
+
     async fn check(&self) -> Vec<Finding> {
         Box::pin(check::check(&self.table)).await
     }

@@ -1,14 +1,14 @@
-//! Decides when to poll next. A busy table is polled every few milliseconds, and an idle one ever more rarely. A slow
-//! query lengthens the pause, so a missing index cannot keep the database busy.
+//! Decides when to poll next. The pause is half the time since the last new row, between 25 ms and `poll_interval`.
+//! A slow query lengthens the pause, so a missing index cannot keep the database busy.
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// Lets a few rows collect, so that each of them does not cost its own three queries.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// Lets a few rows collect, so that each of them does not cost its own queries. A short `poll_interval` lowers it.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX_DEFAULT: Duration = Duration::from_millis(100);
 /// The pause is this fraction of the time for which the table has been idle.
-const IDLE_DIVISOR: u32 = 10;
+const IDLE_DIVISOR: u32 = 2;
 /// After an empty poll, the pause is at least this multiple of its duration.
 const EMPTY_POLL_FACTOR: u32 = 4;
 /// Caps that pause, because one poll can be slow for a passing reason, such as a lock.
@@ -39,7 +39,8 @@ impl Pacing {
             self.last_found = now;
         }
         let for_load = ((now - started) * if found > 0 { 1 } else { EMPTY_POLL_FACTOR }).min(SLOW_PAUSE_MAX);
-        let for_idleness = ((now - self.last_found) / IDLE_DIVISOR).max(PAUSE_MIN).min(self.pause_max);
+        let pause_min = PAUSE_MIN.min(self.pause_max / 4);
+        let for_idleness = ((now - self.last_found) / IDLE_DIVISOR).clamp(pause_min, self.pause_max);
         self.next_poll = if found >= limit { now } else { now + for_load.max(for_idleness) };
     }
 }
@@ -59,7 +60,26 @@ mod tests {
             pacing.wait().await;
             pause.as_millis()
         };
-        assert_eq!([pause_ms(1, 7).await, pause_ms(50, 100).await, pause_ms(1, 0).await], [5, 0, 5]);
-        assert_eq!([pause_ms(500, 0).await, pause_ms(1, 0).await, pause_ms(1, 1).await], [2_000, 100, 5]);
+        assert_eq!([pause_ms(1, 7).await, pause_ms(50, 100).await, pause_ms(1, 0).await], [25, 0, 25]);
+        assert_eq!([pause_ms(500, 0).await, pause_ms(1, 0).await, pause_ms(1, 1).await], [2_000, 100, 25]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn polls_per_second_at_ordinary_rates() {
+        for (rate, interval_ms, expected) in [(0, 100, 10), (20, 100, 40), (200, 100, 40), (200, 20, 200)] {
+            let mut pacing = Pacing::new(Some(Duration::from_millis(interval_ms)));
+            let start = Instant::now();
+            let mut read = 0;
+            let mut polls = 0;
+
+            while start.elapsed().as_secs() < 60 {
+                pacing.wait().await;
+                let written = start.elapsed().as_millis() as usize * rate / 1_000;
+                pacing.polled(Instant::now(), written - read, 100);
+                read = written;
+                polls += 1;
+            }
+            assert_eq!(polls / 60, expected, "{rate} rows a second");
+        }
     }
 }

@@ -12,6 +12,9 @@ use crate::table::state::held;
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 
+/// Keeps the text of the query the same between polls, so that its plan can be used again.
+const LIMIT_STEP: usize = 256;
+
 /// The keys of the pending rows that are neither held nor already read, in delivery order.
 pub(super) async fn list_new(
     connection: &Connection,
@@ -23,7 +26,8 @@ pub(super) async fn list_new(
     // Taken before the query starts. A row that is recorded while it runs is still pending in its snapshot.
     let (marked, pages) = (unrecorded.take_last_marked(), unrecorded.through(u64::MAX));
     let read: HashSet<&str> = pages.iter().flat_map(|page| page.iter()).map(|row| &*row.key).collect();
-    let mut keys = list(connection, mapping, stream, limit + read.len()).await?;
+    let limit = limit + (read.len() + 1).next_multiple_of(LIMIT_STEP);
+    let mut keys = list(connection, mapping, stream, limit).await?;
     keys.retain(|key| !read.contains(&**key));
     // Either someone made the row pending again, or marking it had no effect.
     if let Some(marked) = marked.filter(|marked| keys.contains(marked))
@@ -90,7 +94,7 @@ pub(in crate::table) fn unheld_rows(mapping: &Mapping, marker: &Marker, stream: 
 }
 
 async fn query(connection: &Connection, mapping: &Mapping, sql: String) -> Result<Vec<String>, SourceError> {
-    let rows = connection.query("list the pending rows", sql).await?;
+    let rows = connection.poll("list the pending rows", sql).await?;
     let keys = rows.iter().map(|row| String::from_utf8(row.cell(0).ok()??.into()).ok());
     keys.collect::<Option<_>>().ok_or_else(|| {
         let (table, key) = (mapping.description.label(), &mapping.key.label);

@@ -89,7 +89,13 @@ impl Positions {
         let parts = [(!gaps.is_empty()).then_some(in_gaps), (!is_full || closable.is_some()).then_some(above)];
         let sql =
             format!("SELECT * FROM ({}) unread ORDER BY 1 LIMIT {limit}", join(parts.iter().flatten(), " UNION ALL "));
-        let rows = connection.query("list new events", mapping.guarded(sql)).await?;
+
+        // Only a checked list can close gaps. Any other moves the checkpoint through a fetch, which has its own guard.
+        let rows = match is_checked {
+            true => connection.query("list new events", mapping.guarded(sql)).await?,
+            false => connection.poll("list new events", sql).await?,
+        };
+
         // A list that was cut says nothing about the positions after its end.
         let end = rows.last().filter(|_| rows.len() == limit).map_or(i64::MAX, |row| row.int(0));
         self.closable = closable.map(|through| through.min(end));

@@ -200,7 +200,7 @@ pub(in crate::table) async fn connect(connection: &Connection, table: &Table) ->
     }
     let url = table.server.postgres_url().expect("`Table::wal` refuses MySQL");
     // Another connection to this URL works, so a refusal is about replication.
-    Box::pin(postgres::connect(url, Role::Replication, |_| ())).await.map_err(|error| match error.kind {
+    Box::pin(postgres::connect(url, Role::Replication)).await.map_err(|error| match error.kind {
         SourceErrorKind::Refused => {
             let hint = "the role needs REPLICATION (`postbox migrate --print --roles RELAY` prints the grants), and the \
                         URL must not go through a pooler";

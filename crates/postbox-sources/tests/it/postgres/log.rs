@@ -23,7 +23,7 @@ on_installed_and_18! {
     held_events_come_when_they_are_due
     a_delayed_event_is_due_at_its_time_however_late_that_is_written
     case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier
-    case_d5_five_connections_and_settling_waits_behind_no_claim
+    case_d5_three_connections_and_settling_waits_behind_no_claim
 }
 
 const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', ";
@@ -352,7 +352,7 @@ async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier(versi
 }
 
 /// A claim that takes long, here since a bin is locked, holds up reading alone: settling has a connection of its own.
-async fn case_d5_five_connections_and_settling_waits_behind_no_claim(version: PgVersion) {
+async fn case_d5_three_connections_and_settling_waits_behind_no_claim(version: PgVersion) {
     let db = Db::new(version).await;
     db.sql("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET postbox.wake = on', current_database()); END $$").await;
     let mut options = db.options();
@@ -360,17 +360,13 @@ async fn case_d5_five_connections_and_settling_waits_behind_no_claim(version: Pg
     let log = PostgresLog::new(options);
     let open = "SELECT coalesce(string_agg(application_name, ', ' ORDER BY application_name), '') FROM pg_stat_activity \
                 WHERE datname = current_database() AND application_name LIKE 'postbox%'";
-    const FIVE: &str = "postbox keeper, postbox listener, postbox reader, postbox retention, postbox settler";
-    // Then it is set up: while it is, a second one beside it shows that it has a session of its own.
-    let listens =
-        "SELECT count(*) = 1 FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+    const THREE: &str = "postbox keeper, postbox reader, postbox settler";
     acquire(&log).await;
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'postbox reader' AND wait_event_type = 'Lock'";
     let other = client(&db.url).await;
     in_time("renewed and settled while the claim waits", async {
         loop {
-            until("five connections", async || db.one::<bool>(listens).await && db.one::<String>(open).await == FIVE)
-                .await;
+            until("three connections", async || db.one::<String>(open).await == THREE).await;
             db.insert(10, 3).await;
             let page = log.read(LIMIT).await.unwrap();
             other.batch_execute("BEGIN; LOCK TABLE postbox.outbox_0 IN ACCESS EXCLUSIVE MODE").await.unwrap();
@@ -381,7 +377,7 @@ async fn case_d5_five_connections_and_settling_waits_behind_no_claim(version: Pg
             let connections: String = db.one(open).await;
             other.batch_execute("ROLLBACK").await.unwrap();
             if waits {
-                break assert_eq!(connections, FIVE);
+                break assert_eq!(connections, THREE);
             }
             acquire(&log).await; // on a busy machine the claim may have given up first, which proves nothing
         }

@@ -55,7 +55,9 @@ async fn case_r8_a_hostile_schema_name_beside_another_outbox(version: PgVersion)
     assert!(!log.load(&[]).await.unwrap().keys.is_empty());
     let due = log.held(&HeldQuery { limit: LIMIT, open: vec![1], skip: vec![] }).await.unwrap();
     assert!(!due.events.is_empty());
-    let asleep = format!("SELECT last_value FROM {}.wake", postbox::schema::quote(SCHEMA));
+    let wake = format!("{}.wake", postbox::schema::quote(SCHEMA));
+    other.execute("SELECT setval($1::text::regclass, $2)", &[&wake, &i64::MAX]).await.unwrap();
+    let asleep = format!("SELECT last_value FROM {wake}");
     relayed_until("the log sleeps", &log, async || db.one::<i64>(&asleep).await == 1).await;
     let status = admin::status(&db.url, SCHEMA).await.unwrap();
     assert_eq!((status[0].stream.as_str(), status[0].pending), ("main", 0));

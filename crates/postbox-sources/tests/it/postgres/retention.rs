@@ -351,8 +351,8 @@ impl Ring {
     async fn migrate(&mut self, seconds: u32) {
         assert!(migrate::migrate(&mut self.db.client, "postbox", SECOND * seconds).await.unwrap().retention_changed);
         // What the relay had begun by the old retention.
-        let active =
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'postbox retention' AND state = 'active'";
+        let active = "SELECT count(*) FROM pg_stat_activity
+             WHERE application_name IN ('postbox retention', 'postbox keeper') AND state = 'active'";
         until("retention rests", async || self.db.one::<i64>(active).await == 0).await;
     }
 

@@ -1,13 +1,13 @@
 //! Sleep and what ends it. Counted in statements and facts of the database, not in time.
 
-use super::{DEADLINE, Db, LIMIT, acquire, client, drain, in_time, on_installed_and_18, until};
+use super::{DEADLINE, Db, LIMIT, acquire, client, drain, on_installed_and_18, until};
 use postbox_engine::Log;
 use postbox_sources::postgres::PostgresLog;
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::time::{Duration, Instant};
 
 on_installed_and_18! {
-    sleep_waits_for_writers_that_may_stay_silent
+    a_stale_wake_lease_is_ended_and_its_silent_writer_is_found
     case_d4_a_lost_listener_is_survived
     case_d4_asleep_the_log_finds_what_nobody_told_it_of
     where_writers_do_not_notify_the_log_polls
@@ -43,7 +43,8 @@ async fn notifying(version: PgVersion) -> Db {
 
 /// The wake lease has ended and the reader rests for longer than any pause of one that is awake.
 async fn rests(db: &Db) {
-    let sql = "SELECT (SELECT last_value = 1 FROM postbox.wake) AND EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'postbox reader' \
+    let sql = "SELECT (SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake) \
+               AND EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'postbox reader' \
                AND datname = current_database() AND state = 'idle' AND state_change < clock_timestamp() - interval '0.6 s')";
     until("the log is asleep", async || db.one::<bool>(sql).await).await;
 }
@@ -59,8 +60,7 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     acquire(&log).await;
     let polls = || poll_count(&log);
     let polled = async |count: u64| until("the reader polls", async || polls() >= count).await;
-    until("the wake lease has ended", async || db.one("SELECT is_called AND last_value = 1 FROM postbox.wake").await)
-        .await;
+    rests(&db).await;
     polled(polls() + 2).await;
 
     let next_transaction = async || db.one::<String>("SELECT pg_snapshot_xmax(pg_current_snapshot())::text").await;
@@ -88,8 +88,8 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     tokio::time::resume();
 }
 
-/// A transaction that looked at the wake lease while it held will not notify; sleep has to wait for it.
-async fn sleep_waits_for_writers_that_may_stay_silent(version: PgVersion) {
+/// A transaction that looked at the wake lease while it held will not notify.
+async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgVersion) {
     let db = notifying(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -102,23 +102,6 @@ async fn sleep_waits_for_writers_that_may_stay_silent(version: PgVersion) {
         .await
         .unwrap();
     until("the wake lease is ended", async || db.one::<i64>("SELECT last_value FROM postbox.wake").await == 1).await;
-    // A reader that ignored the open writer would be asleep after these polls.
-    let before = poll_count(&log);
-    until("the reader polls", async || poll_count(&log) >= before + 3).await;
-    // Asleep, it starts one poll a second, so three can never end within a second. Load can only delay this fact.
-    in_time("the reader stays awake while a silent writer is open", async {
-        let mut samples = Vec::new();
-        loop {
-            samples.push((Instant::now(), poll_count(&log)));
-            let polls = poll_count(&log);
-            samples.retain(|(at, _)| at.elapsed() < Duration::from_millis(950));
-            if samples.first().is_some_and(|(_, earlier)| polls >= earlier + 3) {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
-        }
-    })
-    .await;
     silent.batch_execute("COMMIT").await.unwrap();
     drain(&log, 1).await;
     rests(&db).await;
@@ -129,12 +112,12 @@ async fn case_d4_a_lost_listener_is_survived(version: PgVersion) {
     let log = db.log();
     acquire(&log).await;
     rests(&db).await;
-    let kill = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'postbox listener' AND datname = current_database()";
+    let kill = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'postbox keeper' AND datname = current_database()";
     assert_eq!(db.one::<i64>(kill).await, 1);
     db.insert(1, 1).await;
     drain(&log, 1).await;
-    let listening = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'postbox listener' AND datname = current_database() AND query LIKE 'LISTEN%'";
-    until("it listens again", async || db.one::<i64>(listening).await == 1).await;
+    let connected = kill.replace("pg_terminate_backend(pid)", "*");
+    until("it listens again", async || db.one::<i64>(&connected).await == 1).await;
     rests(&db).await;
     db.insert(1, 1).await;
     drain(&log, 1).await;
@@ -180,8 +163,6 @@ async fn where_writers_do_not_notify_the_log_polls(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
-    let gone = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'postbox listener' AND datname = current_database()";
-    until("it does not listen", async || db.one::<i64>(gone).await == 0).await;
     let quiet = tokio::time::timeout(Duration::from_secs(3), log.read(LIMIT)).await;
     assert!(quiet.is_err(), "nothing to read: {quiet:?}");
     assert_ne!(db.one::<i64>("SELECT last_value FROM postbox.wake").await, 0);

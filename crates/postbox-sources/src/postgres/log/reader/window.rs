@@ -125,8 +125,6 @@ impl Reader {
             if !self.offer(false).await? {
                 return Ok(false);
             }
-            let wake_action = self.pacer.on_events(Instant::now());
-            self.apply_wake_action(wake_action).await?;
         }
     }
 

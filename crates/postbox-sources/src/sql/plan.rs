@@ -1,0 +1,45 @@
+//! Keeps the plan of a connection's poll on PostgreSQL, where planning costs more than running an empty poll.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A plan for a small table becomes slow when the table grows, long before its statistics are updated.
+const LIFETIME: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct PollPlan {
+    sql: String,
+    prepared_at: Option<Instant>,
+    /// The number in the statement's name.
+    number: u64,
+    /// False after a failed or cancelled request, when the statement may or may not exist.
+    exists: bool,
+}
+
+impl PollPlan {
+    /// The statements that run `sql`. Call `confirm` once they have succeeded.
+    pub(super) fn statements(&mut self, sql: String) -> String {
+        // A query is prepared when it is repeated. An event store's changes with each event.
+        if sql != self.sql {
+            self.sql.clone_from(&sql);
+            self.prepared_at = None;
+            return sql;
+        }
+
+        let exists = std::mem::take(&mut self.exists);
+        self.number += u64::from(!exists);
+
+        let name = format!("postbox_poll_{}", self.number);
+        if exists && self.prepared_at.is_some_and(|at| at.elapsed() < LIFETIME) {
+            return format!("EXECUTE {name}");
+        }
+
+        self.prepared_at = Some(Instant::now());
+        let remove = if exists { format!("DEALLOCATE {name}; ") } else { String::new() };
+        format!("{remove}PREPARE {name} AS {sql}; EXECUTE {name}")
+    }
+
+    pub(super) fn confirm(&mut self) {
+        self.exists |= self.prepared_at.is_some();
+    }
+}
