@@ -15,6 +15,27 @@ impl Mapping {
         })
     }
 
+    /// For a transaction on MySQL that will be rolled back: keeps the table from being altered, and fails unless it still
+    /// uses InnoDB. Another engine would keep the changes.
+    pub(in crate::table) fn innodb_guard(&self) -> String {
+        let schema = self.dialect.literal(&self.description.schema);
+        let table = self.dialect.literal(&self.description.name);
+
+        // A second row makes the subquery fail.
+        format!(
+            "SELECT 1 FROM {} WHERE false FOR UPDATE;
+             SET @postbox_guard = (
+               SELECT 1
+               UNION ALL
+               SELECT 2 FROM DUAL
+               WHERE NOT EXISTS (
+                 SELECT 1
+                 FROM information_schema.tables
+                 WHERE table_schema = {schema} AND table_name = {table} AND engine = 'InnoDB'))",
+            self.name
+        )
+    }
+
     /// A query on the table, followed by its [`guard`](Mapping::guard).
     pub(in crate::table) fn guarded(&self, query: String) -> String {
         self.guard().into_iter().fold(query, |query, guard| format!("{query}; {guard}"))

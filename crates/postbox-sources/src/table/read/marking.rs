@@ -156,12 +156,13 @@ pub(in crate::table) async fn rehearse(
     let written = [&mapping.fields.attempts, &mapping.fields.last_error].into_iter().flatten();
     let writing = written.map(|field| mapping.update(&format!("{0} = {0}", field.sql), &[""; 0]));
     let begin = match mapping.dialect {
-        Dialect::Postgres => "BEGIN; SET CONSTRAINTS ALL IMMEDIATE", // a deferred one would fail only the real commit
-        Dialect::MySql => "BEGIN",
+        // A deferred constraint would fail only the real commit.
+        Dialect::Postgres => "BEGIN; SET CONSTRAINTS ALL IMMEDIATE".into(),
+        Dialect::MySql => format!("BEGIN; {}", mapping.innodb_guard()),
     };
     let unchanged =
         format!("SELECT {} FROM {} AND ({}) IS TRUE", mapping.key_text(), mapping.rows_with(keys), marker.pending);
-    let statements = [begin.into()].into_iter().chain(marking).chain(writing).chain([unchanged, "ROLLBACK".into()]);
+    let statements = [begin].into_iter().chain(marking).chain(writing).chain([unchanged, "ROLLBACK".into()]);
     Ok(connection.batch(ACTION, statements.collect::<Vec<_>>()).await?.iter().map(|row| row.text(0)).collect())
 }
 

@@ -88,3 +88,43 @@ async fn large_rows_after_small_ones_stay_within_a_page(db: Db) {
     }
     assert_eq!(sizes, [vec![1; 1000], vec![1_000_000; 30]].concat());
 }
+
+/// A starting relay marks the oldest rows and rolls back. The engine changes just before that, while it lists them.
+#[cfg(feature = "mysql")]
+#[tokio::test]
+async fn a_mysql_table_that_loses_its_transactions_during_the_start_keeps_its_rows_pending() {
+    use crate::postgres::until;
+    use postbox_engine::Source;
+
+    let db = Db::mysql();
+    db.sql("CREATE TABLE outbox (id serial PRIMARY KEY, payload text, published_at datetime)").await;
+    db.migrated(TableKind::Outbox, "outbox").await;
+    db.sql("INSERT INTO outbox (payload) VALUES ('1')").await;
+
+    let has_row = |rows: &str| {
+        let sql = format!("USE {}; SELECT 1 FROM {rows}", db.location.schema);
+        !postbox_testkit::services::MariaDb::shared().run("root", &sql).unwrap().trim().is_empty()
+    };
+    let waits = async |condition: &str| {
+        let sessions = format!("information_schema.processlist WHERE db = database() AND {condition}");
+        until(condition, async || has_row(&sessions)).await;
+    };
+
+    let mut gate = db.client().await;
+    gate.run("DO get_lock(database(), 0)").await;
+    let mut options = postbox_sources::table::TableOptions::new("outbox");
+    options.pending = Some("published_at IS NULL AND get_lock(database(), 600)".into());
+    let source = super::source(&db.table(TableKind::Outbox, options), &db.config());
+
+    let alter = async {
+        waits("state = 'User lock' AND info LIKE '%postbox_key%'").await;
+        db.sql("ALTER TABLE outbox ENGINE = MyISAM").await;
+    };
+    let release = async {
+        waits("state LIKE '%metadata lock'").await;
+        gate.run("DO release_lock(database())").await;
+    };
+    let _ = tokio::join!(source.acquire(), alter, release);
+
+    assert!(has_row("outbox WHERE published_at IS NULL"));
+}
