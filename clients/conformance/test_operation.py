@@ -68,8 +68,10 @@ def test_polls_become_rare_after_an_event(queue):
     queue.worker(concurrency=4)
     queue.settled()
 
-    # A slow machine can only lengthen this: the pauses double from 10 ms to 500 ms.
     began = time.monotonic()
     [first] = queue.db.column("SELECT last_value FROM polls")
     until("the worker polls 12 times", lambda: queue.db.column("SELECT last_value FROM polls") >= [first + 12])
-    assert time.monotonic() - began > 1
+    [last] = queue.db.column("SELECT last_value FROM polls")
+
+    # The pauses double from 10 ms to 500 ms. A slow machine only lowers the count.
+    assert last - first <= 9 + 3 * (time.monotonic() - began)

@@ -17,7 +17,7 @@ pub fn split_hint(message: &str) -> (&str, Option<&str>) {
     message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
 }
 
-/// Makes a source record a trickle of published events at most once per `pause`.
+/// Makes a source record a trickle of published events once per `pause` on average.
 pub fn with_write_pause<L: Log>(mut source: LogSource<L>, pause: Duration) -> LogSource<L> {
     source.write_pause = pause;
     source

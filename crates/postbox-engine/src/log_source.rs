@@ -31,7 +31,7 @@ pub struct LogSource<L: Log> {
     letters: bool,
     /// The most that the relay claims at a time.
     window: ClaimLimit,
-    /// The shortest time between two writes that only record a few published events.
+    /// The average time between two writes that only record a few published events.
     pub(crate) write_pause: Duration,
     /// Shared by all sources in this process.
     permits: Arc<Hands>,
@@ -80,8 +80,8 @@ struct Inner<M> {
     is_paused: bool,
     /// The newest admin operation that `is_paused` reflects.
     pause_read_at: i64,
-    /// When the last write ended.
-    written_at: Option<Instant>,
+    /// When the writes so far are paid off, at one `write_pause` each.
+    writes_paid_at: Option<Instant>,
     /// How often the pending changes were collected for a write.
     collections: u64,
 }
@@ -99,7 +99,7 @@ impl<M: Clone> Inner<M> {
             sink_unavailable: false,
             is_paused: false,
             pause_read_at: 0,
-            written_at: None,
+            writes_paid_at: None,
             collections: 0,
         }
     }

@@ -8,6 +8,8 @@ use tokio::time::Instant;
 
 /// Progress is written at once when this many events are unrecorded, which keeps the duplicates after a crash few.
 const DEFERRED_EVENTS_MAX: usize = 100;
+/// After a quiet time, this many writes need not wait. A script that has seen its few events then also finds them recorded.
+const BURST_WRITES: u32 = 30;
 
 impl<L: Log> LogSource<L> {
     /// Persists all pending changes. The returned guard blocks other writes.
@@ -65,7 +67,8 @@ impl<L: Log> LogSource<L> {
             _ => None,
         };
         let mut inner = self.inner();
-        inner.written_at = Some(now);
+        let debt = inner.writes_paid_at.unwrap_or(now).saturating_duration_since(now) + self.write_pause;
+        inner.writes_paid_at = Some(now + debt.min(self.write_pause * BURST_WRITES));
         inner.backlog.written();
         if let Some(due) = changes.held.iter().filter_map(due).min() {
             inner.query_held_by(due);
@@ -83,7 +86,7 @@ impl<L: Log> LogSource<L> {
     /// The time until which the write of these verdicts can wait for more, if nothing else waits for it.
     fn deferred_until(&self, settlements: &[Settlement]) -> Option<Instant> {
         let inner = self.inner();
-        let due = inner.written_at? + self.write_pause;
+        let due = inner.writes_paid_at?.checked_sub(self.write_pause * (BURST_WRITES - 1))?;
 
         let (events, bytes) = inner.backlog.unrecorded();
         let is_little =

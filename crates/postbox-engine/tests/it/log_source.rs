@@ -214,7 +214,7 @@ impl Log for Trickle {
 
 #[tokio::test(start_paused = true)]
 async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
-    for (gap_ms, writes_max, largest_max) in [(500, 1_000, 1), (50, 210, 6), (5, 25, 53), (1, 15, 107)] {
+    for (gap_ms, writes_max, largest_max) in [(500, 1_000, 1), (50, 240, 6), (5, 55, 53), (1, 45, 107)] {
         let log = Trickle {
             gap: Duration::from_millis(gap_ms),
             began: Instant::now(),
@@ -238,6 +238,7 @@ async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
 
         let writes = source.log().writes.lock().unwrap();
         assert_eq!(writes.iter().sum::<u32>(), 1_000);
+        assert!(gap_ms < 50 || writes[..30] == [1; 30], "the first events are recorded at once: {writes:?}");
         assert!(
             writes.len() <= writes_max && writes.iter().all(|events| *events <= largest_max),
             "{gap_ms} ms: {writes:?}"

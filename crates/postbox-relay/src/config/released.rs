@@ -205,7 +205,10 @@ macro_rules! convert_source {
                     } => {
                         Ok(SourceSection { $($field),* })
                     }
-                    _ => Err(invalid("`Config` holds only sources of type `log` without poll_interval", "use `Settings` instead")),
+                    _ => Err(invalid(
+                        "`Config` holds only sources of type `log` without poll_interval",
+                        "use `Settings` instead",
+                    )),
                 }
             }
         }

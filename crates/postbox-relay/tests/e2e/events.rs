@@ -15,6 +15,7 @@ fn replayed_twice_at_once(folder: &Folder) {
     let ids: Vec<String> =
         (0..12).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 12);
+    until("the events are recorded", || folder.json(&["events", "list", "--state", "pending", "--json"])[0].is_null());
     let replay = ["events", "replay", "--type", "order.*", "--yes"];
     let both: Vec<_> = (0..2).map(|_| folder.command(&replay).spawn().unwrap()).collect();
     for mut command in both {

@@ -377,10 +377,12 @@ async fn case_d5_three_connections_and_settling_waits_behind_no_claim(version: P
             let connections: String = db.one(open).await;
             other.batch_execute("ROLLBACK").await.unwrap();
             if waits {
-                break assert_eq!(connections, THREE);
+                // The first round of retention may have begun only now, on a connection of its own.
+                break assert_eq!(connections.replace("postbox retention, ", ""), THREE);
             }
             acquire(&log).await; // on a busy machine the claim may have given up first, which proves nothing
         }
     })
     .await;
+    until("three connections are left", async || db.one::<String>(open).await == THREE).await;
 }

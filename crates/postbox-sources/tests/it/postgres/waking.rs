@@ -112,7 +112,9 @@ async fn case_d4_a_lost_listener_is_survived(version: PgVersion) {
     let log = db.log();
     acquire(&log).await;
     rests(&db).await;
-    let kill = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = 'postbox keeper' AND datname = current_database()";
+    let kill = "SELECT count(pg_terminate_backend(pid))
+                FROM pg_stat_activity
+                WHERE application_name = 'postbox keeper' AND datname = current_database()";
     assert_eq!(db.one::<i64>(kill).await, 1);
     db.insert(1, 1).await;
     drain(&log, 1).await;
