@@ -37,7 +37,7 @@ pub(crate) fn payload(seq: u64, bytes: usize) -> String {
 /// Writes `events` at `rate` per second from `begin`, on a schedule that ignores response times (an open loop). Calls
 /// `committed` with the number of each committed event. `insert` takes the same parameters as [`INSERT`].
 pub(crate) fn write_steadily(
-    (url, insert): (&str, &str),
+    target: (&str, &str),
     writers: u64,
     events: Range<u64>,
     rate: u64,
@@ -45,16 +45,30 @@ pub(crate) fn write_steadily(
     begin: Instant,
     committed: impl Fn(u64) + Clone + Send + 'static,
 ) -> JoinSet<Result<()>> {
+    let first = events.start;
+    let due = move |n: u64| begin + Duration::from_nanos((n - first) * 1_000_000_000 / rate);
+    write_when_due(target, writers, events, size, due, committed)
+}
+
+/// Like [`write_steadily`], with a time for each event.
+pub(crate) fn write_when_due(
+    (url, insert): (&str, &str),
+    writers: u64,
+    events: Range<u64>,
+    size: usize,
+    due: impl Fn(u64) -> Instant + Clone + Send + 'static,
+    committed: impl Fn(u64) + Clone + Send + 'static,
+) -> JoinSet<Result<()>> {
     assert!(KEYS.is_multiple_of(writers), "each aggregate must have a single writer");
     let mut tasks = JoinSet::new();
     for writer in 0..writers {
         let (url, insert, committed, events) = (url.to_owned(), insert.to_owned(), committed.clone(), events.clone());
+        let due = due.clone();
         tasks.spawn(async move {
             let client = connect(&url).await?;
             let insert = client.prepare(&insert).await?;
             for n in (events.start + writer..events.end).step_by(writers as usize) {
-                let due = begin + Duration::from_nanos((n - events.start) * 1_000_000_000 / rate);
-                tokio::time::sleep_until(due.into()).await;
+                tokio::time::sleep_until(due(n).into()).await;
                 let event = place(n);
                 client
                     .execute(&insert, &[&event.key.to_string(), &(event.seq as i64), &payload(event.seq, size)])

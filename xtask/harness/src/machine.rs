@@ -48,7 +48,7 @@ fn ticks() -> Result<Vec<u64>> {
 }
 
 /// Ticks in which a CPU ran something of this machine.
-fn busy() -> Result<u64> {
+pub(crate) fn busy() -> Result<u64> {
     Ok(ticks()?.iter().enumerate().filter(|(n, _)| ![3, 4, 7].contains(n)).map(|(_, t)| t).sum())
 }
 
@@ -81,9 +81,9 @@ pub(crate) fn process_tree_ticks(root: u32) -> Result<u64> {
 
 /// The CPU times of a process, in ticks.
 pub(crate) struct Times {
-    parent: u32,
+    pub(crate) parent: u32,
     pub(crate) own: u64,
-    reaped: u64,
+    pub(crate) reaped: u64,
 }
 
 /// Reads the CPU times of a process, or returns `None` if it has exited.

@@ -102,6 +102,7 @@ pub(super) const PARTS: &[Part] = &[
             Harness("bench reconcile --small"),
             Harness("bench end-to-end --small"),
             Harness("bench peers --small"),
+            Harness("bench polling --small"),
             Harness("bench operations --small"),
         ],
     ),

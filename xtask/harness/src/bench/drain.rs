@@ -1,7 +1,7 @@
 //! Draining a backlog into Kafka.
 //!
-//! The rate is measured between 10% and 90% of the backlog, from the topic's end offsets. Deliveries are audited
-//! afterwards, so that the consumer does not compete with the relay.
+//! The rate is measured between 50% and 95% of the backlog, when a JVM is warm, from the topic's end offsets.
+//! Deliveries are audited afterwards, so that the consumer does not compete with the relay.
 
 use super::{Scale, report, round};
 use crate::audit::{self, Listener};
@@ -107,12 +107,18 @@ pub(super) fn drain_into(
         rss_mb += relay.rss_max_mb()?;
         relay.stop()?;
     }
-    let (from, to) = (reached(&samples, events / 10), reached(&samples, events - events / 10));
+
+    let rate = |from_percent: u64, to_percent: u64| {
+        let from = events * from_percent / 100;
+        let to = events * to_percent / 100;
+        ((to - from) as f64 / (reached(&samples, to) - reached(&samples, from))).round()
+    };
+    let tenths = Vec::from_iter((0..10).map(|tenth| rate(tenth * 10, tenth * 10 + 10)));
     let all = samples.last().map_or(0.0, |(t, _)| *t);
     let first_event_ms = round(first.unwrap_or_default() * 1_000.0);
-    eprintln!("{events} events in {all:.2} s, the first after {first_event_ms} ms");
+    eprintln!("{events} events in {all:.2} s, the first after {first_event_ms} ms; by tenth: {tenths:.0?}");
     Ok(Drained {
-        events_per_s: ((events - 2 * (events / 10)) as f64 / (to - from)).round(),
+        events_per_s: rate(50, 95),
         overall_per_s: (events as f64 / all).round(),
         first_event_ms,
         rss_mb,

@@ -7,12 +7,15 @@ mod delayed;
 mod drain;
 mod end_to_end;
 mod idle;
+mod meter;
 mod mongodb;
 mod operations;
 mod peers;
+mod polling;
 mod receive;
 mod reconcile;
 mod registry;
+mod schedule;
 mod sinks;
 mod workers;
 
@@ -29,8 +32,10 @@ use std::time::Duration;
 /// Scenarios run in this order, whatever the order on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Scenario {
-    /// postbox's sources beside Debezium and the textbook loop: drain rate, memory, latency, writer rate and a kill
+    /// postbox's sources beside Debezium and the textbook loop: drain rate, database load, latency, writer rate and a kill
     Peers,
+    /// What the other sources, a standby, a receiver and each library's worker cost their database at 0 to 200 events/s
+    Polling,
     /// The time from the producer's commit to the commit of the consumer's effect
     EndToEnd,
     /// Drain rate with and without an open transaction that predates the backlog
@@ -79,7 +84,7 @@ pub(crate) struct Scale {
     /// Number of rounds
     #[arg(long)]
     rounds: Option<usize>,
-    /// peers: events per second, for latency and kills
+    /// peers: events per second, for kills
     #[arg(long, default_value_t = 1_000)]
     rate: u64,
     /// peers: take only this measurement
@@ -139,6 +144,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
 async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
     match scenario {
         Scenario::Peers => peers::run(scale).await,
+        Scenario::Polling => Box::pin(polling::run(scale)).await,
         Scenario::EndToEnd => end_to_end::run(scale).await,
         Scenario::OpenTransaction => drain::open_transaction(scale).await,
         Scenario::Cost => cost::run(scale).await,

@@ -1,10 +1,10 @@
 //! Kills a peer under a steady load, and measures the pause in delivery and the duplicates.
 
 use super::delivery::require_complete;
-use super::latency::WRITERS;
 use super::publisher::{Peer, Publishers};
 use crate::audit::Listener;
 use crate::bench::Scale;
+use crate::bench::schedule::WRITERS;
 use crate::load::{self, place};
 use anyhow::{Result, ensure};
 use postbox_engine::Rng;

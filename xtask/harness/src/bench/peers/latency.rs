@@ -1,84 +1,96 @@
-//! Measures a peer's latency at a steady rate, with and without processes that compete for the CPU.
+//! Measures a peer's latency and its cost for the database, with events at random times.
 
 use super::delivery::require_exact;
 use super::publisher::{Peer, Publishers};
 use crate::audit::Listener;
 use crate::bench::Scale;
+use crate::bench::meter::Meter;
+use crate::bench::schedule::{Schedule, WRITERS};
 use crate::latencies::{Latencies, ms};
 use crate::load;
-use crate::machine::{self, CpuMonitor};
+use crate::machine;
+use crate::source_world::{Database, Session};
 use anyhow::{Result, ensure};
-use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// The number of writer connections.
-pub(super) const WRITERS: u64 = 8;
-const SPINNERS: usize = 2;
-const TIME: Duration = Duration::from_secs(10);
-/// The unmeasured time after the spinning processes have started or stopped.
-const SETTLE: Duration = Duration::from_secs(1);
-
-pub(super) struct Phase {
-    pub(super) is_busy: bool,
-    pub(super) p50_ms: f64,
-    pub(super) p99_ms: f64,
-    pub(super) broker_us_per_event: f64,
-    pub(super) stolen_percent: f64,
-    events: Range<u64>,
+#[derive(Clone, Copy)]
+pub(super) struct Condition {
+    /// The prefix of its measurements.
+    name: &'static str,
+    rate: u64,
+    /// Processes that compete for the CPU.
+    spinners: usize,
 }
 
-/// Starts the peer and warms it up, then measures one phase for each entry of `busy`. The writers never pause.
+/// The highest rate comes first, because it also warms up.
+pub(super) const RATES: &[Condition] = &[
+    Condition { name: "1000", rate: 1_000, spinners: 0 },
+    Condition { name: "busy", rate: 1_000, spinners: 2 },
+    Condition { name: "200", rate: 200, spinners: 0 },
+    Condition { name: "20", rate: 20, spinners: 0 },
+    Condition { name: "idle", rate: 0, spinners: 0 },
+];
+
+pub(super) const ON_MANY_PARTITIONS: &[Condition] =
+    &[Condition { name: "many", rate: 1_000, spinners: 0 }, Condition { name: "many_busy", rate: 1_000, spinners: 2 }];
+
+/// Starts the peer and warms it up, then measures each condition in turn. The writers never pause.
 pub(super) async fn measure(
     publishers: &mut Publishers,
     peer: Peer,
     partitions: i32,
-    busy: [bool; 2],
+    conditions: &[Condition],
     scale: Scale,
-) -> Result<Vec<Phase>> {
-    let (deployment, process) = publishers.running_on(peer, partitions).await?;
-    let (warm_up, settle, time) = (scale.pause(peer.warm_up()), scale.pause(SETTLE), scale.time(TIME));
-    let written_by = |time: Duration| (scale.rate as f64 * time.as_secs_f64()) as u64;
-    let events = written_by(warm_up + 2 * (settle + time));
+) -> Result<Vec<(String, f64)>> {
+    let (mut deployment, process) = publishers.running_on(peer, partitions).await?;
+    let mut meter = Meter::open(Database::Postgres, &deployment.url, "postgres").await?;
+    deployment.session = Session::connect(Database::Postgres, &meter.url).await?;
+
+    let schedule = Schedule::new(conditions.iter().map(|condition| condition.rate), peer.warm_up(), scale);
+    let events = schedule.events();
     let latencies = Latencies::new(events);
     let listener = Listener::start_with(&deployment.bootstrap, &deployment.topic, partitions, {
         let latencies = latencies.clone();
         move |seen| latencies.arrived(load::number(seen))
     })?;
-    let begin = Instant::now() + Duration::from_millis(500); // lets the writers connect
-    let target = (deployment.url.as_str(), &*peer.insert());
-    let writers = load::write_steadily(target, WRITERS, 0..events, scale.rate, scale.size, begin, {
+    let writers = load::write_when_due((&meter.url, &peer.insert()), WRITERS, 0..events, scale.size, schedule.due(), {
         let latencies = latencies.clone();
         move |n| latencies.committed(n)
     });
-    let reach = |offset: Duration| tokio::time::sleep_until((begin + offset).into());
-    let broker_us = || machine::process_tree_ticks(publishers.world.kafka.pid()).map(|ticks| ticks * machine::TICK_US);
-    let mut phases = Vec::new();
-    for (n, is_busy) in (0..).zip(busy) {
-        let from = warm_up + n * (settle + time) + settle;
-        reach(from - settle).await;
+
+    let mut figures = Vec::new();
+    let mut add =
+        |condition: &Condition, name: &str, value: f64| figures.push((format!("{}_{name}", condition.name), value));
+    let broker_ticks = || machine::process_tree_ticks(publishers.world.kafka.pid());
+    for (condition, phase) in conditions.iter().zip(&schedule.phases) {
         let spin = |_| deployment.spawn("sh".as_ref(), &["-c", "while :; do :; done"], "spinner");
-        let _spinners = (0..usize::from(is_busy) * SPINNERS).map(spin).collect::<Result<Vec<_>>>()?;
-        reach(from).await;
-        let (watch, before, events) = (CpuMonitor::start()?, broker_us()?, written_by(from)..written_by(from + time));
-        reach(from + time).await;
-        let broker_us_per_event = (broker_us()? - before) as f64 / (events.end - events.start) as f64;
-        let stolen_percent = watch.stolen_percent()?;
-        phases.push(Phase { is_busy, p50_ms: 0.0, p99_ms: 0.0, broker_us_per_event, stolen_percent, events });
+        let _spinners = (0..condition.spinners).map(spin).collect::<Result<Vec<_>>>()?;
+
+        tokio::time::sleep_until(phase.measured.start.into()).await;
+        let machine_before = machine::busy()?;
+        let broker_before = broker_ticks()?;
+        let cost = meter.measure(phase).await?;
+
+        let percent =
+            |ticks: u64| (ticks * machine::TICK_US) as f64 / 1e4 / phase.measured.start.elapsed().as_secs_f64();
+        add(condition, "machine_percent", percent(machine::busy()? - machine_before));
+        add(condition, "broker_percent", percent(broker_ticks()? - broker_before));
+        add(condition, "database_percent", cost.cpu_percent);
+        add(condition, "statements_per_s", cost.statements_per_s);
+        add(condition, "connections", cost.connections as f64);
     }
+
     load::all(writers).await?;
     let arrived = listener.wait_for(events, Duration::from_secs(30));
     ensure!(arrived, "{} of {events} arrived:\n{}", listener.delivered(), process.log_tail());
     process.stop()?;
     require_exact(&listener.finish()?, events)?;
-    for phase in &mut phases {
-        let latency = latencies.of(phase.events.clone())?;
-        (phase.p50_ms, phase.p99_ms) = (ms(&latency, 50.0), ms(&latency, 99.0));
-        let Phase { is_busy, p50_ms, p99_ms, broker_us_per_event, stolen_percent, .. } = phase;
-        eprintln!(
-            "{peer:?}, {partitions} partitions, {}: p50 {p50_ms} ms, p99 {p99_ms} ms, broker {broker_us_per_event:.0} µs per \
-             event, {stolen_percent}% stolen",
-            if *is_busy { "busy" } else { "quiet" }
-        );
+
+    for (condition, phase) in conditions.iter().zip(&schedule.phases).filter(|(condition, _)| condition.rate > 0) {
+        let latency = latencies.of(schedule.events_in(phase))?;
+        add(condition, "p50_ms", ms(&latency, 50.0));
+        add(condition, "p99_ms", ms(&latency, 99.0));
     }
-    Ok(phases)
+    eprintln!("{peer:?}: {figures:.1?}");
+    Ok(figures)
 }

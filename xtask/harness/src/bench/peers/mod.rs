@@ -31,7 +31,10 @@ const MANY_PARTITIONS: i32 = 48;
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
 pub(super) enum Part {
     Drain,
+    /// Also the cost for the database, at 0 to 1,000 events/s
     Latency,
+    /// Latency on 48 partitions
+    Partitions,
     Writers,
     Kill,
 }
@@ -62,35 +65,45 @@ struct Comparison {
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let (events, rounds) = (scale.events(if scale.small { 90_000 } else { 500_000 }), scale.rounds(3));
     ensure!(events > 0 && rounds > 0 && scale.rate > 0, "--events, --rounds and --rate must be at least 1");
-    let is_whole = !scale.small && scale.part.is_none() && scale.peer.is_none();
-    ensure!(is_whole || !scale.publish, "--publish needs a whole run; hint: omit --small, --part and --peer");
+    let is_complete = !scale.small && scale.peer.is_none();
+    ensure!(is_complete || !scale.publish, "--publish needs all peers at full scale; hint: omit --small and --peer");
+    let includes = |part: Part| scale.part.is_none_or(|only| only == part);
+
     let relay = builds::full_relay(scale.small)?;
     let textbook = Textbook::build(scale.small)?;
-    let world = SourceWorld::start(&relay, Setup { bench: true, ..Setup::default() })?;
+    let world = SourceWorld::start(&relay, Setup { bench: true, statements: true, ..Setup::default() })?;
     let mut publishers = Publishers { world, textbook };
     // This also warms up the broker's JIT compiler.
-    let in_one = if is_whole { 1_000_000 } else { events };
+    let in_one = if is_complete && includes(Part::Drain) { 1_000_000 } else { events };
     let large = backlog::alone(&mut publishers, Peer::Wal, in_one, in_one, scale.size).await?;
 
-    let (watch, random) = (CpuMonitor::start()?, Rng::new(events));
+    // Small requests take other paths through the broker.
+    if scale.part != Some(Part::Drain) {
+        let steady = [latency::RATES[0]; 5];
+        latency::measure(&mut publishers, Peer::Wal, PARTITIONS, &steady, Scale { seconds: None, ..scale }).await?;
+    }
+
+    let watch = CpuMonitor::start()?;
+    let random = Rng::new(events);
     let mut comparison =
         Comparison { publishers, scale, events, random, results: BTreeMap::new(), decoded_per_s: Vec::new() };
-    for part in [Part::Drain, Part::Latency, Part::Writers, Part::Kill] {
-        for round in (0..rounds).filter(|_| scale.part.is_none_or(|only| only == part)) {
+    for part in [Part::Drain, Part::Latency, Part::Partitions, Part::Writers, Part::Kill] {
+        for round in (0..rounds).filter(|_| includes(part)) {
             Box::pin(comparison.round(part, round)).await?;
         }
     }
-    let mut figures: ResultFields = vec![
-        ("scenario", "peers".into()),
-        ("events", events.into()),
-        ("size", scale.size.into()),
-        ("rate", scale.rate.into()),
-    ];
+    let mut figures: ResultFields =
+        vec![("scenario", "peers".into()), ("size", scale.size.into()), ("rate", scale.rate.into())];
     figures.extend(comparison.results.iter().map(|(peer, samples)| (peer.key(), samples.json())));
+    if includes(Part::Drain) {
+        figures.extend([
+            ("events", events.into()),
+            ("pg_recvlogical_per_s", median(comparison.decoded_per_s).into()),
+            ("large_transaction_events", in_one.into()),
+            ("large_transaction_rss_mb", large.rss_mb.into()),
+        ]);
+    }
     figures.extend([
-        ("pg_recvlogical_per_s", median(comparison.decoded_per_s).into()),
-        ("large_transaction_events", in_one.into()),
-        ("large_transaction_rss_mb", large.rss_mb.into()),
         ("foreign_cores", watch.foreign_cores()?.into()),
         ("stolen_percent", watch.stolen_percent()?.into()),
         ("cores", std::thread::available_parallelism()?.get().into()),
@@ -119,7 +132,7 @@ impl Comparison {
         }
         for peer in peers {
             let measured = match part {
-                Part::Latency => self.latency(peer, is_backwards).await,
+                Part::Latency | Part::Partitions => self.latency(peer, part).await,
                 Part::Writers => self.writers(peer).await,
                 Part::Drain | Part::Kill => self.kill(peer).await,
             };
@@ -140,21 +153,15 @@ impl Comparison {
     }
 
     /// Logical messages take the path of the WAL source, and partitions make no difference to a loop that sleeps.
-    async fn latency(&mut self, peer: Peer, is_busy_first: bool) -> Result<()> {
-        let topics: &[i32] = match peer {
-            Peer::Log | Peer::Wal | Peer::Debezium => &[PARTITIONS, MANY_PARTITIONS],
-            Peer::Table | Peer::Textbook => &[PARTITIONS],
-            Peer::Messages => &[],
+    async fn latency(&mut self, peer: Peer, part: Part) -> Result<()> {
+        let (partitions, conditions) = match (part, peer) {
+            (_, Peer::Messages) | (Part::Partitions, Peer::Table | Peer::Textbook) => return Ok(()),
+            (Part::Partitions, _) => (MANY_PARTITIONS, latency::ON_MANY_PARTITIONS),
+            _ => (PARTITIONS, latency::RATES),
         };
-        for &partitions in topics {
-            let busy = [is_busy_first, !is_busy_first];
-            for phase in latency::measure(&mut self.publishers, peer, partitions, busy, self.scale).await? {
-                let name = |figure| format!("{}_{partitions}_{figure}", if phase.is_busy { "busy" } else { "quiet" });
-                self.add(peer, name("p50_ms"), phase.p50_ms);
-                self.add(peer, name("p99_ms"), phase.p99_ms);
-                self.add(peer, name("broker_us_per_event"), phase.broker_us_per_event);
-                self.add(peer, name("stolen_percent"), phase.stolen_percent);
-            }
+
+        for (name, value) in latency::measure(&mut self.publishers, peer, partitions, conditions, self.scale).await? {
+            self.add(peer, name, value);
         }
         Ok(())
     }

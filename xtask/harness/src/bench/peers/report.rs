@@ -12,8 +12,8 @@ use std::fs;
 const RESULTS: &str = "docs/peers.json";
 const PAGE: &str = "docs/benchmarks.md";
 const CHART: &str = "docs/images/peers.svg";
-const TABLE_BEGIN: &str = "<!-- `cargo x bench peers --publish` writes these tables. -->\n";
-const TABLE_END: &str = "<!-- End of the tables. -->\n";
+const TABLE_BEGIN: &str = "<!-- `cargo x bench peers --publish` writes this table. -->\n";
+const TABLE_END: &str = "<!-- End of the table. -->\n";
 
 /// A row of the table.
 struct Measurement {
@@ -27,30 +27,57 @@ const fn row(field: &'static str, title: &'static str, better: Option<&'static s
     Measurement { field, title, better }
 }
 
-const MEASUREMENTS: [Measurement; 16] = [
+const COST: &[Measurement] = &[
+    row("idle_connections", "Connections", None),
+    row("idle_statements_per_s", "Idle: statements/s", None),
+    row("idle_database_percent", "Idle: database CPU, %", None),
+    row("20_statements_per_s", "20 events/s: statements/s", None),
+    row("20_database_percent", "20 events/s: database CPU, %", Some("lower")),
+    row("200_statements_per_s", "200 events/s: statements/s", None),
+    row("200_database_percent", "200 events/s: database CPU, %", None),
+    row("1000_statements_per_s", "1,000 events/s: statements/s", None),
+    row("1000_database_percent", "1,000 events/s: database CPU, %", None),
+];
+
+const LATENCY: &[Measurement] = &[
+    row("20_p50_ms", "20 events/s: p50, ms", None),
+    row("20_p99_ms", "20 events/s: p99, ms", None),
+    row("20_machine_percent", "20 events/s: all CPU, %", None),
+    row("200_p50_ms", "200 events/s: p50, ms", Some("lower")),
+    row("200_p99_ms", "200 events/s: p99, ms", None),
+    row("200_machine_percent", "200 events/s: all CPU, %", None),
+    row("1000_p50_ms", "1,000 events/s: p50, ms", None),
+    row("1000_p99_ms", "1,000 events/s: p99, ms", None),
+    row("1000_machine_percent", "1,000 events/s: all CPU, %", None),
+    row("1000_broker_percent", "1,000 events/s: broker CPU, %", None),
+    row("busy_p50_ms", "Busy machine: p50, ms", None),
+    row("busy_p99_ms", "Busy machine: p99, ms", None),
+    row("many_p50_ms", "48 partitions: p50, ms", None),
+    row("many_p99_ms", "48 partitions: p99, ms", None),
+    row("many_machine_percent", "48 partitions: all CPU, %", None),
+    row("many_busy_p50_ms", "48 partitions, busy: p50, ms", None),
+    row("many_busy_p99_ms", "48 partitions, busy: p99, ms", None),
+];
+
+const LIMITS: &[Measurement] = &[
     row("events_per_s", "Drain, events/s", Some("higher")),
     row("cpu_us_per_event", "CPU per drained event, µs", None),
     row("rss_mb", "Peak memory, MB", Some("lower")),
-    row("quiet_6_p50_ms", "Latency p50, ms", Some("lower")),
-    row("quiet_6_p99_ms", "Latency p99, ms", None),
-    row("busy_6_p50_ms", "Busy machine, p50, ms", Some("lower")),
-    row("busy_6_p99_ms", "Busy machine, p99, ms", None),
-    row("quiet_48_p50_ms", "48 partitions, p50, ms", None),
-    row("quiet_48_p99_ms", "48 partitions, p99, ms", None),
-    row("busy_48_p50_ms", "48 partitions, busy, p50, ms", None),
-    row("busy_48_p99_ms", "48 partitions, busy, p99, ms", None),
-    row("quiet_6_broker_us_per_event", "Broker CPU per event, µs", None),
     row("writers_per_s", "Writers, transactions/s", Some("higher")),
     row("restart_pause_ms", "Pause after a kill, ms", Some("lower")),
     row("standby_pause_ms", "With a standby, ms", None),
     row("duplicates", "Duplicates after a kill", None),
 ];
 
-/// The columns of the chart and the first table, and those of the second table.
-const MAIN: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook];
-const OTHERS: [Peer; 2] = [Peer::Table, Peer::Messages];
+/// In the order of the page.
+const TABLES: [&[Measurement]; 3] = [COST, LATENCY, LIMITS];
+const IN_CHART: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook];
 
-pub(super) fn publish(results: &Value) -> Result<()> {
+/// The stored results of the parts that have not run stay.
+pub(super) fn publish(measured: &Value) -> Result<()> {
+    let results = &mut fs::read_to_string(shell::root().join(RESULTS))?.parse()?;
+    merge(results, measured);
+
     fs::write(shell::root().join(RESULTS), format!("{results:#}\n"))?;
     for (path, text) in render(results)? {
         fs::write(shell::root().join(path), text).with_context(|| format!("cannot write {path}"))?;
@@ -58,27 +85,38 @@ pub(super) fn publish(results: &Value) -> Result<()> {
     Ok(())
 }
 
+fn merge(stored: &mut Value, measured: &Value) {
+    match measured.as_object() {
+        Some(fields) => fields.iter().for_each(|(name, value)| merge(&mut stored[name], value)),
+        None => *stored = measured.clone(),
+    }
+}
+
 /// The paths and the new contents of the page and the chart.
 fn render(results: &Value) -> Result<[(&'static str, String); 2]> {
     let page = fs::read_to_string(shell::root().join(PAGE))?;
     let missing = || format!("{PAGE} has lost the comments around its tables of peers");
-    let (before, rest) = page.split_once(TABLE_BEGIN).with_context(missing)?;
-    let (_, after) = rest.split_once(TABLE_END).with_context(missing)?;
-    let page =
-        format!("{before}{TABLE_BEGIN}\n{}\n{}\n{TABLE_END}{after}", table(results, &MAIN), table(results, &OTHERS));
-    Ok([(PAGE, page), (CHART, chart::svg(&panels(results)))])
+
+    let mut rendered = String::new();
+    let mut rest = page.as_str();
+    for measurements in TABLES {
+        let (before, from_table) = rest.split_once(TABLE_BEGIN).with_context(missing)?;
+        rest = from_table.split_once(TABLE_END).with_context(missing)?.1;
+        rendered.extend([before, TABLE_BEGIN, "\n", &table(results, measurements), "\n", TABLE_END]);
+    }
+    Ok([(PAGE, rendered + rest), (CHART, chart::svg(&panels(results)))])
 }
 
-/// Omits the rows that none of the peers has.
-fn table(results: &Value, peers: &[Peer]) -> String {
+/// Omits the peers that lack the first measurement.
+fn table(results: &Value, measurements: &[Measurement]) -> String {
+    let peers =
+        Vec::from_iter(Peer::ALL.into_iter().filter(|peer| results[peer.key()][measurements[0].field].is_number()));
     let row = |title: &str, cell: &dyn Fn(Peer) -> String| {
         format!("| {title} | {} |\n", Vec::from_iter(peers.iter().copied().map(cell)).join(" | "))
     };
     let mut text = row("", &|peer| peer.title().into()) + &"|---".repeat(peers.len() + 1) + "|\n";
-    for Measurement { field, title, .. } in MEASUREMENTS {
-        if peers.iter().any(|peer| results[peer.key()][field].is_number()) {
-            text += &row(title, &|peer| cell(&results[peer.key()], field));
-        }
+    for Measurement { field, title, .. } in measurements {
+        text += &row(title, &|peer| cell(&results[peer.key()], field));
     }
     text
 }
@@ -98,9 +136,9 @@ fn panels(results: &Value) -> Vec<Panel> {
             Some(Bar { name: peer.title(), value, label: number(value), is_highlighted: peer.is_postbox() })
         };
         let title = format!("{title} ({} is better)", (*better)?);
-        Some(Panel { title, bars: MAIN.into_iter().filter_map(bar).collect() })
+        Some(Panel { title, bars: IN_CHART.into_iter().filter_map(bar).collect() })
     };
-    MEASUREMENTS.iter().filter_map(panel).collect()
+    TABLES.into_iter().flatten().filter_map(panel).collect()
 }
 
 /// Three significant digits at most, with a thousands separator. The measurements are no more exact than that.
