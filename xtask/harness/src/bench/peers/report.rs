@@ -75,10 +75,14 @@ const IN_CHART: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textboo
 
 /// The stored results of the parts that have not run stay.
 pub(super) fn publish(measured: &Value) -> Result<()> {
-    let results = &mut fs::read_to_string(shell::root().join(RESULTS))?.parse()?;
+    let results: &mut Value = &mut fs::read_to_string(shell::root().join(RESULTS))?.parse()?;
     merge(results, measured);
 
-    fs::write(shell::root().join(RESULTS), format!("{results:#}\n"))?;
+    // One line per peer, instead of one per sample.
+    let fields = results.as_object().context("the results are not an object")?;
+    let lines = Vec::from_iter(fields.iter().map(|(name, value)| format!("  \"{name}\": {value}")));
+    fs::write(shell::root().join(RESULTS), format!("{{\n{}\n}}\n", lines.join(",\n")))?;
+
     for (path, text) in render(results)? {
         fs::write(shell::root().join(path), text).with_context(|| format!("cannot write {path}"))?;
     }
