@@ -15,13 +15,9 @@ use postbox_engine::SourceError;
 const VERSION_MIN: i32 = 4;
 
 pub(super) async fn list(pool: &Pool) -> Result<Vec<Pause>, SourceError> {
-    if let Some(session) = pool.borrowed() {
-        return pauses(&session, &pool.schema).await;
-    }
-
-    let session = pool.for_polling().await?;
+    let session = pool.borrow().await?;
     let pauses = pauses(&session, &pool.schema).await?;
-    pool.release(session);
+    pool.give_back(session);
     Ok(pauses)
 }
 

@@ -5,7 +5,7 @@
 
 use crate::postgres::connection::error::with_timeout;
 use crate::postgres::connection::pooler::pooler_error;
-use crate::postgres::connection::session::{READ_ONLY_SQL, Session, connect_admin};
+use crate::postgres::connection::session::{READ_ONLY_SQL, Role, Session, connect_admin};
 use crate::postgres::connection::shared::open_state_session;
 use crate::postgres::schema::migrate;
 use postbox_engine::SourceError;
@@ -63,8 +63,24 @@ impl Pool {
         }
     }
 
-    /// The connection of a relay in this process, unless a status query would hold up that relay.
-    pub(super) fn borrowed(&self) -> Option<Arc<Session>> {
+    /// For a short query that a relay repeats. Uses the relay's own connection, unless that would hold up the relay.
+    pub(super) async fn borrow(&self) -> Result<Arc<Session>, SourceError> {
+        let Some(session) = self.relay_session() else { return self.for_polling().await.map(Arc::new) };
+
+        // A poll from before the relay connected may have left this one.
+        drop(self.take_idle());
+        Ok(session)
+    }
+
+    /// Keeps a connection from `borrow` only if the next poll will need it.
+    pub(super) fn give_back(&self, session: Arc<Session>) {
+        let is_needed = session.role == Role::Admin && self.relay_session().is_none();
+        if is_needed && let Some(session) = Arc::into_inner(session) {
+            self.release(session);
+        }
+    }
+
+    fn relay_session(&self) -> Option<Arc<Session>> {
         open_state_session(&self.url).filter(|_| !self.is_slow.load(Relaxed))
     }
 

@@ -33,22 +33,16 @@ pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError
 
 /// The status in one statement, without verifying the cursor.
 pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
-    let timed = async |session: &Session| {
-        let started = Instant::now();
-        pool.is_slow.store(true, Relaxed);
-        let (streams, is_writable) = streams(session, &pool.schema).await?;
-        pool.is_slow.store(started.elapsed() > SLOW, Relaxed);
-        Ok::<_, SourceError>((streams, is_writable))
-    };
-    if let Some(session) = pool.borrowed() {
-        return Ok(timed(&session).await?.0);
-    }
+    let session = pool.borrow().await?;
 
-    let session = pool.for_polling().await?;
-    let (streams, is_writable) = timed(&session).await?;
+    let started = Instant::now();
+    pool.is_slow.store(true, Relaxed);
+    let (streams, is_writable) = streams(&session, &pool.schema).await?;
+    pool.is_slow.store(started.elapsed() > SLOW, Relaxed);
+
     // A demoted primary keeps answering, so the next poll must connect again to find the new one.
-    if is_writable && pool.borrowed().is_none() {
-        pool.release(session);
+    if is_writable {
+        pool.give_back(session);
     }
     Ok(streams)
 }
