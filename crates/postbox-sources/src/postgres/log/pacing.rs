@@ -24,9 +24,11 @@ const PAUSE_ASLEEP: Duration = Duration::from_secs(1);
 /// After this time, an unseen id is taken for a rollback, and writers are expected to notify again.
 const UNSEEN_FOR: Duration = Duration::from_secs(3);
 
-/// The outbox is busy once this many polls have seen writes without a `BREAK`.
+/// The outbox is busy once this many polls have seen writes without a break.
 const BUSY_POLLS: u32 = 20;
-const BREAK: Duration = Duration::from_millis(40);
+const BREAK_MIN: Duration = Duration::from_millis(40);
+/// A break also lasts this many intervals, so that the reader's own pause of two intervals is none.
+const BREAK_INTERVALS: u32 = 3;
 
 /// The duration of the wake lease. After a relay crashes, writers skip `NOTIFY` for at most this long.
 pub(super) const WAKE_LEASE: Duration = Duration::from_secs(5);
@@ -129,7 +131,8 @@ impl PollPacer {
 
         // While writers skip, the reader has not slept, so only an empty poll shows a break.
         let has_writes = seen.drawn > 0 || seen.events > 0;
-        let is_break = now - self.written_at >= BREAK && !(has_writes && self.writers_skip);
+        let is_quiet = now - self.written_at >= BREAK_MIN.max(self.interval * BREAK_INTERVALS);
+        let is_break = is_quiet && !(has_writes && self.writers_skip);
         self.writers_skip = seen.writers_skip;
         if is_break {
             self.streak = 0;

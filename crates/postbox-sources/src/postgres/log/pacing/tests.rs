@@ -36,8 +36,12 @@ enum Wake {
 }
 
 fn run(writes: Vec<Write>, wake: Wake) -> Outcome {
+    run_at(INTERVAL, writes, wake)
+}
+
+fn run_at(interval: Duration, writes: Vec<Write>, wake: Wake) -> Outcome {
     let start = Instant::now();
-    let mut pacer = PollPacer::new(start, INTERVAL);
+    let mut pacer = PollPacer::new(start, interval);
     let mut outcome = Outcome::default();
     let mut writes = writes.into_iter().peekable();
     let mut unread = Vec::new();
@@ -90,7 +94,7 @@ fn run(writes: Vec<Write>, wake: Wake) -> Outcome {
         due = now + pacer.pause(now, 1, wake != Wake::Off);
     }
 
-    assert!(unread.is_empty() && skip_until <= (SECONDS + 1) * 1_000, "an event or the wake lease is left");
+    assert!(unread.is_empty() && skip_until <= (SECONDS + 2) * 1_000, "an event or the wake lease is left");
     outcome
 }
 
@@ -99,6 +103,20 @@ fn statements_are_in_proportion_to_the_events_up_to_a_fixed_rate() {
     for (rate, statements_max) in [(0, 1), (2, 10), (20, 55), (200, 205), (1_000, 205)] {
         let outcome = run(random(rate, 2), Wake::On);
         assert!(outcome.statements / SECONDS <= statements_max && outcome.longest_delay <= 10, "{rate}: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_busy_outbox_is_polled_at_the_configured_interval() {
+    for wake in [Wake::On, Wake::Off] {
+        for interval_ms in [1, 20, 100, 500] {
+            let outcome = run_at(Duration::from_millis(interval_ms), random(1_000, 2), wake);
+
+            let polls = SECONDS * 1_000 / interval_ms;
+            let renewals = SECONDS;
+            let expected = polls * 8 / 10..polls * 11 / 10 + renewals + 20;
+            assert!(expected.contains(&outcome.statements), "{interval_ms} ms: {outcome:?}");
+        }
     }
 }
 
