@@ -159,11 +159,9 @@ impl Connection {
         Ok(self.request(action, vec![sql], Rows::default()).await?.rows)
     }
 
-    /// Like `query`, for one that is repeated many times a second with the same text.
+    /// Like `query`, for a single `SELECT` that is repeated many times a second with the same text.
     pub(crate) async fn poll(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
-        let Some(plan) = self.plan.as_ref().filter(|_| sql.starts_with("SELECT")) else {
-            return self.query(action, sql).await;
-        };
+        let Some(plan) = &self.plan else { return self.query(action, sql).await };
 
         let mut plan = plan.lock().await;
         let rows = self.query(action, plan.statements(sql)).await?;

@@ -5,7 +5,7 @@
 
 use super::{Unrecorded, marking};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect};
+use crate::sql::{Connection, Dialect, Row};
 use crate::table::catalog::Index;
 use crate::table::mapping::{Guarantee, Mapping, Marker};
 use crate::table::state::held;
@@ -14,6 +14,7 @@ use std::collections::HashSet;
 
 /// Keeps the text of the query the same between polls, so that its plan can be used again.
 const LIMIT_STEP: usize = 256;
+const LIST_ACTION: &str = "list the pending rows";
 
 /// The keys of the pending rows that are neither held nor already read, in delivery order.
 pub(super) async fn list_new(
@@ -51,7 +52,7 @@ pub(in crate::table) async fn list(
     let oldest = format!("{rows} ORDER BY {} LIMIT {limit}", mapping.order.oldest_first);
     let key = format!("{} AS postbox_key", mapping.key_text());
     let (Guarantee::Sequence, Some(seq)) = (mapping.order.guarantee, &mapping.fields.aggregate_seq) else {
-        return query(connection, mapping, format!("SELECT {key} FROM {oldest}")).await;
+        return poll(connection, mapping, format!("SELECT {key} FROM {oldest}")).await;
     };
     let exact = |field: &Option<_>| field.as_ref().map(|field| mapping.dialect.exact(&mapping.text(Some(field))));
     let columns = format!(
@@ -65,7 +66,7 @@ pub(in crate::table) async fn list(
         mapping.order.oldest_first
     );
     let sorted = "ORDER BY postbox_seq, postbox_age";
-    let keys = query(connection, mapping, format!("SELECT postbox_key FROM ({numbered}) oldest {sorted}")).await?;
+    let keys = poll(connection, mapping, format!("SELECT postbox_key FROM ({numbered}) oldest {sorted}")).await?;
     if keys.len() < limit {
         return Ok(keys);
     }
@@ -82,7 +83,7 @@ pub(in crate::table) async fn list(
              ON p.postbox_type = o.postbox_type AND p.postbox_id = o.postbox_id AND p.postbox_seq < o.newest
          ) merged GROUP BY postbox_key) listed {sorted} LIMIT {limit}"
     );
-    query(connection, mapping, sql).await
+    keys_of(mapping, &connection.query(LIST_ACTION, sql).await?)
 }
 
 /// `TABLE WHERE ..` for the pending rows that are not held.
@@ -93,8 +94,11 @@ pub(in crate::table) fn unheld_rows(mapping: &Mapping, marker: &Marker, stream: 
     format!("{}{index} WHERE {pending}{in_stream} AND {}", mapping.name, held::is_not_held(mapping, stream))
 }
 
-async fn query(connection: &Connection, mapping: &Mapping, sql: String) -> Result<Vec<String>, SourceError> {
-    let rows = connection.poll("list the pending rows", sql).await?;
+async fn poll(connection: &Connection, mapping: &Mapping, sql: String) -> Result<Vec<String>, SourceError> {
+    keys_of(mapping, &connection.poll(LIST_ACTION, sql).await?)
+}
+
+fn keys_of(mapping: &Mapping, rows: &[Row]) -> Result<Vec<String>, SourceError> {
     let keys = rows.iter().map(|row| String::from_utf8(row.cell(0).ok()??.into()).ok());
     keys.collect::<Option<_>>().ok_or_else(|| {
         let (table, key) = (mapping.description.label(), &mapping.key.label);
