@@ -65,15 +65,9 @@ impl SourceOptions for OwnOutbox {
             return table.group(shared, config, event_bytes_max);
         }
 
-        let group = match shared.stream(config)? {
-            #[cfg(feature = "postgres")]
-            crate::AnyGroup::Postgres(mut group, config, in_flight) => {
-                group.poll_interval = self.poll_interval;
-                crate::AnyGroup::Postgres(group, config, in_flight)
-            }
-            undivided @ crate::AnyGroup::Undivided(..) => undivided,
-        };
-        Ok(BoxGroup::new(group.with_event_bytes_max(event_bytes_max)))
+        let mut group = shared.stream(config)?.with_event_bytes_max(event_bytes_max);
+        group.poll_interval = self.poll_interval;
+        Ok(BoxGroup::new(group))
     }
 }
 

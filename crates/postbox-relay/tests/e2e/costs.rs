@@ -1,7 +1,7 @@
 //! What a relay costs the database, counted: bytes of WAL, dead rows, statements. Never timed.
 
 use crate::harness::{DEADLINE, Folder, until};
-use crate::monitoring::{address, get};
+use crate::monitoring::{address, get, metrics};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::collections::HashSet;
 use std::time::Instant;
@@ -183,6 +183,28 @@ fn case_d3_an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersi
     let most = 5 * WINDOW_MS as usize / 1000;
     assert!(counts[0] <= most && counts[1] <= most / 2, "{counts:?} statements in {WINDOW_MS} ms");
     relays.into_iter().for_each(|relay| relay.stop());
+}
+
+#[test]
+fn an_idle_sqlite_outbox_is_polled_at_its_interval() {
+    for (setting, polls_per_second) in [("", 63), ("source.poll_interval = '250ms'", 4)] {
+        let folder =
+            Folder::with_config(&format!("source.url = 'sqlite:shop.db'\n{setting}\nstream.main.sink = 'stdout'"));
+        folder.ok(&["migrate"]);
+
+        let started = Instant::now();
+        let relay = folder.leading_relay();
+        let address = address(&relay);
+        let polls = || {
+            let counter =
+                metrics(&address).into_iter().find(|(name, _)| name.starts_with("postbox_poll_duration_seconds_count"));
+            counter.map_or(0, |(_, count)| count as u64)
+        };
+        until("the relay polls", || polls() >= 10);
+
+        let count = polls();
+        assert!(count <= polls_per_second * (started.elapsed().as_secs() + 1), "{setting}: {count} polls");
+    }
 }
 
 macro_rules! on_all_versions {

@@ -93,14 +93,17 @@ impl AnyGroup {
         shards: u16,
         in_flight_limit: ClaimLimit,
         event_bytes_max: i64,
+        poll_interval: Option<Duration>,
     ) -> AnySource {
         match self {
             AnyGroup::Undivided(config, in_flight) => {
-                unsharded_source(config, in_flight_limit, in_flight.clone(), event_bytes_max)
+                unsharded_source(config, in_flight_limit, in_flight.clone(), event_bytes_max, poll_interval)
             }
             #[cfg(feature = "postgres")]
             AnyGroup::Postgres(group, config, in_flight) => {
-                let log = group.log(shard, shards, in_flight_limit.events_max).limited(event_bytes_max);
+                let mut log = group.log(shard, shards, in_flight_limit.events_max).limited(event_bytes_max);
+                log.poll_interval = poll_interval;
+
                 let source = LogSource::new(log, config.policy)
                     .with_letters(config.letters)
                     .for_hand(in_flight_limit)
@@ -128,7 +131,7 @@ impl Group for AnyGroup {
     }
 
     fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
-        self.limited_source(shard, shards, in_flight_limit, UNLIMITED)
+        self.limited_source(shard, shards, in_flight_limit, UNLIMITED, None)
     }
 
     async fn leave(&self) {
@@ -153,6 +156,7 @@ fn unsharded_source(
     in_flight_limit: ClaimLimit,
     in_flight: Arc<Hands>,
     event_bytes_max: i64,
+    poll_interval: Option<Duration>,
 ) -> AnySource {
     match config.location.database() {
         #[cfg(feature = "sqlite")]
@@ -171,7 +175,8 @@ fn unsharded_source(
                 halts: config.halts,
                 told: config.told,
             };
-            let source = LogSource::new(crate::sqlite::SqliteLog::limited(options, event_bytes_max), config.policy)
+            let log = crate::sqlite::SqliteLog::limited(options, event_bytes_max, poll_interval);
+            let source = LogSource::new(log, config.policy)
                 .with_letters(config.letters)
                 .for_hand(in_flight_limit)
                 .beside(in_flight);
@@ -188,12 +193,13 @@ fn unsharded_source(
 pub struct SizeLimited {
     group: AnyGroup,
     bytes_max: i64,
+    pub(crate) poll_interval: Option<Duration>,
 }
 
 impl AnyGroup {
     /// Sets a size limit. An event becomes dead if its payload, headers and names together exceed `bytes`.
     pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
-        SizeLimited { group: self, bytes_max: size_limit::clamp(bytes) }
+        SizeLimited { group: self, bytes_max: size_limit::clamp(bytes), poll_interval: None }
     }
 }
 
@@ -205,7 +211,7 @@ impl Group for SizeLimited {
     }
 
     fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
-        self.group.limited_source(shard, shards, in_flight_limit, self.bytes_max)
+        self.group.limited_source(shard, shards, in_flight_limit, self.bytes_max, self.poll_interval)
     }
 
     async fn leave(&self) {

@@ -6,13 +6,11 @@ use crate::postgres::options::PostgresOptions;
 use crate::postgres::state::membership::Membership;
 use postbox_engine::{SourceError, View};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// This process's membership in the group of relays that serve one stream.
 pub struct PostgresGroup {
     membership: Membership,
     resources: Arc<SharedResources>,
-    pub(crate) poll_interval: Option<Duration>,
 }
 
 impl PostgresGroup {
@@ -44,11 +42,7 @@ impl PostgresGroup {
     }
 
     fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
-        PostgresGroup {
-            membership: Membership::new(resources.connections.clone(), options, shards),
-            resources,
-            poll_interval: None,
-        }
+        PostgresGroup { membership: Membership::new(resources.connections.clone(), options, shards), resources }
     }
 
     /// The log of one shard out of `shards`. A page has at most `page_events_max` events.
@@ -61,10 +55,7 @@ impl PostgresGroup {
             page_events_max,
             ..self.membership.options.clone()
         };
-
-        let mut log = PostgresLog::with_resources(self.resources.clone(), options);
-        log.poll_interval = self.poll_interval;
-        log
+        PostgresLog::with_resources(self.resources.clone(), options)
     }
 
     /// Sends a heartbeat and returns the state of the group. See [`postbox_engine::Group::look`].

@@ -45,7 +45,7 @@ pub struct PostgresLog {
     lease_sql: Box<LeaseSql>,
     held_sql: Box<HeldSql>,
     event_bytes_max: i64,
-    pub(super) poll_interval: Option<Duration>,
+    pub(crate) poll_interval: Option<Duration>,
     term: Mutex<Option<Arc<ActiveTerm>>>,
     /// The epoch of the last acquired lease, unless it was released or another relay is known to hold it.
     acquired_epoch: Mutex<Option<i64>>,

@@ -32,14 +32,14 @@ pub struct SqliteLog {
 impl SqliteLog {
     /// Starts the thread that owns the connection. The file is opened by `acquire`.
     pub fn new(options: Options) -> SqliteLog {
-        SqliteLog::limited(options, crate::common::size_limit::UNLIMITED)
+        SqliteLog::limited(options, crate::common::size_limit::UNLIMITED, None)
     }
 
-    /// Like `new`, with a limit on the size of an event. See [`crate::common::size_limit`].
-    pub(crate) fn limited(options: Options, event_bytes_max: i64) -> SqliteLog {
+    /// Like `new`, with a limit on the [size of an event](crate::common::size_limit), and `source.poll_interval`.
+    pub(crate) fn limited(options: Options, event_bytes_max: i64, poll_interval: Option<Duration>) -> SqliteLog {
         let (requests, inbox) = std::sync::mpsc::channel();
         let meter = Arc::<SourceMeter>::default();
-        let worker = Worker::new(Arc::new(options), meter.clone(), event_bytes_max);
+        let worker = Worker::new(Arc::new(options), meter.clone(), event_bytes_max, poll_interval);
         std::thread::Builder::new()
             .name("postbox-sqlite".into())
             .spawn(move || worker.run(&inbox))

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// The pause after an empty poll. An event waits half of it on average, and an idle relay uses less than 1% of a core.
+/// The default pause after an empty poll. An event waits half of it on average, and an idle relay uses about 1% of a core.
 const POLL_INTERVAL: Duration = Duration::from_millis(16);
 /// How long to wait for a request when no poll and no retention step is scheduled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -31,21 +31,27 @@ pub(in crate::sqlite) struct Worker {
     reading: Option<(ClaimLimit, oneshot::Sender<Page>)>,
     /// When to poll next for the waiting read. Other requests do not postpone it.
     poll_at: Instant,
+    poll_interval: Duration,
     meter: Arc<SourceMeter>,
     event_bytes_max: i64,
     orphans: Orphans,
 }
 
 impl Worker {
-    pub(in crate::sqlite) fn new(options: Arc<Options>, meter: Arc<SourceMeter>, event_bytes_max: i64) -> Worker {
-        let (term, epoch, reading) = (None, None, None);
+    pub(in crate::sqlite) fn new(
+        options: Arc<Options>,
+        meter: Arc<SourceMeter>,
+        event_bytes_max: i64,
+        poll_interval: Option<Duration>,
+    ) -> Worker {
         Worker {
             options,
             meter,
-            term,
-            epoch,
-            reading,
+            term: None,
+            epoch: None,
+            reading: None,
             poll_at: Instant::now(),
+            poll_interval: poll_interval.unwrap_or(POLL_INTERVAL),
             event_bytes_max,
             orphans: Orphans::new(),
         }
@@ -88,7 +94,7 @@ impl Worker {
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
         match read.transpose() {
             None => {
-                self.poll_at = Instant::now() + POLL_INTERVAL;
+                self.poll_at = Instant::now() + self.poll_interval;
                 self.reading = Some((limit, reply));
             }
             Some(page) => {
