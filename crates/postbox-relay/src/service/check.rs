@@ -93,9 +93,9 @@ impl Service {
             findings.push(self.blocking(move |_| check_archive(&folder)).await);
         }
         if findings.iter().all(|finding| finding.ok) {
-            findings.extend(super::connections::check(&self.settings, database).await?);
-
             let status = admin.status().await?;
+            findings.extend(super::connections::check(&self.settings, database, &status).await?);
+
             let streams: BTreeSet<&str> = status.iter().map(|shard| &*shard.stream).collect();
             findings.extend(streams.into_iter().filter_map(|stream| check_stored_stream(database, stream, &status)));
         }

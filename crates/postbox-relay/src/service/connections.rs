@@ -2,29 +2,35 @@
 
 use crate::config::{Database, Settings};
 use postbox_engine::SourceError;
-use postbox_sources::admin::Finding;
+use postbox_sources::admin::{Finding, StreamStatus};
 use postbox_sources::internal::connection_limit::{self, Limit};
 
 /// One for a status query, and one for retention or the start of a shard. A starting relay needs both at once.
 const OCCASIONAL: i64 = 2;
 
 /// What one relay keeps open while it serves every shard.
-fn kept_open(settings: &Settings, database: Database<'_>) -> i64 {
-    let streams = settings.stream.keys().filter_map(|name| database.stream(name));
+fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus]) -> i64 {
+    let streams = settings.stream.keys().filter_map(|name| Some((name, database.stream(name)?)));
     if !database.is_log() {
         return 3 * streams.count() as i64;
     }
 
-    let shards: i64 = streams.map(|stream| i64::from(stream.shards.unwrap_or(1))).sum();
+    // Without the key `shards`, a stream has the number that `postbox reshard` has stored.
+    let stored = |name: &str| status.iter().filter(|shard| shard.stream == name).count().max(1) as i64;
+    let shards: i64 = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), i64::from)).sum();
     2 * shards + 1 + i64::from(database.section.listen_url.is_some())
 }
 
-pub(super) async fn check(settings: &Settings, database: Database<'_>) -> Result<Option<Finding>, SourceError> {
+pub(super) async fn check(
+    settings: &Settings,
+    database: Database<'_>,
+    status: &[StreamStatus],
+) -> Result<Option<Finding>, SourceError> {
     if database.product_without_sql().is_some() {
         return Ok(None);
     }
 
-    let kept = kept_open(settings, database);
+    let kept = kept_open(settings, database, status);
     let peak = kept + OCCASIONAL;
     let Some(Limit { name, connections }) = connection_limit::read(&database.location()).await? else {
         return Ok(None);

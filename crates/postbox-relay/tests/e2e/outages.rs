@@ -156,6 +156,18 @@ fn check_compares_the_connections_with_the_roles_limit() {
     assert!(report.code == Some(3) && report.stdout.contains("at times need 11"), "{report:?}");
 }
 
+#[test]
+fn check_counts_the_connections_of_stored_shards() {
+    let url = Postgres::shared(PgVersion::installed()).create_database();
+    let folder = Folder::new().env("DATABASE_URL", &url);
+    folder.ok(&["migrate"]);
+    folder.leading_relay().stop();
+    folder.ok(&["reshard", "main", "4"]);
+
+    let report = folder.ok(&["check"]);
+    assert!(report.stdout.contains("keep 9 open"), "{report:?}");
+}
+
 /// A folder whose relay has a role of its own.
 fn limited(server: &Postgres) -> (Folder, String) {
     let url = server.create_database();
