@@ -2,12 +2,12 @@
 
 use crate::scene::{Scene, Totals, event};
 use postbox::{EventId, Inbox};
-use postbox_consumer::{Delivery, Error, Gap, Handler, Reject, Session, Tx};
+use postbox_consumer::{Consumer, Delivery, Error, Gap, Handler, Reject, Session, Tx};
 use postbox_testkit::services::{Kafka, Mode, PgBouncer, TcpProxy};
 use sqlx::{Executor, PgPool};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_fails_is_dead_at_last_and_is_applied_when_somebody_wants_it() {
@@ -277,4 +277,23 @@ async fn batches_whose_keys_share_rows_give_way_and_cost_no_attempt() {
     let sum: i64 = sqlx::query_scalar("SELECT sum(events)::bigint FROM total").fetch_one(&scene.pool).await.unwrap();
     assert_eq!((sum, consumer.figures().retries), (EVENTS, 0));
     assert!(handler.calls.load(SeqCst) <= 2 * EVENTS, "once in a batch, and once alone");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_broker_is_not_flooded_with_connections() {
+    const CONNECTIONS: u32 = 20;
+
+    let scene = Scene::set().await;
+    let broker = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let consumer = Consumer::new(&broker.local_addr().unwrap().to_string(), scene.group(), &[scene.topic()]);
+
+    let started = Instant::now();
+    let _running = scene.run(consumer, Totals::default());
+    for _ in 0..CONNECTIONS {
+        drop(tokio::time::timeout(Duration::from_secs(60), broker.accept()).await.unwrap());
+    }
+
+    // A slow machine only lowers the rate.
+    let per_second = f64::from(CONNECTIONS) / started.elapsed().as_secs_f64();
+    assert!(per_second < 10.0, "{per_second} connections a second");
 }

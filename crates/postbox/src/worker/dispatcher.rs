@@ -1,13 +1,12 @@
 //! Takes leases for all of a worker's slots, and sends its heartbeats.
 
 use super::held::WAIT_MAX;
+use super::pacing::{HEARTBEAT, Pacing};
 use super::protocol::{Lease, QueueDatabase, is_fatal};
 use super::run::{Phase, Run};
-use super::{IDLE_MIN, RECONNECT_DELAY};
 use ::sqlx::Error;
 use std::time::{Duration, Instant};
 
-const HEARTBEAT: Duration = Duration::from_secs(1);
 /// How often a worker on the queue's first version looks whether that has been migrated.
 const MIGRATION_CHECK: Duration = Duration::from_secs(60);
 /// The limit of `dispatch`.
@@ -35,21 +34,22 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
     /// Returns once the worker is stopping and holds no lease.
     pub(super) async fn work(mut self) {
         let run = self.run;
-        let mut pause = IDLE_MIN;
+        let mut pacing = Pacing::new(run.queue.settings.poll_interval);
 
         while !run.is_stopping() || run.held().len() > 0 {
-            pause = match self.step().await {
-                Ok(true) => IDLE_MIN,
-                Ok(false) => (pause * 2).min(run.queue.settings.poll_interval).min(self.until_heartbeat()),
+            match self.step().await {
+                Ok(true) => pacing.reset(),
+                Ok(false) => pacing.found_nothing(self.answered_at.elapsed()),
                 Err(error) => {
                     self.report(error);
-                    (pause * 2).min(RECONNECT_DELAY)
+                    pacing.failed();
                 }
-            };
+            }
+
             tokio::select! {
                 biased; // both only end the wait
-                () = run.wake.notified() => pause = IDLE_MIN,
-                () = tokio::time::sleep(pause) => {}
+                () = run.wake.notified() => pacing.reset(),
+                () = tokio::time::sleep(pacing.pause) => {}
             }
         }
 
@@ -58,10 +58,6 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         {
             tracing::warn!(%error, "could not leave the queue; the worker's leases will expire");
         }
-    }
-
-    fn until_heartbeat(&self) -> Duration {
-        HEARTBEAT.saturating_sub(self.answered_at.elapsed()).max(IDLE_MIN)
     }
 
     /// Calls the database if there is a reason to, and returns whether that gave any lease.

@@ -12,6 +12,7 @@ mod metrics;
 mod middleware;
 #[cfg(feature = "sqlx-mysql")]
 mod mysql;
+mod pacing;
 mod postgres;
 mod protocol;
 mod queue;

@@ -3,6 +3,7 @@
 mod backup;
 mod clients;
 mod foreign;
+mod load;
 mod positions;
 mod seeded;
 mod sizes;

@@ -1,0 +1,46 @@
+//! The statements that a receiver sends to its database. A slow machine only lowers their rate.
+
+use super::{Scene, on_brokers};
+use crate::harness::until;
+use crate::monitoring::ready;
+use postbox_testkit::services::{PgVersion, Postgres};
+use std::time::Instant;
+
+on_brokers!(a_message_costs_at_most_one_statement: kafka nats redis);
+
+const EVENTS: usize = 30;
+/// The lease, the health report and the check of the stored position.
+const IDLE_STATEMENTS_PER_SECOND: usize = 5;
+
+fn a_message_costs_at_most_one_statement(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    let shop = &scene.shop;
+    shop.sql(&format!("ALTER DATABASE {} SET log_statement = 'all'", shop.database));
+
+    let _relay = shop.folder.relay(&["--config", "relay.toml"]);
+    let receiver = shop.receiver();
+    shop.deliver("a0");
+    ready(&receiver);
+
+    let started = Instant::now();
+    let before = statements();
+    for number in 1..=EVENTS {
+        shop.deliver(&format!("a{number}"));
+    }
+    until("the statements are logged", || statements() >= before + EVENTS);
+
+    let count = statements() - before;
+    let seconds = started.elapsed().as_secs() as usize + 1;
+    assert!(count <= EVENTS + IDLE_STATEMENTS_PER_SECOND * seconds, "{count} statements in {seconds} s");
+}
+
+/// Leaves out the test's own query.
+fn statements() -> usize {
+    let log = std::fs::read(Postgres::shared(PgVersion::installed()).folder().join("log")).unwrap();
+
+    String::from_utf8_lossy(&log)
+        .lines()
+        .filter(|line| line.contains("LOG:  statement:") || line.contains("LOG:  execute "))
+        .filter(|line| !line.contains("SELECT received FROM"))
+        .count()
+}
