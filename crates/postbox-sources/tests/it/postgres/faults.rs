@@ -271,10 +271,9 @@ async fn the_relays_role_is_enough() {
     acquire(&log).await;
     db.insert(1500, 10).await;
     drain(&log, 1500).await;
-    let asleep = async || {
-        db.one::<bool>("SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake").await
-    };
-    relayed_until("the log sleeps", &log, asleep).await;
+    db.sql("SELECT setval('postbox.wake', 9999999999999)").await;
+    let is_released = async || db.one::<i64>("SELECT last_value FROM postbox.wake").await == 1;
+    relayed_until("the role has released the wake lease", &log, is_released).await;
     db.insert(10, 10).await;
     drain(&log, 10).await;
     in_time("a bin is emptied", async {

@@ -91,8 +91,6 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
 /// A transaction that looked at the wake lease while it held will not notify.
 async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgVersion) {
     let db = notifying(version).await;
-    let log = db.log();
-    acquire(&log).await;
     db.sql("SELECT setval('postbox.wake', 9999999999999)").await;
     let silent = client(&db.url).await;
     silent
@@ -101,6 +99,10 @@ async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgV
         )
         .await
         .unwrap();
+
+    // A reader that started earlier could end the lease before the writer has seen it.
+    let log = db.log();
+    acquire(&log).await;
     until("the wake lease is ended", async || db.one::<i64>("SELECT last_value FROM postbox.wake").await == 1).await;
     silent.batch_execute("COMMIT").await.unwrap();
     drain(&log, 1).await;
