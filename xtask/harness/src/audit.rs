@@ -128,15 +128,19 @@ impl StallWatch<'_> {
     /// Waits up to `timeout` for delivery to stall for more than `stall_ms` and to resume. Returns the longest gap in
     /// milliseconds.
     pub(crate) fn longest(self, stall_ms: u64, timeout: Duration) -> u64 {
-        while self.1.elapsed() < timeout {
+        loop {
             let longest = self.longest_so_far();
             let now = (self.0.begun.elapsed().as_millis() as u64).saturating_sub(self.0.newest_ms.load(Relaxed));
             if longest > stall_ms || self.1.elapsed() > STALL_WINDOW && now < stall_ms {
                 return longest;
             }
+
+            // Comes second, because a server's restart can outlast the timeout while events keep arriving.
+            if self.1.elapsed() >= timeout {
+                return timeout.as_millis() as u64; // the final audit reports any loss
+            }
             std::thread::sleep(Duration::from_millis(5));
         }
-        timeout.as_millis() as u64 // the final audit reports any loss
     }
 }
 
