@@ -94,7 +94,7 @@ fn run_at(interval: Duration, writes: Vec<Write>, wake: Wake) -> Outcome {
         due = now + pacer.pause(now, 1, wake != Wake::Off);
     }
 
-    assert!(unread.is_empty() && skip_until <= (SECONDS + 2) * 1_000, "an event or the wake lease is left");
+    assert!(unread.is_empty() && skip_until <= (SECONDS + 1) * 1_000, "an event or the wake lease is left");
     outcome
 }
 
