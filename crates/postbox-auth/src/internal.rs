@@ -1,13 +1,5 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
-/// Returns an empty configuration, from which every librdkafka client of postbox starts.
-///
-/// By default OpenSSL frees its state when the process exits. librdkafka's threads may still be in a handshake then,
-/// and would crash the process. So this initializes OpenSSL first, without that cleanup.
 #[cfg(feature = "kafka")]
-pub fn kafka_client_config() -> rdkafka::ClientConfig {
-    #[cfg(feature = "kafka-tls")]
-    openssl_sys::init();
-    rdkafka::ClientConfig::new()
-}
+pub use crate::kafka_client::kafka_client_config;

@@ -8,3 +8,5 @@ pub mod aws;
 pub mod internal;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+#[cfg(feature = "kafka")]
+mod kafka_client;

@@ -213,7 +213,7 @@ impl Event {
     pub fn unreadable(&self) -> Option<&str> {
         (self.record().flags & UNREADABLE != 0).then(|| self.text(4))
     }
-    /// Why the event must wait, if so. See [`crate::internal::block_last`].
+    /// Why the event must wait, if so. See [`block_last`].
     pub(crate) fn blocked(&self) -> Option<&str> {
         self.unreadable().filter(|_| self.record().flags & BLOCKED != 0)
     }
@@ -380,6 +380,22 @@ impl PageBuilder {
         let count = u32::try_from(page.events.len()).expect("a page has fewer than 2^32 events");
         (0..count).map(|index| Event { page: page.clone(), index }).collect()
     }
+}
+
+/// Whether [`block_last`] was applied to the event.
+pub fn is_blocked(event: &Event) -> bool {
+    event.blocked().is_some()
+}
+
+/// Makes the page's last event wait, for the reason in its `unreadable`. It is not sent, uses no attempt, and holds back
+/// only its own key. The relay claims it again every few seconds.
+pub fn block_last(page: &mut PageBuilder) {
+    page.set_last_blocked();
+}
+
+/// The fields of an event, from which a source can build a changed copy.
+pub fn parts_of(event: &Event) -> EventParts<'_> {
+    event.parts()
 }
 
 #[cfg(test)]

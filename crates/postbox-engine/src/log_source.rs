@@ -32,7 +32,7 @@ pub struct LogSource<L: Log> {
     /// The most that the relay claims at a time.
     window: ClaimLimit,
     /// The average time between two writes that only record a few published events.
-    pub(crate) write_pause: Duration,
+    write_pause: Duration,
     /// Shared by all sources in this process.
     permits: Arc<Hands>,
     /// Locked briefly, never across an await.
@@ -356,4 +356,10 @@ impl<L: Log> Source for LogSource<L> {
         failpoint::pass(Failpoint::Leaving)?;
         self.log.release().await
     }
+}
+
+/// Makes a source record a trickle of published events once per `pause` on average.
+pub fn with_write_pause<L: Log>(mut source: LogSource<L>, pause: Duration) -> LogSource<L> {
+    source.write_pause = pause;
+    source
 }

@@ -5,7 +5,7 @@
 
 pub(crate) mod encoder;
 mod envelope;
-mod row_headers;
+pub(crate) mod row_headers;
 
 use crate::dead_reason::DeadCode;
 use crate::{Event, Headers, Letter, Message};

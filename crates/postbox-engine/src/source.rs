@@ -206,14 +206,19 @@ impl SourceError {
     }
     /// The message without its hint.
     pub fn problem(&self) -> &str {
-        crate::internal::split_hint(&self.message).0
+        split_hint(&self.message).0
     }
     /// The part of the message that says how to fix the problem, if it has one.
     pub fn hint(&self) -> Option<&str> {
-        crate::internal::split_hint(&self.message).1
+        split_hint(&self.message).1
     }
     /// Creates a `LeaseLost` error.
     pub fn lease_lost() -> SourceError {
         SourceError::new(SourceErrorKind::LeaseLost, "another relay owns the lease")
     }
+}
+
+/// Splits an error's text into the problem and its hint. The released error types, and stored errors, have one text for both.
+pub fn split_hint(message: &str) -> (&str, Option<&str>) {
+    message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
 }

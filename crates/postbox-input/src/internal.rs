@@ -2,7 +2,14 @@
 //! remove its items, which is why the crates depend on each other's exact version.
 
 #[cfg(feature = "json-schema")]
-pub mod json_schema;
-pub mod rfc3339;
-#[allow(missing_docs, reason = "the variants are the products' names")]
-pub mod scheme;
+pub mod json_schema {
+    pub use crate::json_schema::*;
+}
+
+pub mod rfc3339 {
+    pub use crate::rfc3339::*;
+}
+
+pub mod scheme {
+    pub use crate::scheme::*;
+}

@@ -7,6 +7,11 @@ pub mod choice;
 pub mod de;
 #[doc(hidden)]
 pub mod internal;
+#[cfg(feature = "json-schema")]
+mod json_schema;
+mod rfc3339;
+#[allow(missing_docs, reason = "the variants are the products' names")]
+mod scheme;
 pub mod text;
 pub mod time;
 pub mod units;

@@ -1,10 +1,37 @@
-//! The PostgreSQL connections of postbox's sources and sinks.
+//! The PostgreSQL connections of postbox's sources and sinks. Nothing here queries postbox's tables.
+//!
+//! `target` turns a URL into connection settings, with the help of `conninfo`, `foreign`, `defaults`, `passfile` and
+//! `tls`. `session` connects and verifies the server, `pooler` handles transaction pooling, and `error` converts
+//! failures to the engine's errors. `wire` takes over a session to read rows without allocating, `shared` lets tasks
+//! share a session, `listener` receives notifications, and `replication` receives the WAL.
 //!
 //! All items are in the hidden module `internal`. It is for sibling postbox crates only, and is outside the compatibility
 //! promise.
 
+#![allow(missing_docs, reason = "only `internal` exports the items")]
+
+mod address;
+mod clock;
+mod conninfo;
+mod defaults;
+mod error;
+mod failure;
+mod foreign;
 #[doc(hidden)]
 pub mod internal;
+mod listener;
+mod passfile;
+mod pooler;
+mod replication;
+mod session;
+mod shared;
+mod startup;
+mod target;
+mod tls;
+mod transport;
+mod values;
+mod verifier;
+mod wire;
 
 /// Settings for property tests, which give the same cases on every run.
 #[cfg(test)]

@@ -2,9 +2,9 @@
 //! without knowing its type. Only [`SinkOptions::build`] is required.
 
 use crate::error::BuildError;
-use crate::internal::receive::Receiver;
-use crate::internal::{Expiry, Search};
+use crate::receive::Receiver;
 use crate::scratch::Scratch;
+use crate::search::{Expiry, Search};
 use async_trait::async_trait;
 use postbox_engine::{DynSink, Message};
 use std::fmt::Debug;

@@ -52,10 +52,14 @@ mod portable;
 #[cfg(any(feature = "kafka", feature = "nats", feature = "redis"))]
 mod positions;
 mod queue;
+#[allow(missing_docs, reason = "only `internal` exports it")]
+mod receive;
 pub mod registry;
 #[allow(missing_docs, reason = "only `internal` exports it")]
 mod schemas;
 pub mod scratch;
+#[allow(missing_docs, reason = "only `internal` exports it")]
+mod search;
 pub mod secret;
 #[allow(dead_code, reason = "a build may contain no sink that has a secret")]
 mod settings;

@@ -1,6 +1,6 @@
 //! What the readers of Kafka, NATS and Redis share: the stored form of a position, and the words for what they find.
 
-use crate::internal::receive::Subscription;
+use crate::receive::Subscription;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::cmp::Ordering;

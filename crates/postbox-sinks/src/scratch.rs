@@ -1,6 +1,6 @@
 //! A temporary destination that `postbox verify` creates, reads back and removes.
 
-use crate::internal::receive::Fetched;
+use crate::receive::Fetched;
 use async_trait::async_trait;
 
 /// A topic, queue or stream that receives only test events. Errors are messages for the operator.

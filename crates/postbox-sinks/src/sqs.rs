@@ -9,7 +9,7 @@ use crate::aws::AwsSink;
 use crate::aws::service::Account;
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
-use crate::internal::receive::Receiver;
+use crate::receive::Receiver;
 use serde::Deserialize;
 
 /// Sends events to SQS queues.

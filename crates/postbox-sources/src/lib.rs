@@ -5,41 +5,44 @@
 //!
 //! The hidden module `internal` is for sibling postbox crates only, and is outside the compatibility promise.
 
-pub mod acts;
 pub mod admin;
-mod boxed;
-mod common;
 mod config;
-#[cfg(feature = "postgres")]
-pub mod debezium;
-#[cfg(feature = "dynamodb")]
-pub mod dynamodb;
+mod db;
 mod error;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]
 mod keyed;
-mod location;
-pub mod memory;
-#[cfg(feature = "mongodb")]
-mod mongodb;
-pub mod mysql;
+mod outbox;
 #[cfg(feature = "postgres")]
-pub mod postgres;
+#[allow(missing_docs, reason = "only `internal` exports it")]
+mod queue;
 mod registry;
 mod released;
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 pub mod sandbox;
-#[cfg(feature = "postgres")]
-mod sql;
-#[cfg(feature = "sqlite")]
-pub mod sqlite;
+mod shared;
 #[cfg(feature = "postgres")]
 pub mod table;
 
-pub use boxed::{BoxGroup, BoxSource};
+/// Types for inspecting events and for admin operations ("acts"): retry, discard and replay.
+///
+/// Operator tools such as `postbox events` use them, and the engine does not. Each database implements the operations,
+/// which work with or without running relays.
+pub mod acts {
+    pub use crate::admin::acts::*;
+}
+
 pub use config::{SourceConfig, Told};
-pub use location::{Location, Password};
+pub use db::location::{Location, Password};
+pub use db::mysql;
+#[cfg(feature = "dynamodb")]
+pub use keyed::dynamodb;
+pub use outbox::memory;
+#[cfg(feature = "postgres")]
+pub use outbox::postgres;
+#[cfg(feature = "sqlite")]
+pub use outbox::sqlite;
 pub use registry::Databases;
 pub use released::admin::{AnyAdmin, Hidden, Watcher, admin};
 pub use released::open::open_admin;
@@ -48,6 +51,9 @@ pub use released::open::open_dynamodb_admin;
 #[cfg(feature = "postgres")]
 pub use released::open::open_table_admin;
 pub use released::source::{AnyGroup, AnySource, SizeLimited};
+pub use shared::boxed::{BoxGroup, BoxSource};
+#[cfg(feature = "postgres")]
+pub use table::wal::debezium;
 
 /// Settings for property tests, which give the same cases on every run.
 #[cfg(all(test, feature = "postgres"))]

@@ -1,16 +1,18 @@
 //! The list of sources. Each implements [`SourceOptions`] here, and the relay's configuration selects one.
 
 use crate::admin::Admin;
-use crate::boxed::BoxGroup;
+use crate::admin::inbox::Inbox;
 use crate::config::SourceConfig;
+use crate::config::mongodb::MongodbOptions;
+use crate::db::location::{Database, Location};
+use crate::error::refused;
 #[cfg(feature = "dynamodb")]
-use crate::dynamodb::{self, DynamodbOptions};
-use crate::internal::mongodb::MongodbOptions;
+use crate::keyed::dynamodb::{self, DynamodbOptions};
+#[cfg(feature = "mongodb")]
+use crate::keyed::mongodb::Mongodb;
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]
 use crate::keyed::{self, KeyedAdmin};
-use crate::location::Location;
-#[cfg(feature = "mongodb")]
-use crate::mongodb::Mongodb;
+use crate::shared::boxed::BoxGroup;
 #[cfg(feature = "postgres")]
 use crate::table::{self, Table, TableAdmin};
 use postbox_engine::{Hands, SourceError};
@@ -138,7 +140,31 @@ impl MongodbOptions {
 #[derive(Default)]
 pub struct Databases {
     #[cfg(feature = "postgres")]
-    pub(crate) shared: Vec<Arc<crate::postgres::SharedResources>>,
+    pub(crate) shared: Vec<Arc<crate::outbox::postgres::SharedResources>>,
     /// The in-flight accounting that all streams share.
     pub(crate) in_flight: Arc<Hands>,
+}
+
+/// Connects to the inbox in a database.
+///
+/// # Errors
+/// The location is invalid, or the database is unavailable.
+pub async fn open_inbox(location: &Location) -> Result<Box<dyn Inbox>, SourceError> {
+    #[cfg(feature = "mongodb")]
+    if location.is_mongodb() {
+        return Ok(Box::new(crate::keyed::mongodb::Mongodb::new(location, &Default::default())?));
+    }
+    match location.database()? {
+        #[cfg(feature = "sqlite")]
+        Database::Sqlite(path) => {
+            Ok(Box::new(crate::outbox::sqlite::SqliteInbox { path, schema: location.schema.clone() }))
+        }
+        #[cfg(feature = "postgres")]
+        Database::Postgres(_) | Database::MySql => {
+            Ok(Box::new(Box::pin(crate::table::SqlInbox::open(location)).await?))
+        }
+        Database::Memory { .. } => Err(refused("a memory: URL has no inbox; hint: name a database")),
+        #[allow(unreachable_patterns, reason = "a build may lack a database")]
+        database => Err(database.not_built_error()),
+    }
 }

@@ -1,11 +1,12 @@
 //! A temporary outbox and inbox in a user's database, for `postbox verify`. It plays the writing service and the
 //! consumer. Its name must have [`PREFIX`], so that it can never remove a real outbox.
 
+use crate::db::location::{Database, Location};
 use crate::error::refused;
-use crate::location::{Database, Location};
 use crate::open_admin;
-use crate::postgres::{connect_admin, failed};
 use postbox_engine::SourceError;
+use postbox_postgres::internal::error::failed;
+use postbox_postgres::internal::session::connect_admin;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_postgres::SimpleQueryMessage;
@@ -43,7 +44,7 @@ impl TestEvent {
 enum Server {
     Postgres(String),
     #[cfg(feature = "mysql")]
-    MySql(Box<crate::mysql::Target>),
+    MySql(Box<crate::db::mysql::Target>),
     Sqlite(PathBuf),
 }
 
@@ -66,7 +67,7 @@ impl Sandbox {
             _ if !is_scratch => return Err(refused(format!("{schema} is not the name of a scratch schema"))),
             Database::Postgres(url) => Server::Postgres(url),
             #[cfg(feature = "mysql")]
-            Database::MySql => Server::MySql(Box::new(crate::mysql::Target::new(location)?)),
+            Database::MySql => Server::MySql(Box::new(crate::db::mysql::Target::new(location)?)),
             #[cfg(not(feature = "mysql"))]
             database @ Database::MySql => return Err(database.not_built_error()),
             Database::Sqlite(path) if path.file_stem().is_some_and(|stem| stem == &**schema) => Server::Sqlite(path),
@@ -242,7 +243,8 @@ impl Sandbox {
                 use mysql_async::prelude::Queryable;
                 let (mut connection, mut number) = (Box::pin(target.connect()).await?, None);
                 for statement in statements {
-                    number = connection.query_first(statement).await.map_err(|e| crate::mysql::failed(ACTION, e))?;
+                    number =
+                        connection.query_first(statement).await.map_err(|e| crate::db::mysql::failed(ACTION, e))?;
                 }
                 let _ = connection.disconnect().await; // the statements have finished
                 Ok(number.unwrap_or_default())

@@ -11,11 +11,11 @@ const VERDICT: &str = "crates/postbox-sinks/src/webhook/verdict.rs";
 const ENDPOINTS: &str = "crates/postbox-sinks/src/webhook/endpoints.rs";
 const BATCH: &str = "crates/postbox-sinks/src/kafka/batch.rs";
 const SESSION: &str = "crates/postbox-sinks/src/kafka/session.rs";
-const SQL: &str = "crates/postbox-sources/src/postgres/log/read_sql.rs";
-const HELD_SQL: &str = "crates/postbox-sources/src/postgres/state/held.rs";
-const SETTLE_SQL: &str = "crates/postbox-sources/src/postgres/state/settle.rs";
-const KEPT: &str = "crates/postbox-sources/src/postgres/retention/held_events.rs";
-const SQLITE: &str = "crates/postbox-sources/src/sqlite/log/lease.rs";
+const SQL: &str = "crates/postbox-sources/src/outbox/postgres/log/read_sql.rs";
+const HELD_SQL: &str = "crates/postbox-sources/src/outbox/postgres/state/held.rs";
+const SETTLE_SQL: &str = "crates/postbox-sources/src/outbox/postgres/state/settle.rs";
+const KEPT: &str = "crates/postbox-sources/src/outbox/postgres/retention/held_events.rs";
+const SQLITE: &str = "crates/postbox-sources/src/outbox/sqlite/log/lease.rs";
 const SCHEMA: &str = "crates/postbox/schema/postgres/0001_log.sql";
 
 pub(crate) const MUTATIONS: &[Mutation] = &[

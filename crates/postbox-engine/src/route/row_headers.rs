@@ -2,7 +2,6 @@
 
 use super::RouteError;
 use super::envelope::JSON;
-use crate::internal::{ID_HEADER_MARK, ROW_HEADER_PREFIX};
 use crate::message::is_same_name;
 use crate::{Event, EventParts, Headers};
 use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, Visitor};
@@ -10,6 +9,13 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
+
+/// What precedes the name of a row's header, if postbox or the sink needs that name.
+pub const ROW_HEADER_PREFIX: &str = "row_";
+
+/// Precedes the headers of a row of another table if their first member is not the row's, but carries its original id.
+/// It is white space, so the headers stay valid JSON, also in a stored copy.
+pub const ID_HEADER_MARK: char = ' ';
 
 /// The correlation id from the event's headers, if any. Used in log lines.
 pub(crate) fn correlation_id(event: &Event) -> Option<String> {

@@ -6,8 +6,8 @@ use super::scratch::ScratchQueue;
 use super::{AmqpConfig, AmqpSink};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
-use crate::internal::receive::Receiver;
 use crate::outcome::invalid_topic;
+use crate::receive::Receiver;
 use crate::scratch::Scratch;
 use async_trait::async_trait;
 

@@ -2,8 +2,8 @@
 
 use super::encoded::Encoded;
 use super::errors::too_large;
-use crate::internal::receive::{Fetched, Incoming};
 use crate::portable;
+use crate::receive::{Fetched, Incoming};
 use fe2o3_amqp::types::messaging::{self, ApplicationProperties, Body, Data, Header, MessageId, Properties};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
 use postbox_engine::{Headers, Message, SendError};

@@ -3,8 +3,8 @@
 
 use super::connection::Broker;
 use super::receiver::{Consumer, QueueReader};
-use crate::internal::receive::Reader;
 use crate::link::Endpoint;
+use crate::receive::Reader;
 use crate::scratch::{ReadBack, Scratch};
 use async_trait::async_trait;
 use fe2o3_amqp::types::messaging::Source;

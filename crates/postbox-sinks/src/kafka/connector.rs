@@ -4,9 +4,9 @@ use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
 use crate::connector::{Connector, ConsumerLag, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
-use crate::internal::receive::Receiver;
-use crate::internal::{Expiry, Search};
+use crate::receive::Receiver;
 use crate::scratch::Scratch;
+use crate::search::{Expiry, Search};
 use async_trait::async_trait;
 use postbox_engine::{Message, Sink};
 

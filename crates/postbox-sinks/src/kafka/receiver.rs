@@ -7,8 +7,8 @@ mod topic;
 
 use super::KafkaSink;
 use crate::connector::Diagnosis;
-use crate::internal::receive::{Fetched, Incoming, Log, Move, Opening, Reader, Receiver, Subscription, Target};
 use crate::positions;
+use crate::receive::{Fetched, Incoming, Log, Move, Opening, Reader, Receiver, Subscription, Target};
 use async_trait::async_trait;
 use cursor::Cursor;
 use position::{Offsets, Position};

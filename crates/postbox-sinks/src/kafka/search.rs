@@ -2,7 +2,7 @@
 
 use super::KafkaSink;
 use super::side_clients::TIMEOUT;
-use crate::internal::{Expiry, Search};
+use crate::search::{Expiry, Search};
 use rdkafka::admin::{AdminOptions, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};

@@ -2,7 +2,7 @@
 
 use super::connection::Connection;
 use super::streams;
-use crate::internal::{Expiry, Search};
+use crate::search::{Expiry, Search};
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::TryStreamExt;
 use serde_json::{Value, json};

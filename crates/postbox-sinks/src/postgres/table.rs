@@ -2,10 +2,10 @@
 //!
 //! Every statement is unnamed and is its own transaction, so the sink also works through a pooler in transaction mode.
 
-use crate::internal::Search;
 use crate::link::Endpoint;
 use crate::outcome::{Outcome, failed, invalid_topic, rejected, unavailable, unknown};
 use crate::portable;
+use crate::search::Search;
 use async_trait::async_trait;
 use postbox_engine::{Message, SendError};
 use postbox_postgres::internal::address::{Address, Connection};

@@ -1,9 +1,9 @@
 //! Converts between postbox's messages and Pub/Sub's, within the limits for attributes.
 
 use super::api::PubsubMessage;
-use crate::internal::receive::Incoming;
 use crate::outcome::rejected;
 use crate::portable::{self, PACKED};
+use crate::receive::Incoming;
 use postbox_engine::{Headers, Message, SendError};
 use prost::Message as _;
 

@@ -5,8 +5,8 @@ use super::api::{self, AcknowledgeRequest, Named, Present, PullRequest, PullResp
 use super::connection::{CREDENTIALS_HINT, Connection, Service, describe};
 use super::message;
 use crate::connector::Diagnosis;
-use crate::internal::receive::{Fetched, Reader, Receiver, Subscription};
 use crate::link::Endpoint;
+use crate::receive::{Fetched, Reader, Receiver, Subscription};
 use async_trait::async_trait;
 use std::time::Duration;
 use tonic::{Code, Status};

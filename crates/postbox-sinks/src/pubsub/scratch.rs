@@ -3,8 +3,8 @@
 use super::api::{Named, Present, Subscription};
 use super::connection::{Connection, Service, describe};
 use super::receiver::Puller;
-use crate::internal::receive::Reader;
 use crate::link::Endpoint;
+use crate::receive::Reader;
 use crate::scratch::{ReadBack, Scratch};
 use async_trait::async_trait;
 

@@ -6,7 +6,7 @@ use super::scratch::ScratchQueue;
 use super::{RabbitMqConfig, RabbitMqSink, missing_exchange, missing_queue};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
-use crate::internal::receive::Receiver;
+use crate::receive::Receiver;
 use crate::scratch::Scratch;
 use async_trait::async_trait;
 use lapin::options::{BasicQosOptions, ExchangeDeclareOptions, QueueDeclareOptions};

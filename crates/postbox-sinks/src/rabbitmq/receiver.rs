@@ -6,7 +6,7 @@ use super::RabbitMqConfig;
 use super::connection::{Connection, reply_code};
 use super::message::is_short_string;
 use crate::connector::Diagnosis;
-use crate::internal::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
+use crate::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
 use crate::valve::Valve;
 use async_trait::async_trait;
 use futures_util::{FutureExt, StreamExt};

@@ -6,10 +6,10 @@ mod stream;
 use super::connection::Server;
 use super::{PAYLOAD, validate_key};
 use crate::connector::Diagnosis;
-use crate::internal::receive::{
+use crate::positions::{self, FOLLOWER_MARK, GROUP_CHANGED};
+use crate::receive::{
     BATCH_BYTES, Fetched, Incoming, Log, Move, Opening, Reader, Receiver, Start, Subscription, Target,
 };
-use crate::positions::{self, FOLLOWER_MARK, GROUP_CHANGED};
 use async_trait::async_trait;
 use position::Position;
 use postbox_engine::Headers;

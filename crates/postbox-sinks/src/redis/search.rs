@@ -1,7 +1,7 @@
 //! Reads a stream for `postbox reconcile`, with `XRANGE`, which no consumer group notices.
 
 use super::RedisSink;
-use crate::internal::{Expiry, Search};
+use crate::search::{Expiry, Search};
 use redis::{FromRedisValue, Value};
 use std::collections::HashMap;
 

@@ -10,7 +10,7 @@ use crate::aws::fault::{Class, Fault};
 use crate::aws::limited;
 use crate::aws::service::Service;
 use crate::connector::Diagnosis;
-use crate::internal::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
+use crate::receive::{BATCH_BYTES, Fetched, Incoming, Reader, Receiver, Subscription};
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, Message, MessageSystemAttributeName, QueueAttributeName};

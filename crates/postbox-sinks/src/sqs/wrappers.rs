@@ -1,6 +1,6 @@
 //! Takes a message out of the JSON documents in which SNS and EventBridge deliver it to a queue.
 
-use crate::internal::receive::Incoming;
+use crate::receive::Incoming;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_engine::Headers;
 use serde::Deserialize;

@@ -4,10 +4,11 @@ use super::types::{
     Activity, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
 };
 use super::{Attempt, Filter, Pause, PauseChange, SearchIndex};
-use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::leases::{HeldLease, LeaseReport};
+use crate::admin::scan::{Scanned, Visit};
 use crate::error::refused;
-use crate::internal::erasure::{Erased, Erasure};
-use crate::internal::{HeldLease, LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox::schema::Part;
 use postbox_engine::SourceError;

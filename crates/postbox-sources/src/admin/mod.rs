@@ -1,10 +1,16 @@
 //! What operators can ask of a source: the [`Admin`] interface and its results. The engine does not use this module.
 
+pub(crate) mod acts;
+#[allow(missing_docs, reason = "only `internal` exports it")]
+pub(crate) mod erasure;
 pub(crate) mod history;
+pub(crate) mod inbox;
 mod interface;
+pub(crate) mod leases;
 pub(crate) mod pause;
 pub(crate) mod progress;
 pub(crate) mod sample;
+pub(crate) mod scan;
 pub(crate) mod search;
 mod types;
 

@@ -1,7 +1,7 @@
 //! Pausing and resuming a stream. Both are rows in the log of admin operations, and the newest such row decides whether
 //! the stream is paused.
 
-use crate::acts::Record;
+use crate::admin::acts::Record;
 
 /// A request to pause or resume a stream.
 #[derive(Clone, Debug)]

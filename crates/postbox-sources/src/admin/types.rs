@@ -158,7 +158,7 @@ pub enum Resend {
     /// Every row.
     All,
     /// The rows that were written at or after this time.
-    Since(crate::acts::Moment),
+    Since(crate::admin::acts::Moment),
     /// No row. The stream continues with new events.
     Nothing,
 }

@@ -2,12 +2,16 @@
 //!
 //! Such a source implements [`Outbox`] for its change log and [`items::Items`] for its storage. This module builds the rest
 //! on those two: `state` lays out the lease, the checkpoint and the held events as items. `leases`, `reader` and `progress`
-//! implement the traits of `internal::capture`, and `admin` serves the commands.
+//! implement the traits of `shared::capture`, and `admin` serves the commands.
 
 mod admin;
+#[cfg(feature = "dynamodb")]
+pub mod dynamodb;
 mod held;
 pub(crate) mod items;
 mod leases;
+#[cfg(feature = "mongodb")]
+pub(crate) mod mongodb;
 mod outbox;
 mod progress;
 mod reader;
@@ -16,9 +20,10 @@ pub(crate) mod state;
 pub(crate) use admin::KeyedAdmin;
 pub(crate) use outbox::{Feed, Kept, Outbox, ReadError, Unread, Wording, Written};
 
-use crate::internal::capture::CaptureTerm;
-use crate::internal::lease::LeasedGroup;
-use crate::{BoxGroup, SourceConfig};
+use crate::config::SourceConfig;
+use crate::shared::boxed::BoxGroup;
+use crate::shared::capture::CaptureTerm;
+use crate::shared::lease::LeasedGroup;
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 

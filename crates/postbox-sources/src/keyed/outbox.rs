@@ -2,10 +2,10 @@
 
 use super::items::Items;
 use super::state::store::Store;
-use crate::acts::Selection;
+use crate::admin::acts::Selection;
+use crate::admin::scan::{Scanned, Visit};
 use crate::admin::{Finding, Migrated, Resend, unsupported};
 use crate::error::refused;
-use crate::internal::{Scanned, Visit};
 use async_trait::async_trait;
 use postbox_engine::{Event, SourceError, SourceMeter};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! `AnyAdmin` and `Watcher`, which delegate to [`Admin`].
 
-use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{Admin, Finding, Migrated, Progress, Roles, StreamStatus, Trace, progress};
+use crate::db::location::{Database, Location};
 use crate::error::refused;
-use crate::location::{Database, Location};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,11 +71,11 @@ impl AnyAdmin {
     pub(crate) fn open(&self) -> Arc<dyn Admin> {
         match self.clone() {
             #[cfg(feature = "postgres")]
-            AnyAdmin::Postgres { url, listen_url, schema, retention } => {
-                Arc::new(crate::postgres::PostgresAdmin::new(&url.0, listen_url.map(|url| url.0), &schema, retention))
-            }
+            AnyAdmin::Postgres { url, listen_url, schema, retention } => Arc::new(
+                crate::outbox::postgres::PostgresAdmin::new(&url.0, listen_url.map(|url| url.0), &schema, retention),
+            ),
             #[cfg(feature = "sqlite")]
-            AnyAdmin::Sqlite { path, schema } => Arc::new(crate::sqlite::SqliteAdmin { path, schema }),
+            AnyAdmin::Sqlite { path, schema } => Arc::new(crate::outbox::sqlite::SqliteAdmin { path, schema }),
         }
     }
 

@@ -1,16 +1,16 @@
 //! One function per source, for programs that open a source themselves. The relay uses `registry` instead.
 
 use crate::admin::Admin;
-use crate::boxed::BoxGroup;
 use crate::config::SourceConfig;
-#[cfg(feature = "dynamodb")]
-use crate::dynamodb::DynamodbOptions;
+use crate::db::location::{Database, Location};
 use crate::error::refused;
-use crate::location::{Database, Location};
+#[cfg(feature = "dynamodb")]
+use crate::keyed::dynamodb::DynamodbOptions;
 #[cfg(feature = "postgres")]
-use crate::postgres;
+use crate::outbox::postgres;
 use crate::registry::{Databases, OwnOutbox, SourceOptions};
 use crate::released::source::AnyGroup;
+use crate::shared::boxed::BoxGroup;
 #[cfg(feature = "postgres")]
 use crate::table::{Table, TableAdmin};
 use postbox_engine::SourceError;
@@ -34,7 +34,7 @@ pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
 /// Creates the admin interface of a DynamoDB outbox, without connecting.
 #[cfg(feature = "dynamodb")]
 pub fn open_dynamodb_admin(options: &DynamodbOptions) -> Arc<dyn Admin> {
-    Arc::new(crate::keyed::KeyedAdmin(crate::dynamodb::outbox(options)))
+    Arc::new(crate::keyed::KeyedAdmin(crate::keyed::dynamodb::outbox(options)))
 }
 
 impl Databases {

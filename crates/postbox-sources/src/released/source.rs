@@ -1,8 +1,8 @@
 //! The `Source` and `Group` of the built-in outbox log, on any database.
 
-use crate::common::size_limit::{self, UNLIMITED};
 use crate::config::SourceConfig;
-use crate::location::Database;
+use crate::db::location::Database;
+use crate::shared::size_limit::{self, UNLIMITED};
 use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use tokio::time::Instant;
 /// The source of one shard, on any database that this build supports. Created by an [`AnyGroup`].
 pub enum AnySource {
     /// Synthetic events generated in memory.
-    Memory(LogSource<crate::memory::MemoryLog>),
+    Memory(LogSource<crate::outbox::memory::MemoryLog>),
     /// The log on PostgreSQL.
     #[cfg(feature = "postgres")]
-    Postgres(Box<LogSource<crate::postgres::PostgresLog>>),
+    Postgres(Box<LogSource<crate::outbox::postgres::PostgresLog>>),
     /// The log on SQLite.
     #[cfg(feature = "sqlite")]
-    Sqlite(LogSource<crate::sqlite::SqliteLog>),
+    Sqlite(LogSource<crate::outbox::sqlite::SqliteLog>),
 }
 
 /// How often a trickle of events moves the cursor.
@@ -83,7 +83,7 @@ pub enum AnyGroup {
     Undivided(SourceConfig, Arc<Hands>),
     /// A PostgreSQL stream, whose shards are balanced among the live relays.
     #[cfg(feature = "postgres")]
-    Postgres(Box<crate::postgres::PostgresGroup>, SourceConfig, Arc<Hands>),
+    Postgres(Box<crate::outbox::postgres::PostgresGroup>, SourceConfig, Arc<Hands>),
 }
 
 impl AnyGroup {
@@ -121,7 +121,9 @@ impl Group for AnyGroup {
         match self {
             #[cfg(feature = "sqlite")]
             AnyGroup::Undivided(config, _) if config.halts => match config.location.sqlite_path() {
-                Some(path) => crate::sqlite::admin::poll_halted(&path, &config.location.schema, &config.stream).await,
+                Some(path) => {
+                    crate::outbox::sqlite::admin::poll_halted(&path, &config.location.schema, &config.stream).await
+                }
                 None => Ok(View::alone()),
             },
             AnyGroup::Undivided(..) => Ok(View::alone()),
@@ -140,7 +142,9 @@ impl Group for AnyGroup {
             AnyGroup::Undivided(config, _) if config.halts => {
                 if let Some(path) = config.location.sqlite_path() {
                     // If this fails, the heartbeat expires on its own.
-                    let _ = crate::sqlite::admin::clear_heartbeat(&path, &config.location.schema, &config.stream).await;
+                    let _ =
+                        crate::outbox::sqlite::admin::clear_heartbeat(&path, &config.location.schema, &config.stream)
+                            .await;
                 }
             }
             AnyGroup::Undivided(..) => {}
@@ -161,7 +165,7 @@ fn unsharded_source(
     match config.location.database() {
         #[cfg(feature = "sqlite")]
         Ok(Database::Sqlite(path)) => {
-            let options = crate::sqlite::Options {
+            let options = crate::outbox::sqlite::Options {
                 path,
                 schema: config.location.schema.clone(),
                 stream: config.stream.clone(),
@@ -175,7 +179,7 @@ fn unsharded_source(
                 halts: config.halts,
                 told: config.told,
             };
-            let log = crate::sqlite::SqliteLog::limited(options, event_bytes_max, poll_interval);
+            let log = crate::outbox::sqlite::SqliteLog::limited(options, event_bytes_max, poll_interval);
             let source = LogSource::new(log, config.policy)
                 .with_letters(config.letters)
                 .for_hand(in_flight_limit)
@@ -183,7 +187,7 @@ fn unsharded_source(
             AnySource::Sqlite(postbox_engine::internal::with_write_pause(source, WRITE_PAUSE))
         }
         Ok(Database::Memory { events }) => AnySource::Memory(
-            LogSource::new(crate::memory::MemoryLog::new(events), config.policy).for_hand(in_flight_limit),
+            LogSource::new(crate::outbox::memory::MemoryLog::new(events), config.policy).for_hand(in_flight_limit),
         ),
         _ => unreachable!("an unsharded stream has a validated memory or SQLite URL"),
     }

@@ -3,9 +3,9 @@
 use super::catalog;
 use super::options::{TableOptions, WalOptions};
 use super::presets::Preset;
+use crate::db::location::Location;
+use crate::db::sql::{Connection, Dialect, Purpose, Server};
 use crate::error::refused;
-use crate::location::Location;
-use crate::sql::{Connection, Dialect, Purpose, Server};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,10 +4,11 @@ use super::definition::{Table, TableKind};
 use super::leases::TableLeases;
 use super::polled::PolledTerm;
 use super::wal::Pump;
+use crate::config::{SourceConfig, Told};
 use crate::error::refused;
-use crate::internal::capture::CaptureTerm;
-use crate::internal::lease::LeasedGroup;
-use crate::{BoxGroup, SourceConfig, Told};
+use crate::shared::boxed::BoxGroup;
+use crate::shared::capture::CaptureTerm;
+use crate::shared::lease::LeasedGroup;
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 

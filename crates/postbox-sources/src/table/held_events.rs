@@ -2,11 +2,11 @@
 
 use super::leases::TableLease;
 use super::maintenance::Maintenance;
-use super::read::Shared;
+use super::polled::Shared;
 use super::rows::{Detail, Fetcher};
 use super::state::held::HeldRows;
-use crate::common::{orphans, size_limit};
-use crate::internal::lease::Holder;
+use crate::shared::lease::Holder;
+use crate::shared::{orphans, size_limit};
 use postbox_engine::{HeldId, HeldPage, HeldQuery, Loaded, SourceError};
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -1,8 +1,8 @@
 //! Reads a consumer's inbox on PostgreSQL or MySQL, for `postbox reconcile`.
 
-use crate::internal::{Inbox, InboxUse};
-use crate::location::Location;
-use crate::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
+use crate::admin::inbox::{Inbox, InboxUse};
+use crate::db::location::Location;
+use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use postbox_engine::SourceError;
 use std::time::Duration;
 use uuid::Uuid;

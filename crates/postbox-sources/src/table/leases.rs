@@ -4,14 +4,14 @@
 use super::definition::{Table, TableKind};
 use super::maintenance::Maintenance;
 use super::mapping::Mapping;
-use super::read::{marking, positions};
+use super::polled::{marking, positions};
 use super::rows::{Detail, Fetcher};
 use super::state::lease::{self, Candidate, Remembered, Stored};
 use super::state::schema;
-use crate::SourceConfig;
-use crate::common::crashes;
-use crate::internal::lease::{Attempt, Holder, Lease, LeaseStore, RETRY_PAUSE, Renewal};
-use crate::sql::{Connection, Purpose};
+use crate::config::SourceConfig;
+use crate::db::sql::{Connection, Purpose};
+use crate::shared::crashes;
+use crate::shared::lease::{Attempt, Holder, Lease, LeaseStore, RETRY_PAUSE, Renewal};
 use async_trait::async_trait;
 use postbox_engine::{Crashes, SourceError};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-pub(super) struct TableLeases {
+pub(crate) struct TableLeases {
     table: Arc<Table>,
     /// Whether the connection for the lease holds this relay's advisory lock.
     early_takeover: AtomicBool,
@@ -30,7 +30,7 @@ pub(super) struct TableLeases {
     watch: Mutex<Option<(Connection, Maintenance)>>,
 }
 
-pub(super) struct TableLease {
+pub(crate) struct TableLease {
     pub(super) mapping: Arc<Mapping>,
     pub(super) config: Arc<SourceConfig>,
     pub(super) fence: Arc<lease::Lease>,

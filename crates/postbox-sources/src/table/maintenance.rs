@@ -2,15 +2,14 @@
 //! It has a connection of its own, so it never delays delivery.
 
 use super::mapping::Mapping;
-use super::state::FINISHED;
 use super::state::held::with_ids;
-use super::state::lease;
 use super::state::operation::{BATCH, Operation};
-use crate::SourceConfig;
-use crate::acts::{Act, Done, Moment};
-use crate::common::orphans;
+use super::state::{FINISHED, lease};
+use crate::admin::acts::{Act, Done, Moment};
+use crate::config::SourceConfig;
+use crate::db::sql::{Connection, Purpose};
 use crate::error::refused;
-use crate::sql::{Connection, Purpose};
+use crate::shared::orphans;
 use postbox_engine::{HeldId, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::time::Duration;

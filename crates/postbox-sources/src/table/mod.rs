@@ -20,10 +20,9 @@ mod mapping;
 mod options;
 mod polled;
 mod presets;
-mod read;
 mod rows;
 mod state;
-mod wal;
+pub(crate) mod wal;
 
 pub use definition::{Table, TableKind};
 pub use options::{TableOptions, WalOptions};
@@ -31,5 +30,3 @@ pub use options::{TableOptions, WalOptions};
 pub(crate) use admin::TableAdmin;
 pub(crate) use group::open_group;
 pub(crate) use inbox::SqlInbox;
-#[cfg(feature = "mongodb")]
-pub(crate) use {mapping::names, rows::with_id};

@@ -2,11 +2,11 @@
 //! event, which routing makes dead. It neither fails the other rows nor disappears.
 
 use super::mapping::{Field, Mapping};
-use crate::common::size_limit;
+use crate::db::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
+use crate::shared::id_header::with_id;
+use crate::shared::size_limit;
 use bytes::Bytes;
-use postbox_engine::internal::ID_HEADER_MARK;
 use postbox_engine::{Event, EventParts, HeldId, PageBuilder, SourceError};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -420,30 +420,4 @@ impl<'a> Cells<'a> {
 pub(super) fn decode_hex(text: &[u8]) -> Vec<u8> {
     let digit = |byte: u8| (byte & 0xf) + 9 * (byte >> 6);
     text.chunks_exact(2).skip(1).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
-}
-
-/// Puts the original id in front of the row's headers. Headers that are not an object stay as they are, and fail in
-/// routing.
-pub(crate) fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow<'a, str> {
-    let headers = match headers.trim() {
-        "" | "null" | "[]" => "{}", // PHP writes an empty map as []
-        text => text,
-    };
-    let (Some(name), Some(members)) = (name, headers.strip_prefix('{')) else { return headers.into() };
-    let separator = if members.trim_start().starts_with('}') { "" } else { "," };
-    let id = serde_json::to_string(id).expect("a string always serializes");
-    format!("{ID_HEADER_MARK}{{\"{name}\":{id}{separator}{members}").into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::with_id;
-
-    #[test]
-    fn the_original_id_joins_the_headers() {
-        let add = |headers| with_id(headers, Some("id"), "a\"b");
-        assert_eq!(["", "null", " { } "].map(add), [r#" {"id":"a\"b"}"#, r#" {"id":"a\"b"}"#, r#" {"id":"a\"b" }"#]);
-        assert_eq!(add(r#"{"n": 1}"#), r#" {"id":"a\"b","n": 1}"#);
-        assert_eq!(add("[1]"), "[1]");
-    }
 }

@@ -3,8 +3,8 @@
 use super::position::{Offsets, Position};
 use super::topic::{Topic, offsets};
 use super::{Error, incoming};
-use crate::internal::receive::{BATCH_BYTES, Fetched, Opening, Subscription};
 use crate::positions::{self, GROUP_CHANGED};
+use crate::receive::{BATCH_BYTES, Fetched, Opening, Subscription};
 use rdkafka::Offset;
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};

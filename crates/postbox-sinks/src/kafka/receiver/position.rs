@@ -1,6 +1,6 @@
 //! Decides where each partition continues, from the stored position, the group's offsets and the log.
 
-use crate::internal::receive::{Opening, Start};
+use crate::receive::{Opening, Start};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

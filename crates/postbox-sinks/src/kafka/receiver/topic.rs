@@ -1,10 +1,10 @@
 //! Blocking queries about one topic and its group.
 
 use super::position::{Offsets, Partition};
-use crate::internal::receive::Subscription;
 use crate::kafka::KafkaSink;
 use crate::kafka::side_clients::{SideClient, TIMEOUT};
 use crate::positions::FOLLOWER_MARK;
+use crate::receive::Subscription;
 use rdkafka::bindings as native;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{IsError, KafkaError, KafkaResult, RDKafkaErrorCode};

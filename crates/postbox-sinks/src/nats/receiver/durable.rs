@@ -1,9 +1,9 @@
 //! The durable pull consumer: its settings, its deliveries and their acknowledgements.
 
 use super::stream::{Stored, Stream, UNEXPECTED};
-use crate::internal::receive::{BATCH_BYTES, Subscription};
 use crate::nats::streams;
 use crate::positions::{self, FOLLOWER_MARK, GROUP_CHANGED};
+use crate::receive::{BATCH_BYTES, Subscription};
 use async_nats::{Message, Subject};
 use futures_util::StreamExt;
 use postbox_engine::Headers;

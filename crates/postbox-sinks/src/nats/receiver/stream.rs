@@ -1,8 +1,8 @@
 //! Reads a stream's state and single messages, without a consumer.
 
-use crate::internal::receive::Incoming;
 use crate::nats::connection::Connection;
 use crate::nats::streams;
+use crate::receive::Incoming;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_engine::{Headers, SendErrorKind};
 use serde_json::{Value, json};

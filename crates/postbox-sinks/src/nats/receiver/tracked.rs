@@ -4,8 +4,8 @@
 use super::durable::{Begin, Durable, Info};
 use super::position::Position;
 use super::stream::{State, Stored};
-use crate::internal::receive::{BATCH_BYTES, Fetched, Opening, Reader};
 use crate::positions::{self, GROUP_CHANGED};
+use crate::receive::{BATCH_BYTES, Fetched, Opening, Reader};
 use async_trait::async_trait;
 
 /// Each takes a round trip.

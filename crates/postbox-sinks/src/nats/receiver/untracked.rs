@@ -5,8 +5,8 @@
 //! them in the stream's order.
 
 use super::durable::{Begin, Delivery, Durable};
-use crate::internal::receive::{BATCH_BYTES, Fetched, Reader, Start};
 use crate::positions::GROUP_CHANGED;
+use crate::receive::{BATCH_BYTES, Fetched, Reader, Start};
 use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! or lost. The number ahead is known at the stream's end, and when trimming has passed the position.
 
 use super::stream::{Entry, Id, State};
-use crate::internal::receive::{Opening, Start};
+use crate::receive::{Opening, Start};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]

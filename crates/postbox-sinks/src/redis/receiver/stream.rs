@@ -1,7 +1,7 @@
 //! The commands for one stream and its group.
 
-use crate::internal::receive::{BATCH_BYTES, Subscription};
 use crate::link::Endpoint;
+use crate::receive::{BATCH_BYTES, Subscription};
 use crate::redis::connection::Server;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisError, Value};

@@ -1,10 +1,10 @@
 //! Lists, shows, traces, retries and discards held events. Nothing records that an event was published, so an event that
 //! is not held is reported as unknown.
 
-use crate::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, select_streams};
+use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, select_streams};
+use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
 use crate::error::refused;
-use crate::internal::erasure::{Erased, Erasure};
 use crate::keyed::state::lease::{self, Stored};
 use crate::keyed::state::operation::{state_name, unpublished};
 use crate::keyed::state::row::Described;
@@ -231,7 +231,7 @@ pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) 
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
         let affected = selected.affected.iter().map(|row| match state_name(act, row) {
-            "retry" if act.includes_failed() => crate::acts::INCLUDED_RETRY,
+            "retry" if act.includes_failed() => crate::admin::acts::INCLUDED_RETRY,
             state => state,
         });
         for state in affected.chain(selected.unaffected.iter().map(|row| state_name(act, row))) {

@@ -8,13 +8,14 @@ mod streams;
 use super::state::lease;
 use super::state::store::Store;
 use super::{Outbox, ReadError};
-use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown, Verb};
+use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown, Verb};
+use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::leases::LeaseReport;
+use crate::admin::scan::{Scanned, Visit};
 use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, RoutingSample,
     StreamStatus, Trace,
 };
-use crate::internal::erasure::{Erased, Erasure};
-use crate::internal::{LeaseReport, Scanned, Visit};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::sync::Arc;

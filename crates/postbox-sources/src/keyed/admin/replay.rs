@@ -1,10 +1,10 @@
 //! Sends published events again, if the outbox still has them. Each gets a held row with a copy.
 
 use super::events::{has_headers, only_held};
-use crate::acts::{self, Act, Counts, Done};
+use crate::admin::acts::{self, Act, Counts, Done};
+use crate::admin::scan::NOT_REPLAYABLE;
 use crate::admin::{Filter, Progress};
 use crate::error::refused;
-use crate::internal::NOT_REPLAYABLE;
 use crate::keyed::items::Write;
 use crate::keyed::state::lease;
 use crate::keyed::state::operation::{BATCH_ROWS, Batch, CONFLICTS_MAX};

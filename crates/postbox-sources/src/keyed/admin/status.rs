@@ -2,11 +2,10 @@
 //! short read.
 
 use crate::admin::StreamStatus;
-use crate::keyed::now;
 use crate::keyed::state::lease::{self, Stored};
 use crate::keyed::state::row::Described;
 use crate::keyed::state::store::Store;
-use crate::keyed::{Outbox, ReadError, Unread};
+use crate::keyed::{Outbox, ReadError, Unread, now};
 use postbox_engine::{HeldState, SourceError};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 
 use super::operation::Batch;
 use super::row::Row;
-use crate::acts::Verb;
+use crate::admin::acts::Verb;
 use postbox_engine::{DeadPolicy, HeldId, HeldQuery, HeldState, Loaded};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;

@@ -4,12 +4,10 @@
 //! it has seen the same number for a whole lease duration.
 
 use super::store::Store;
+use crate::config::{SourceConfig, Told};
 use crate::error::refused;
-use crate::keyed::Outbox;
-use crate::keyed::items::Item;
-use crate::keyed::items::{Update, damaged, number, short_text, text};
-use crate::keyed::{micros, now};
-use crate::{SourceConfig, Told};
+use crate::keyed::items::{Item, Update, damaged, number, short_text, text};
+use crate::keyed::{Outbox, micros, now};
 use postbox_engine::SourceError;
 use std::time::Duration;
 

@@ -5,11 +5,10 @@
 
 use super::row::{Described, Row};
 use super::store::Store;
-use crate::acts::{Act, Done, Moment, Record, Verb};
+use crate::admin::acts::{Act, Done, Moment, Record, Verb};
+use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::{Pause, PauseChange, rfc3339};
-use crate::internal::erasure::{Erased, Erasure};
-use crate::keyed::items::Item;
-use crate::keyed::items::{Update, WRITES_MAX, Write, damaged, number, short_text, text};
+use crate::keyed::items::{Item, Update, WRITES_MAX, Write, damaged, number, short_text, text};
 use crate::keyed::now;
 use postbox_engine::{HeldId, HeldState, SourceError};
 use std::collections::HashSet;

@@ -2,12 +2,11 @@
 
 use super::copy;
 use super::store::Store;
-use crate::acts::{Moment, Selection, Verb};
+use crate::admin::acts::{Moment, Selection, Verb};
 use crate::admin::history;
 use crate::admin::search::matches_pattern;
-use crate::keyed::Written;
 use crate::keyed::items::{Item, Update, Value, Write, damaged, number, short_text, text};
-use crate::keyed::micros;
+use crate::keyed::{Written, micros};
 use postbox_engine::{Event, HeldChange, HeldId, HeldState, Letter, SourceError};
 use std::collections::BTreeSet;
 use std::time::Duration;

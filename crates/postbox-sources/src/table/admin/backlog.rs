@@ -2,7 +2,7 @@
 
 use super::check::{passed, warning};
 use crate::admin::Finding;
-use crate::sql::{ColumnKind, Connection, data_error_code, join};
+use crate::db::sql::{ColumnKind, Connection, data_error_code, join};
 use crate::table::mapping::{Mapping, Marker, is_done_marker, is_doubtful_exclusion, unset_condition};
 use postbox_engine::SourceError;
 

@@ -3,15 +3,15 @@
 
 use super::backlog;
 use crate::admin::Finding;
+use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::table::catalog;
 use crate::table::definition::Table;
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::mapping::{Guarantee, Known, Mapping, Marker, Progress, library};
-use crate::table::read::checkpoint::Checkpoint;
-use crate::table::read::marking::{self, Rehearsals};
-use crate::table::read::{baseline, pending, positions};
+use crate::table::polled::checkpoint::Checkpoint;
+use crate::table::polled::marking::{self, Rehearsals};
+use crate::table::polled::{baseline, pending, positions};
 use crate::table::rows::{DEFAULT_ID_HEADER, Detail, Fetcher};
 use crate::table::state::{lease, schema};
 use postbox_engine::SourceError;
@@ -147,7 +147,8 @@ pub(super) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Resul
     let command = table.connect(Purpose::Admin).await?;
     let connection = if command.is_pooled { command } else { table.connect(Purpose::Relay).await? };
     findings.push(server(&connection, table.dialect()).await?);
-    findings.extend(connection.is_pooled.then(|| failed(&crate::postgres::pooler_error("the relay"))));
+    findings
+        .extend(connection.is_pooled.then(|| failed(&postbox_postgres::internal::pooler::pooler_error("the relay"))));
     Ok(connection)
 }
 

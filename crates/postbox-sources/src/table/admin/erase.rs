@@ -2,9 +2,9 @@
 //! keeps only errors.
 
 use super::Session;
-use crate::acts::{Act, Selection, Verb};
-use crate::internal::erasure::{Erased, Erasure, FINISHED_SQL};
-use crate::sql::join;
+use crate::admin::acts::{Act, Selection, Verb};
+use crate::admin::erasure::{Erased, Erasure, FINISHED_SQL};
+use crate::db::sql::join;
 use crate::table::state::operation::{self, BATCH, LogRecord};
 use postbox_engine::SourceError;
 

@@ -1,12 +1,12 @@
 //! Lists, shows and traces the events of a table, and samples them for `postbox check`.
 
 use super::{Session, rfc3339};
-use crate::acts::{Listed, Payload, Selection, Shown};
+use crate::admin::acts::{Listed, Payload, Selection, Shown};
 use crate::admin::{Attempt, Preview, RoutingSample, Trace, history};
-use crate::common::size_limit::UNLIMITED;
+use crate::db::sql::Row;
 use crate::error::refused;
-use crate::sql::Row;
-use crate::table::read::pending;
+use crate::shared::size_limit::UNLIMITED;
+use crate::table::polled::pending;
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::state::held::duration;
 use crate::table::state::lease;

@@ -1,12 +1,12 @@
 //! Translates an operator's selection of events into SQL, for the source table and for held rows.
 
 use super::Session;
-use crate::acts::{Selection, select_streams};
 use crate::admin::Filter;
+use crate::admin::acts::{Selection, select_streams};
+use crate::db::sql::{ColumnKind, Dialect, error_filter, header_filter, join, name_filter};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Dialect, error_filter, header_filter, join, name_filter};
 use crate::table::mapping::{Field, Guarantee, Mapping};
-use crate::table::read::checkpoint::Checkpoint;
+use crate::table::polled::checkpoint::Checkpoint;
 use crate::table::state::held;
 use postbox_engine::SourceError;
 use std::collections::HashMap;

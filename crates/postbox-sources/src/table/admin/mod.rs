@@ -16,15 +16,16 @@ use super::definition::Table;
 use super::mapping::Mapping;
 use super::state::lease::{self, Stored};
 use super::state::{grants, schema};
-use crate::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::leases::{HeldLease, LeaseReport};
+use crate::admin::scan::{Scanned, Visit};
 use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, Roles, RoutingSample,
     SlotStatus, StreamStatus, Trace, rfc3339,
 };
+use crate::db::sql::{Connection, Purpose};
 use crate::error::refused;
-use crate::internal::erasure::{Erased, Erasure};
-use crate::internal::{HeldLease, LeaseReport, Scanned, Visit};
-use crate::sql::{Connection, Purpose};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -236,8 +237,8 @@ impl Admin for TableAdmin {
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         match &self.table.server {
             #[cfg(feature = "mysql")]
-            crate::sql::Server::MySql(target) if self.table.is_own => {
-                Box::pin(crate::mysql::publish(target, &self.table.location.schema, event)).await
+            crate::db::sql::Server::MySql(target) if self.table.is_own => {
+                Box::pin(crate::db::mysql::publish(target, &self.table.location.schema, event)).await
             }
             _ => Err(refused(format!(
                 "postbox never inserts into your table {}; hint: write the event as your application does",

@@ -1,10 +1,10 @@
 //! Counts, retries, discards and replays the events of a table, and reads the log of those operations.
 
 use super::{Session, rfc3339};
-use crate::acts::{self, Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, Record, Verb};
 use crate::admin::Progress;
+use crate::admin::acts::{self, Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, Record, Verb};
+use crate::db::sql::Row;
 use crate::error::refused;
-use crate::sql::Row;
 use crate::table::rows::Detail;
 use crate::table::state::operation::{BATCH, Operation};
 use postbox_engine::SourceError;

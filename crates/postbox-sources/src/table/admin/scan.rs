@@ -1,8 +1,8 @@
 //! Lists every published event that a table still has, for `postbox reconcile`.
 
 use super::Session;
-use crate::acts::Selection;
-use crate::internal::{Scanned, Visit};
+use crate::admin::acts::Selection;
+use crate::admin::scan::{Scanned, Visit};
 use crate::table::rows::Detail;
 use postbox_engine::SourceError;
 

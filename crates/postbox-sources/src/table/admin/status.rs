@@ -2,8 +2,8 @@
 
 use super::Session;
 use crate::admin::StreamStatus;
-use crate::sql::{Row, data_error_code};
-use crate::table::read::pending;
+use crate::db::sql::{Row, data_error_code};
+use crate::table::polled::pending;
 use crate::table::state::held::duration;
 use crate::table::state::lease::Stored;
 use postbox_engine::SourceError;

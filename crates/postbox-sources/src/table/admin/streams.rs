@@ -2,8 +2,8 @@
 
 use super::Session;
 use crate::error::refused;
-use crate::table::read::baseline::{self, Verdict};
-use crate::table::read::checkpoint::Checkpoint;
+use crate::table::polled::baseline::{self, Verdict};
+use crate::table::polled::checkpoint::Checkpoint;
 use crate::table::state::lease;
 use postbox_engine::SourceError;
 

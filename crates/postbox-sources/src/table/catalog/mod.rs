@@ -5,8 +5,9 @@ mod postgres;
 
 pub(super) use postgres::{base_type_sql, kind as postgres_kind, members_sql, named_sequence};
 
+use crate::db::sql::{ColumnKind, Connection, Dialect, Row, join};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Connection, Dialect, Row, join};
+use crate::shared::field_names::normalize;
 use postbox_engine::SourceError;
 
 const ACTION: &str = "describe the table";
@@ -113,12 +114,6 @@ impl Description {
             .iter()
             .find(|index| index.is_unique && index.condition.is_none() && index.columns == [&*column.name])
     }
-}
-
-/// A name in lower case and without separators. A trailing `utc`, as in `OccurredOnUtc`, is ignored.
-pub(crate) fn normalize(name: &str) -> String {
-    let plain: String = name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect();
-    plain.strip_suffix("utc").unwrap_or(&plain).into()
 }
 
 /// The text constants in a column's enumeration, and in the CHECK constraints on that column.

@@ -1,7 +1,7 @@
 //! The catalog queries for PostgreSQL.
 
 use super::{ACTION, Column, Index, NOT_A_TABLE, Sequence, constant, indexes};
-use crate::sql::{ColumnKind, Connection, Dialect, Row};
+use crate::db::sql::{ColumnKind, Connection, Dialect, Row};
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
@@ -33,7 +33,7 @@ pub(super) fn version_sql(schema: &str, table: &str) -> String {
 
 /// A `WITH` clause that defines `members (id, depth)`: a table, and its partitions and inheritance children. `table` is SQL
 /// for its name.
-pub(in crate::table) fn members_sql(table: &str) -> String {
+pub(crate) fn members_sql(table: &str) -> String {
     format!(
         "WITH RECURSIVE members (id, depth) AS (
            SELECT to_regclass({table})::oid, 0
@@ -42,7 +42,7 @@ pub(in crate::table) fn members_sql(table: &str) -> String {
 }
 
 /// SQL for the id of the type that a type resolves to, through any number of domains.
-pub(in crate::table) fn base_type_sql(type_id: &str) -> String {
+pub(crate) fn base_type_sql(type_id: &str) -> String {
     format!(
         "(WITH RECURSIVE chain (id, base) AS (
             SELECT oid, typbasetype FROM pg_type WHERE oid = {type_id}
@@ -95,7 +95,7 @@ pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -
 }
 
 /// Classifies a type by its `typname` and `typcategory`.
-pub(in crate::table) fn kind(name: &str, category: &str) -> ColumnKind {
+pub(crate) fn kind(name: &str, category: &str) -> ColumnKind {
     match (name, category) {
         ("int2" | "int4" | "int8" | "numeric", _) => ColumnKind::Integer,
         ("bool", _) => ColumnKind::Boolean,
@@ -129,10 +129,7 @@ fn sequence(row: &Row, first: usize) -> Option<Sequence> {
 }
 
 /// Describes the sequence with this SQL name, if it exists.
-pub(in crate::table) async fn named_sequence(
-    connection: &Connection,
-    name: &str,
-) -> Result<Option<Sequence>, SourceError> {
+pub(crate) async fn named_sequence(connection: &Connection, name: &str) -> Result<Option<Sequence>, SourceError> {
     let sql = format!("SELECT {SEQUENCE} FROM pg_sequence s WHERE s.seqrelid = to_regclass({})", SQL.literal(name));
     Ok(connection.query("describe the sequence", sql).await?.first().and_then(|row| sequence(row, 0)))
 }

@@ -1,9 +1,9 @@
 //! Finds the column or expression for one event field: the configured one, or else the only column with a usual name.
 
 use super::known::History;
-use super::names::{Names, normalize};
+use crate::db::sql::{ColumnKind, join};
 use crate::error::refused;
-use crate::sql::{ColumnKind, join};
+use crate::shared::field_names::{Names, normalize};
 use crate::table::catalog::{Column, Description};
 use crate::table::definition::{Table, TableKind};
 use postbox_engine::SourceError;
@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 
 /// Where an event field comes from.
 #[derive(Clone, Debug)]
-pub(in crate::table) struct Field {
+pub(crate) struct Field {
     /// The value in SQL. It can be an operand without further parentheses.
-    pub(in crate::table) sql: String,
-    pub(in crate::table) kind: ColumnKind,
+    pub(crate) sql: String,
+    pub(crate) kind: ColumnKind,
     /// The column's name, or the expression as it was configured.
-    pub(in crate::table) label: String,
+    pub(crate) label: String,
     /// `None` for an expression.
-    pub(in crate::table) column: Option<Column>,
+    pub(crate) column: Option<Column>,
 }
 
 pub(super) struct Columns<'a> {

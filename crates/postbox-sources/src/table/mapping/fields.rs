@@ -1,36 +1,36 @@
 //! Finds the column or expression of each event field.
 
 use super::columns::{Columns, Field};
-use super::names::{self, Names};
 use super::problems::Problems;
 use super::recognized::Choice;
-use crate::sql::{ColumnKind, join};
+use crate::db::sql::{ColumnKind, join};
+use crate::shared::field_names::{self as names, Names};
 use crate::table::catalog::Column;
 use crate::table::definition::TableKind;
 use postbox_engine::SourceError;
 
-pub(in crate::table) struct Fields {
+pub(crate) struct Fields {
     /// `None` if the key is the id.
-    pub(in crate::table) event_id: Option<Field>,
-    pub(in crate::table) aggregate_type: Option<Field>,
-    pub(in crate::table) aggregate_id: Option<Field>,
-    pub(in crate::table) aggregate_seq: Option<Field>,
-    pub(in crate::table) event_type: Option<Field>,
-    pub(in crate::table) schema_version: Option<Field>,
-    pub(in crate::table) payload: Option<Field>,
+    pub(crate) event_id: Option<Field>,
+    pub(crate) aggregate_type: Option<Field>,
+    pub(crate) aggregate_id: Option<Field>,
+    pub(crate) aggregate_seq: Option<Field>,
+    pub(crate) event_type: Option<Field>,
+    pub(crate) schema_version: Option<Field>,
+    pub(crate) payload: Option<Field>,
     /// A second payload column for binary data, as in postbox's own outbox.
-    pub(in crate::table) payload_binary: Option<Field>,
-    pub(in crate::table) content_type: Option<Field>,
-    pub(in crate::table) headers: Option<Field>,
-    pub(in crate::table) destination: Option<Field>,
-    pub(in crate::table) created_at: Option<Field>,
-    pub(in crate::table) available_at: Option<Field>,
-    pub(in crate::table) attempts: Option<Field>,
-    pub(in crate::table) last_error: Option<Field>,
+    pub(crate) payload_binary: Option<Field>,
+    pub(crate) content_type: Option<Field>,
+    pub(crate) headers: Option<Field>,
+    pub(crate) destination: Option<Field>,
+    pub(crate) created_at: Option<Field>,
+    pub(crate) available_at: Option<Field>,
+    pub(crate) attempts: Option<Field>,
+    pub(crate) last_error: Option<Field>,
     /// Set if several columns could be the payload.
     pub(super) choice: Option<Choice>,
     /// An id of the row's own that the stream does not use, because its consumers already know derived ids.
-    pub(in crate::table) unused_id: Option<Field>,
+    pub(crate) unused_id: Option<Field>,
 }
 
 impl Fields {
@@ -83,7 +83,7 @@ impl Fields {
     }
 
     /// Every field, by its configuration key.
-    pub(in crate::table) fn all(&self) -> [(&'static str, Option<&Field>); 15] {
+    pub(crate) fn all(&self) -> [(&'static str, Option<&Field>); 15] {
         [
             ("event_id", self.event_id.as_ref()),
             ("aggregate_type", self.aggregate_type.as_ref()),

@@ -2,14 +2,14 @@
 //! and either can have come to mean something else.
 
 use super::{Field, Mapping};
-use crate::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
+use crate::db::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
 use crate::table::catalog;
 use crate::table::definition::TableKind;
 
 impl Mapping {
     /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It follows one that
     /// has locked the table, in the same transaction. `None` on MySQL, whose catalog is too slow for each statement.
-    pub(in crate::table) fn guard(&self) -> Option<String> {
+    pub(crate) fn guard(&self) -> Option<String> {
         (self.dialect == Dialect::Postgres && self.table.wal.is_none()).then(|| {
             format!("SELECT WHERE (CASE WHEN {} THEN '1' ELSE '{TABLE_CHANGED}' END)::int = 0", self.is_unchanged_sql())
         })
@@ -17,7 +17,7 @@ impl Mapping {
 
     /// For a transaction on MySQL that will be rolled back: keeps the table from being altered, and fails unless it still
     /// uses InnoDB. Another engine would keep the changes.
-    pub(in crate::table) fn innodb_guard(&self) -> String {
+    pub(crate) fn innodb_guard(&self) -> String {
         let schema = self.dialect.literal(&self.description.schema);
         let table = self.dialect.literal(&self.description.name);
 
@@ -37,19 +37,19 @@ impl Mapping {
     }
 
     /// A query on the table, followed by its [`guard`](Mapping::guard).
-    pub(in crate::table) fn guarded(&self, query: String) -> String {
+    pub(crate) fn guarded(&self, query: String) -> String {
         self.guard().into_iter().fold(query, |query, guard| format!("{query}; {guard}"))
     }
 
     /// The condition that the catalog still describes the table as it was mapped.
-    pub(in crate::table) fn is_unchanged_sql(&self) -> String {
+    pub(crate) fn is_unchanged_sql(&self) -> String {
         let table = &self.description;
         let version = catalog::version_sql(self.dialect, &table.schema, &table.name);
         format!("{version} = {}", self.dialect.literal(&table.version))
     }
 
     /// Whether a key can be handed out again, for example after `TRUNCATE`.
-    pub(in crate::table) fn has_numbered_keys(&self) -> bool {
+    pub(crate) fn has_numbered_keys(&self) -> bool {
         self.key.kind == ColumnKind::Integer && self.table.wal.is_none()
     }
 
@@ -65,7 +65,7 @@ impl Mapping {
     }
 
     /// SQL for a short text that differs between two rows with the same key.
-    pub(in crate::table) fn digest_sql(&self) -> String {
+    pub(crate) fn digest_sql(&self) -> String {
         let hash = |field: &Field| match (self.dialect, field.kind) {
             (Dialect::Postgres, ColumnKind::Timestamp) => format!("date_part('epoch', {})", field.sql),
             (Dialect::Postgres, _) => format!("hashtextextended({}::text COLLATE \"C\", 0)", field.sql),
@@ -75,7 +75,7 @@ impl Mapping {
     }
 
     /// Digests can be compared only while this stays the same.
-    pub(in crate::table) fn digest_basis(&self) -> String {
+    pub(crate) fn digest_basis(&self) -> String {
         let columns = self.digested_fields().filter_map(|field| field.column.as_ref());
         let columns = join(columns.map(|column| format!("{} {}", column.name, column.type_name)), ", ");
         format!("{:016x}", postbox_engine::key_of("digest", &columns))

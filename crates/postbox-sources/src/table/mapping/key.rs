@@ -1,8 +1,8 @@
 //! Chooses the column that identifies a row: the primary key of an outbox, or the position of an event store.
 
 use super::columns::{Columns, Field};
-use super::names;
-use crate::sql::ColumnKind;
+use crate::db::sql::ColumnKind;
+use crate::shared::field_names as names;
 use crate::table::catalog::{Column, Index};
 use crate::table::definition::TableKind;
 use postbox_engine::SourceError;

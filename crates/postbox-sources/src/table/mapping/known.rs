@@ -9,19 +9,19 @@ use crate::table::definition::{Table, TableKind};
 use std::sync::Arc;
 
 /// The word of a stream that follows the current rules. Any other follows those of postbox 0.2.
-pub(in crate::table) const RULES: &str = "rules=2";
+pub(crate) const RULES: &str = "rules=2";
 
 #[derive(Clone, Default)]
-pub(in crate::table) struct Known {
+pub(crate) struct Known {
     /// The namespace of derived ids.
-    pub(in crate::table) namespace: String,
+    pub(crate) namespace: String,
     /// `source_table` and `mapped_fields` of each stream. A WAL source has only its own streams here.
-    pub(in crate::table) streams: Arc<[(String, String)]>,
+    pub(crate) streams: Arc<[(String, String)]>,
 }
 
 /// The words of the streams that read one table.
 #[derive(Clone, Default)]
-pub(in crate::table) struct History {
+pub(crate) struct History {
     streams: Vec<String>,
 }
 
@@ -35,12 +35,12 @@ impl Known {
 }
 
 impl History {
-    pub(in crate::table) fn has_run(&self) -> bool {
+    pub(crate) fn has_run(&self) -> bool {
         !self.streams.is_empty()
     }
 
     /// All streams of a table share one mapping, so a new stream inherits the rules of an older one.
-    pub(in crate::table) fn has_current_rules(&self) -> bool {
+    pub(crate) fn has_current_rules(&self) -> bool {
         self.streams.iter().all(|words| words.split(' ').any(|word| word == RULES))
     }
 

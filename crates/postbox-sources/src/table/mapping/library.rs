@@ -9,7 +9,7 @@ use postbox_engine::SourceError;
 use std::sync::Arc;
 
 /// The library that the table seems to belong to, unless the configuration says.
-pub(in crate::table) fn unclaimed(table: &Table, description: &Description) -> Option<&'static Preset> {
+pub(crate) fn unclaimed(table: &Table, description: &Description) -> Option<&'static Preset> {
     let is_open = table.options.preset.is_none() && table.kind != TableKind::Wal && table.is_foreign();
     if is_open { Preset::recognize(description) } else { None }
 }

@@ -2,36 +2,37 @@
 
 use super::columns::{Columns, Field, expression};
 use super::recognized::Choice;
-use super::{names, status};
-use crate::sql::{ColumnKind, Dialect, join};
+use super::status;
+use crate::db::sql::{ColumnKind, Dialect, join};
+use crate::shared::field_names as names;
 use crate::table::catalog::Column;
 use crate::table::definition::TableKind;
 use postbox_engine::SourceError;
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::table) struct Marker {
+pub(crate) struct Marker {
     /// The SQL condition for rows that are still to be published.
-    pub(in crate::table) pending: String,
+    pub(crate) pending: String,
     /// The same for all rows without a mark, if the filter or another column keeps some of them from being sent.
-    pub(in crate::table) unmarked: Option<String>,
+    pub(crate) unmarked: Option<String>,
     /// The SQL condition for published rows. A row with a status such as `failed` meets neither condition. `None` if
     /// only `pending` is known.
-    pub(in crate::table) published: Option<String>,
+    pub(crate) published: Option<String>,
     /// The assignments that mark a row. `None` deletes it.
-    pub(in crate::table) assignments: Option<String>,
-    pub(in crate::table) field: Option<Field>,
+    pub(crate) assignments: Option<String>,
+    pub(crate) field: Option<Field>,
     /// A time that is written beside a status or a flag. It does not decide whether a row is pending.
-    pub(in crate::table) time: Option<Field>,
+    pub(crate) time: Option<Field>,
     /// The columns that keep a row from being sent.
-    pub(in crate::table) exclusions: Vec<Field>,
-    pub(in crate::table) is_status: bool,
+    pub(crate) exclusions: Vec<Field>,
+    pub(crate) is_status: bool,
     /// See [`status::Statuses::word`].
     pub(super) word: Option<String>,
 }
 
 impl Marker {
     /// The column that holds the time of publication.
-    pub(in crate::table) fn timestamp(&self) -> Option<&Field> {
+    pub(crate) fn timestamp(&self) -> Option<&Field> {
         self.field.as_ref().filter(|field| field.kind == ColumnKind::Timestamp).or(self.time.as_ref())
     }
 
@@ -128,7 +129,7 @@ fn is_unset(columns: &Columns<'_>, column: &Column) -> Option<String> {
 }
 
 /// The condition that a flag or an optional time is not set. `None` for any other column.
-pub(in crate::table) fn unset_condition(dialect: Dialect, column: &Column) -> Option<String> {
+pub(crate) fn unset_condition(dialect: Dialect, column: &Column) -> Option<String> {
     let name = dialect.identifier(&column.name);
     let unset = match column.kind {
         ColumnKind::Timestamp => return column.nullable.then(|| format!("{name} IS NULL")),

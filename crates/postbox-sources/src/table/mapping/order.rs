@@ -1,23 +1,23 @@
 //! Chooses the order in which pending rows are read, and says what that order guarantees.
 
 use super::columns::{Columns, Field};
-use crate::sql::{ColumnKind, Dialect};
+use crate::db::sql::{ColumnKind, Dialect};
 use crate::table::catalog::Sequence;
 use postbox_engine::SourceError;
 
 #[derive(Clone, Debug)]
-pub(in crate::table) struct Order {
-    pub(in crate::table) guarantee: Guarantee,
+pub(crate) struct Order {
+    pub(crate) guarantee: Guarantee,
     /// The `ORDER BY` list that puts the oldest rows first.
-    pub(in crate::table) oldest_first: String,
+    pub(crate) oldest_first: String,
     /// The first column of that list, which an index should cover.
-    pub(in crate::table) leading: Option<Field>,
+    pub(crate) leading: Option<Field>,
     /// The column or expression that decides the order, for messages.
-    pub(in crate::table) label: String,
+    pub(crate) label: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::table) enum Guarantee {
+pub(crate) enum Guarantee {
     /// By a number that the database draws at the INSERT.
     Serial,
     /// By the number that each event has within its aggregate.

@@ -3,7 +3,7 @@
 use postbox_engine::SourceError;
 
 #[derive(Default)]
-pub(in crate::table) struct Problems(pub(in crate::table) Vec<SourceError>);
+pub(crate) struct Problems(pub(crate) Vec<SourceError>);
 
 impl Problems {
     /// The value, or `None` after noting the error.

@@ -3,8 +3,8 @@
 
 use super::Mapping;
 use super::known::{RULES, short_hash};
+use crate::db::sql::join;
 use crate::error::refused;
-use crate::sql::join;
 use postbox_engine::SourceError;
 
 /// Several columns with usual names, among which a rule has chosen. That is safe only as long as they stay the same.
@@ -23,7 +23,7 @@ impl Choice {
 impl Mapping {
     /// The words that a stream stores: the fields that are left to be recognized and have a column, and what
     /// [`known`](super::known) reads.
-    pub(in crate::table) fn recognized_fields(&self) -> String {
+    pub(crate) fn recognized_fields(&self) -> String {
         let recognized =
             self.fields.all().into_iter().filter(|(key, field)| field.is_some() && is_left_open(self, key));
         let rules = self.history.has_current_rules().then(|| RULES.to_owned());
@@ -37,7 +37,7 @@ impl Mapping {
     }
 
     /// Why a stream does not send the ids that its rows have, and a hint.
-    pub(in crate::table) fn unused_id_warning(&self) -> Option<(String, String)> {
+    pub(crate) fn unused_id_warning(&self) -> Option<(String, String)> {
         let (own, key) = (&self.fields.unused_id.as_ref()?.label, &self.key.label);
         Some((
             format!(
@@ -52,14 +52,14 @@ impl Mapping {
     }
 
     /// The first of this mapping's fields that `other` does not have.
-    pub(in crate::table) fn field_missing_from(&self, other: &Mapping) -> Option<&'static str> {
+    pub(crate) fn field_missing_from(&self, other: &Mapping) -> Option<&'static str> {
         let mut pairs = self.fields.all().into_iter().zip(other.fields.all());
         pairs.find(|((_, own), (_, others))| own.is_some() && others.is_none()).map(|((key, _), _)| key)
     }
 
     /// The columns by which another table looks like this one: those of the id, the aggregate and the payload. All columns
     /// if those fields are expressions.
-    pub(in crate::table) fn identifying_columns(&self) -> Vec<&str> {
+    pub(crate) fn identifying_columns(&self) -> Vec<&str> {
         let fields = [Some(self.id_field()), self.fields.aggregate_id.as_ref(), self.fields.payload.as_ref()];
         let is_mapped =
             |name: &&str| fields.iter().flatten().any(|field| field.column.is_some() && field.label == *name);
@@ -69,7 +69,7 @@ impl Mapping {
     }
 
     /// Refuses a mapping that lacks one of the fields that `recognized_fields` returned earlier.
-    pub(in crate::table) fn require_fields(&self, earlier: &str) -> Result<(), SourceError> {
+    pub(crate) fn require_fields(&self, earlier: &str) -> Result<(), SourceError> {
         let is_new = |choice: &Choice| !earlier.is_empty() && earlier.split(' ').all(|word| word != choice.word());
         if let Some(Choice { key, columns }) = self.choices().find(is_new) {
             return Err(refused(format!(

@@ -1,8 +1,8 @@
 //! Finds the sequence that generates an event store's positions, and refuses one that hands them out of order.
 
 use super::Mapping;
+use crate::db::sql::{Connection, join};
 use crate::error::refused;
-use crate::sql::{Connection, join};
 use crate::table::catalog::{self, Sequence};
 use postbox_engine::SourceError;
 
@@ -46,7 +46,7 @@ pub(super) async fn find(connection: &Connection, mapping: &Mapping) -> Result<S
 }
 
 /// A position from a cached block can commit long after its gap was given up.
-pub(in crate::table) fn require_monotonic(sequence: &Sequence) -> Result<(), SourceError> {
+pub(crate) fn require_monotonic(sequence: &Sequence) -> Result<(), SourceError> {
     let Sequence { name, cache, increment, .. } = sequence;
     match sequence.is_monotonic() {
         true => Ok(()),

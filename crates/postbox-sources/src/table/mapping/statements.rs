@@ -1,9 +1,9 @@
 //! The SQL that addresses rows of the mapped table by key, and the only statements that ever write to that table.
 
 use super::{Field, Guarantee, Mapping};
-use crate::acts::Moment;
+use crate::admin::acts::Moment;
+use crate::db::sql::{Dialect, join};
 use crate::error::refused;
-use crate::sql::{Dialect, join};
 use postbox_engine::SourceError;
 
 /// Keys per statement. MySQL abandons the index for a list that exceeds its optimizer's memory limit.
@@ -13,12 +13,12 @@ const STORED_CHARS_MAX: usize = 1_000;
 
 impl Mapping {
     /// The key as text. It is qualified, so that it also works in a subquery on a side table.
-    pub(in crate::table) fn key_text(&self) -> String {
+    pub(crate) fn key_text(&self) -> String {
         self.dialect.key_text(&format!("{}.{}", self.name, self.key.sql), self.key.kind)
     }
 
     /// `TABLE WHERE ..` for the rows with these keys.
-    pub(in crate::table) fn rows_with(&self, keys: &[impl AsRef<str>]) -> String {
+    pub(crate) fn rows_with(&self, keys: &[impl AsRef<str>]) -> String {
         format!("{} WHERE {}", self.by_key(), self.key_is(keys))
     }
 
@@ -35,17 +35,17 @@ impl Mapping {
     }
 
     /// A field as text, or NULL if it is not mapped.
-    pub(in crate::table) fn text(&self, field: Option<&Field>) -> String {
+    pub(crate) fn text(&self, field: Option<&Field>) -> String {
         field.map_or("NULL".into(), |field| self.dialect.text(&field.sql, field.kind))
     }
 
     /// A time in microseconds, or NULL if it is not mapped.
-    pub(in crate::table) fn micros(&self, field: Option<&Field>) -> String {
+    pub(crate) fn micros(&self, field: Option<&Field>) -> String {
         field.map_or("NULL".into(), |field| self.dialect.micros(&field.sql))
     }
 
     /// The `ORDER BY` list that keeps the events of each aggregate in order, over any number of rows.
-    pub(in crate::table) fn replay_order(&self) -> String {
+    pub(crate) fn replay_order(&self) -> String {
         match self.fields.aggregate_seq.as_ref().filter(|_| self.order.guarantee == Guarantee::Sequence) {
             Some(sequence) => format!("{}, {}", sequence.sql, self.order.oldest_first),
             None => self.order.oldest_first.clone(),
@@ -55,7 +55,7 @@ impl Mapping {
     /// Marks or deletes published rows. There are no such statements for an event store.
     ///
     /// They select by key alone. With the pending condition, a planner with stale statistics would scan the backlog.
-    pub(in crate::table) fn mark_published(&self, keys: &[impl AsRef<str>]) -> Vec<String> {
+    pub(crate) fn mark_published(&self, keys: &[impl AsRef<str>]) -> Vec<String> {
         match self.marker().map(|marker| &marker.assignments) {
             None => Vec::new(),
             Some(None) => self.delete(keys, "true"),
@@ -63,12 +63,12 @@ impl Mapping {
         }
     }
 
-    pub(in crate::table) fn update(&self, assignments: &str, keys: &[impl AsRef<str>]) -> String {
+    pub(crate) fn update(&self, assignments: &str, keys: &[impl AsRef<str>]) -> String {
         format!("UPDATE {} SET {assignments} WHERE {}", self.by_key(), self.key_is(keys))
     }
 
     /// Deletes the rows with these keys that meet `condition`.
-    pub(in crate::table) fn delete(&self, keys: &[impl AsRef<str>], condition: &str) -> Vec<String> {
+    pub(crate) fn delete(&self, keys: &[impl AsRef<str>], condition: &str) -> Vec<String> {
         // For a list that covers much of the table, MariaDB scans it despite any hint, and waits for uncommitted rows.
         let keys_max = if self.dialect == Dialect::MySql { 1 } else { KEYS_MAX };
         let delete = |keys| format!("DELETE FROM {} WHERE {} AND ({condition}) IS TRUE", self.name, self.key_is(keys));
@@ -76,7 +76,7 @@ impl Mapping {
     }
 
     /// Copies a failure into the table's own columns for attempts and errors, if it has any.
-    pub(in crate::table) fn record_failure(&self, attempts: u32, error: &str, keys: &[&str]) -> Vec<String> {
+    pub(crate) fn record_failure(&self, attempts: u32, error: &str, keys: &[&str]) -> Vec<String> {
         let attempts = self.fields.attempts.as_ref().map(|field| {
             let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
             let max = match type_name {
@@ -97,11 +97,11 @@ impl Mapping {
     }
 
     /// A literal for a text column of a side table. Long text is cut.
-    pub(in crate::table) fn stored(&self, text: &str) -> String {
+    pub(crate) fn stored(&self, text: &str) -> String {
         self.dialect.literal(&fit(text, STORED_CHARS_MAX, self.stores_unicode))
     }
 
-    pub(in crate::table) fn stored_optional(&self, text: Option<&str>) -> String {
+    pub(crate) fn stored_optional(&self, text: Option<&str>) -> String {
         text.map_or("NULL".into(), |text| self.stored(text))
     }
 
@@ -109,7 +109,7 @@ impl Mapping {
     ///
     /// # Errors
     /// Retention is on, but the table does not show which rows are published, or how old they are.
-    pub(in crate::table) fn expired_condition(&self, now: i64) -> Result<Option<String>, SourceError> {
+    pub(crate) fn expired_condition(&self, now: i64) -> Result<Option<String>, SourceError> {
         let (Some(age), Some(marker)) = (self.table.options.delete_after, self.marker()) else { return Ok(None) };
         let time = marker.timestamp().or(self.fields.created_at.as_ref());
         let (Some(published), Some(time)) = (&marker.published, time) else {
@@ -131,7 +131,7 @@ impl Mapping {
 
     /// The condition that a row's time of publication is what some languages write instead of NULL, such as Go's year 1.
     /// Such a row was probably never sent. `None` unless the marker is a timestamp.
-    pub(in crate::table) fn has_zero_marker(&self) -> Option<String> {
+    pub(crate) fn has_zero_marker(&self) -> Option<String> {
         Some(format!("({} < '1970-01-03')", self.marker().filter(|marker| marker.time.is_none())?.timestamp()?.sql))
     }
 }

@@ -3,8 +3,8 @@
 
 use super::columns::Columns;
 use super::known::{History, short_hash};
-use super::names;
-use crate::sql::{ColumnKind, Connection, Dialect, join};
+use crate::db::sql::{ColumnKind, Connection, Dialect, join};
+use crate::shared::field_names as names;
 use crate::table::catalog::{self, Column, Description};
 use crate::table::definition::{Table, TableKind};
 use postbox_engine::SourceError;

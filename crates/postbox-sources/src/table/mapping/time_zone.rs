@@ -2,24 +2,21 @@
 //! but most ORMs write UTC. The two differ unless the server's zone is UTC.
 
 use super::{Field, Mapping};
-use crate::sql::{Connection, Dialect, Zone, join};
+use crate::db::sql::{Connection, Dialect, Zone, join};
 use postbox_engine::SourceError;
 
 /// One date in each half of the year, because of daylight saving time, with its Unix time in UTC.
 const PROBES: [(&str, i64); 2] = [("2026-01-01", 1_767_225_600), ("2026-07-01", 1_782_864_000)];
 
-pub(in crate::table) struct Ambiguity {
-    pub(in crate::table) problem: String,
-    pub(in crate::table) hint: String,
+pub(crate) struct Ambiguity {
+    pub(crate) problem: String,
+    pub(crate) hint: String,
     /// The server's zone would send events at the wrong time, or contradicts the name of a column.
     pub(super) needs_answer: bool,
 }
 
 /// `None` if `time_zone` is configured, every timestamp has a zone, or the server's zone is UTC.
-pub(in crate::table) async fn ambiguity(
-    connection: &Connection,
-    mapping: &Mapping,
-) -> Result<Option<Ambiguity>, SourceError> {
+pub(crate) async fn ambiguity(connection: &Connection, mapping: &Mapping) -> Result<Option<Ambiguity>, SourceError> {
     let lacks_zone = |field: &&Field| {
         let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
         type_name.ends_with("without time zone") || type_name.starts_with("datetime")

@@ -1,6 +1,6 @@
 //! Turns the text of a preset into SQL for one table, whose columns may be written in any naming style.
 
-use crate::sql::{Dialect, join};
+use crate::db::sql::{Dialect, join};
 use crate::table::catalog::Description;
 use std::collections::BTreeMap;
 

@@ -3,9 +3,10 @@
 
 mod expand;
 
-use super::catalog::{Description, normalize};
+use super::catalog::Description;
 use super::options::TableOptions;
-use crate::sql::{Dialect, join};
+use crate::db::sql::{Dialect, join};
+use crate::shared::field_names::normalize;
 use expand::Names;
 use serde::Deserialize;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 
 use super::schema::TABLES;
 use crate::admin::Roles;
-use crate::sql::Dialect;
+use crate::db::sql::Dialect;
 use crate::table::catalog;
 use crate::table::definition::{Table, TableKind};
 use postbox_engine::SourceError;
@@ -12,10 +12,10 @@ const SQL: Dialect = Dialect::Postgres;
 const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
 
 /// The least grants that a relay needs. The writers of an existing table keep the privileges that they have.
-pub(in crate::table) fn script(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
+pub(crate) fn script(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
     let (dialect, options) = (table.dialect(), &table.options);
     if part != "outbox" {
-        return crate::postgres::roles::part_script(&table.location.schema, part, roles);
+        return crate::db::postgres::roles::part_script(&table.location.schema, part, roles);
     }
     let (schema, relay) = (dialect.identifier(&table.location.schema), roles.relay.as_ref().unwrap_or(&roles.writer));
     let relay = dialect.identifier(relay);
@@ -59,7 +59,7 @@ pub(in crate::table) fn script(table: &Table, part: &str, roles: &Roles) -> Resu
         let writer = dialect.identifier(&roles.writer);
         lines.push(format!(
             "GRANT INSERT, SELECT ({}) ON {name} TO {writer};",
-            crate::postgres::roles::GENERATED_COLUMNS
+            crate::db::postgres::roles::GENERATED_COLUMNS
         ));
     }
     Ok(lines.join("\n") + "\n")

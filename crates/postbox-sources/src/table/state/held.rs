@@ -1,7 +1,7 @@
 //! Reads held rows for the engine: the keys that are held, and the events that are ready to be sent.
 
 use super::FINISHED;
-use crate::sql::{Connection, Row, join};
+use crate::db::sql::{Connection, Row, join};
 use crate::table::mapping::Mapping;
 use crate::table::rows::{Fetched, Fetcher};
 use postbox_engine::{
@@ -23,12 +23,12 @@ const IS_SAME_EVENT: &str = "h.event_id = CAST(lower(outbox.event_id) AS BINARY)
 /// The SQL condition that a row of the source table has no unfinished held row.
 ///
 /// A scalar subquery makes the server probe the index for each row. With stale statistics, a join could be quadratic.
-pub(in crate::table) fn is_not_held(mapping: &Mapping, stream: &str) -> String {
+pub(crate) fn is_not_held(mapping: &Mapping, stream: &str) -> String {
     format!("(SELECT 1 FROM {} AND h.state NOT IN {FINISHED} LIMIT 1) IS NULL", first_deliveries(mapping, stream))
 }
 
 /// `table_held h WHERE ..` for the first deliveries of the enclosing query's row.
-pub(in crate::table) fn first_deliveries(mapping: &Mapping, stream: &str) -> String {
+pub(crate) fn first_deliveries(mapping: &Mapping, stream: &str) -> String {
     let same_event = if mapping.table.is_own { format!(" AND {IS_SAME_EVENT}") } else { String::new() };
     format!(
         "{} h{} WHERE h.row_key = {} AND h.stream = {} AND h.replay = 0{same_event}",
@@ -40,7 +40,7 @@ pub(in crate::table) fn first_deliveries(mapping: &Mapping, stream: &str) -> Str
 }
 
 /// The SQL condition for these held rows.
-pub(in crate::table) fn with_ids(ids: impl IntoIterator<Item = HeldId>) -> String {
+pub(crate) fn with_ids(ids: impl IntoIterator<Item = HeldId>) -> String {
     let mut ids: Vec<HeldId> = ids.into_iter().collect();
     ids.sort_unstable_by_key(|(_, replay)| *replay);
     let group = |ids: &[HeldId]| format!("replay = {} AND id IN ({})", ids[0].1, join(ids.iter().map(|id| id.0), ","));
@@ -52,10 +52,10 @@ pub(in crate::table) fn with_ids(ids: impl IntoIterator<Item = HeldId>) -> Strin
 }
 
 /// The held rows of one stream.
-pub(in crate::table) struct HeldRows<'a> {
-    pub(in crate::table) connection: &'a Connection,
-    pub(in crate::table) mapping: &'a Mapping,
-    pub(in crate::table) stream: &'a str,
+pub(crate) struct HeldRows<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) stream: &'a str,
 }
 
 struct Ready {
@@ -75,7 +75,7 @@ impl HeldRows<'_> {
 
     /// After `TRUNCATE`, new events in postbox's own outbox get the keys of held ones. Those that meet `condition` get a key
     /// that no row has, and are then discarded like any event whose row was deleted.
-    pub(in crate::table) async fn release_reused_keys(&self, condition: &str) -> Result<(), SourceError> {
+    pub(crate) async fn release_reused_keys(&self, condition: &str) -> Result<(), SourceError> {
         if !self.mapping.table.is_own {
             return Ok(());
         }
@@ -99,12 +99,12 @@ impl HeldRows<'_> {
     }
 
     /// The lowest id that sorts after every held row.
-    pub(in crate::table) async fn next_id(&self) -> Result<i64, SourceError> {
+    pub(crate) async fn next_id(&self) -> Result<i64, SourceError> {
         let sql = format!("SELECT max(id) FROM {}", self.mapping.table.side_table("held"));
         Ok(self.connection.query_one(ACTION, sql).await?.int(0) + 1)
     }
 
-    pub(in crate::table) async fn load(&self, policy: DeadPolicy, known: &[HeldId]) -> Result<Loaded, SourceError> {
+    pub(crate) async fn load(&self, policy: DeadPolicy, known: &[HeldId]) -> Result<Loaded, SourceError> {
         let dialect = self.mapping.dialect;
         // Read first, so that a concurrent operation causes a reload.
         let summary = format!(
@@ -132,7 +132,7 @@ impl HeldRows<'_> {
 
     /// Also returns the ready rows whose event was deleted, or was marked as published by someone else. `obstacles` tells
     /// which of some pending rows cannot be marked, and why.
-    pub(in crate::table) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
+    pub(crate) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
         &self,
         fetcher: &Fetcher,
         query: &HeldQuery,
@@ -235,6 +235,6 @@ impl HeldRows<'_> {
 }
 
 /// A negative number of microseconds is zero.
-pub(in crate::table) fn duration(micros: i64) -> Duration {
+pub(crate) fn duration(micros: i64) -> Duration {
     Duration::from_micros(micros.max(0).unsigned_abs())
 }

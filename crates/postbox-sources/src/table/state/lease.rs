@@ -2,15 +2,15 @@
 //! former owner from writing. The row also remembers what the stream reads, so that its state is never applied to
 //! another table.
 
+use crate::admin::leases::{HeldLease, Takeover};
 use crate::admin::pause::PAUSE;
+use crate::config::{SourceConfig, Told};
+use crate::db::sql::{Connection, Dialect, Row};
 use crate::error::{refused, sink_not_configured};
-use crate::internal::lease::Renewal;
-use crate::internal::{HeldLease, Takeover};
-use crate::postgres::presence::{self, ANNOUNCING, LeaseRow, extend_window_sql, may_shorten_sql};
-use crate::sql::{Connection, Dialect, Row};
+use crate::shared::lease::Renewal;
+use crate::shared::presence::{self, ANNOUNCING, LeaseRow, extend_window_sql, may_shorten_sql};
 use crate::table::definition::{Table, TableKind, Wal};
 use crate::table::mapping::Mapping;
-use crate::{SourceConfig, Told};
 use postbox_engine::SourceError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,12 +18,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// A lease row as it was read.
-pub(in crate::table) struct Stored {
-    pub(in crate::table) stream: String,
+pub(crate) struct Stored {
+    pub(crate) stream: String,
     source_table: String,
     marker: Option<String>,
     /// The SQL condition for the stream's pending rows. `None` for an event store.
-    pub(in crate::table) pending: Option<String>,
+    pub(crate) pending: Option<String>,
     deletes: bool,
     mapped_fields: String,
     has_sink: bool,
@@ -31,29 +31,29 @@ pub(in crate::table) struct Stored {
     owner: Option<String>,
     holder: Option<String>,
     /// `None` if the lease is free.
-    pub(in crate::table) remaining: Option<Duration>,
-    pub(in crate::table) error: Option<String>,
-    pub(in crate::table) settled_at: Option<i64>,
-    pub(in crate::table) start_position: Option<i64>,
-    pub(in crate::table) checkpoint: Option<String>,
+    pub(crate) remaining: Option<Duration>,
+    pub(crate) error: Option<String>,
+    pub(crate) settled_at: Option<i64>,
+    pub(crate) start_position: Option<i64>,
+    pub(crate) checkpoint: Option<String>,
     crashes: CrashHistory,
     in_flight: Option<String>,
     baseline: Option<String>,
 }
 
 /// A stream's baseline and the namespace that it applies to, for side tables that cannot store it yet.
-pub(in crate::table) type Remembered = Arc<Mutex<Option<(String, String)>>>;
+pub(crate) type Remembered = Arc<Mutex<Option<(String, String)>>>;
 
 /// See [`postbox_engine::Crashes`]. The suspect is in its stored form.
 #[derive(Clone, Debug, Default)]
-pub(in crate::table) struct CrashHistory {
-    pub(in crate::table) relays: u32,
-    pub(in crate::table) suspect: Option<String>,
-    pub(in crate::table) blamed: u32,
+pub(crate) struct CrashHistory {
+    pub(crate) relays: u32,
+    pub(crate) suspect: Option<String>,
+    pub(crate) blamed: u32,
 }
 
 /// Reads the lease rows that meet a condition.
-pub(in crate::table) async fn read(
+pub(crate) async fn read(
     connection: &Connection,
     mapping: &Mapping,
     condition: &str,
@@ -102,7 +102,7 @@ pub(super) async fn mappings(connection: &Connection, table: &Table) -> Result<V
 }
 
 /// The streams that read this table with this marker.
-pub(in crate::table) async fn streams(connection: &Connection, mapping: &Mapping) -> Result<Vec<Stored>, SourceError> {
+pub(crate) async fn streams(connection: &Connection, mapping: &Mapping) -> Result<Vec<Stored>, SourceError> {
     let (table, marker) = (source_table(mapping), marker(mapping));
     let mut all = read(connection, mapping, "true").await?;
     all.retain(|stored| stored.source_table == table && stored.marker == marker);
@@ -110,7 +110,7 @@ pub(in crate::table) async fn streams(connection: &Connection, mapping: &Mapping
 }
 
 /// The other streams that read this table, with any marker or as an event store.
-pub(in crate::table) async fn other_streams(
+pub(crate) async fn other_streams(
     connection: &Connection,
     mapping: &Mapping,
     stream: &str,
@@ -122,7 +122,7 @@ pub(in crate::table) async fn other_streams(
 
 /// Reads a stream's row, after checking that the mapping suits it and takes no rows from another stream. `None` if the
 /// stream is new.
-pub(in crate::table) async fn find(
+pub(crate) async fn find(
     connection: &Connection,
     mapping: &Mapping,
     stream: &str,
@@ -154,11 +154,7 @@ pub(in crate::table) async fn find(
 }
 
 /// Takes this process's advisory lock if early takeover is supported, and returns whether it is.
-pub(in crate::table) async fn announce(
-    connection: &Connection,
-    table: &Table,
-    holder: &str,
-) -> Result<bool, SourceError> {
+pub(crate) async fn announce(connection: &Connection, table: &Table, holder: &str) -> Result<bool, SourceError> {
     if table.dialect() != Dialect::Postgres
         || connection
             .query(ANNOUNCING, presence::is_supported_sql(&table.side_table("lease"), presence::LEASE_COLUMNS))
@@ -175,7 +171,7 @@ fn lease_row(dialect: Dialect) -> LeaseRow<'static> {
 }
 
 /// The leases that relays hold now.
-pub(in crate::table) async fn held(connection: &Connection, mapping: &Mapping) -> Result<Vec<HeldLease>, SourceError> {
+pub(crate) async fn held(connection: &Connection, mapping: &Mapping) -> Result<Vec<HeldLease>, SourceError> {
     let (is_postgres, remaining) = (mapping.dialect == Dialect::Postgres, remaining(mapping));
     let sql = format!(
         "SELECT stream, {remaining}, duration, {} FROM {} l WHERE {remaining} IS NOT NULL",
@@ -198,7 +194,7 @@ pub(in crate::table) async fn held(connection: &Connection, mapping: &Mapping) -
 }
 
 /// Frees the lease if this process holds it, in whichever term. `error` is SQL.
-pub(in crate::table) async fn release(
+pub(crate) async fn release(
     connection: &Connection,
     table: &Table,
     holder: &str,
@@ -212,7 +208,7 @@ pub(in crate::table) async fn release(
 }
 
 /// Shows why this process cannot start the stream, unless another relay is running it.
-pub(in crate::table) async fn store_error(candidate: &Candidate<'_>, error: &SourceError) {
+pub(crate) async fn store_error(candidate: &Candidate<'_>, error: &SourceError) {
     let Candidate { connection, mapping, config, holder, .. } = candidate;
     let sql = format!(
         "UPDATE {} SET error = {} WHERE stream = {} AND (holder = '{holder}' OR {} IS NULL)",
@@ -225,11 +221,7 @@ pub(in crate::table) async fn store_error(candidate: &Candidate<'_>, error: &Sou
 }
 
 /// Whether an operator has paused the stream.
-pub(in crate::table) async fn is_paused(
-    connection: &Connection,
-    table: &Table,
-    stream: &str,
-) -> Result<bool, SourceError> {
+pub(crate) async fn is_paused(connection: &Connection, table: &Table, stream: &str) -> Result<bool, SourceError> {
     let sql = format!(
         "SELECT verb FROM {} WHERE stream = {} AND verb IN ('pause', 'resume') ORDER BY id DESC LIMIT 1",
         table.side_table("operation"),
@@ -271,7 +263,7 @@ impl Stored {
     }
 
     /// What the stream relies on, in the form that its kind of source stores. `None` until a relay has stored it.
-    pub(in crate::table) fn baseline<T: DeserializeOwned>(&self, mapping: &Mapping) -> Result<Option<T>, SourceError> {
+    pub(crate) fn baseline<T: DeserializeOwned>(&self, mapping: &Mapping) -> Result<Option<T>, SourceError> {
         self.baseline.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
             refused(format!(
                 "the baseline of stream {} is damaged ({error}); hint: restore it or, to accept the table as it is, run UPDATE \
@@ -284,12 +276,12 @@ impl Stored {
     }
 
     /// The relay that holds the lease now.
-    pub(in crate::table) fn live_owner(&self) -> Option<&str> {
+    pub(crate) fn live_owner(&self) -> Option<&str> {
         self.remaining.and(self.owner.as_deref())
     }
 
     /// Refuses a mapping that would misread the stream's state, or that has lost a field since the last lease term.
-    pub(in crate::table) fn verify(&self, mapping: &Mapping) -> Result<(), SourceError> {
+    pub(crate) fn verify(&self, mapping: &Mapping) -> Result<(), SourceError> {
         let (stream, now) = (&self.stream, source_table(mapping));
         if self.source_table != now {
             return Err(refused(format!(
@@ -307,23 +299,23 @@ impl Stored {
 }
 
 /// One relay's view of one stream's lease.
-pub(in crate::table) struct Candidate<'a> {
-    pub(in crate::table) connection: &'a Connection,
-    pub(in crate::table) mapping: &'a Mapping,
-    pub(in crate::table) config: &'a SourceConfig,
+pub(crate) struct Candidate<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) config: &'a SourceConfig,
     /// Identifies this process, because two relays may have the same name.
-    pub(in crate::table) holder: &'a str,
-    pub(in crate::table) remembered: &'a Remembered,
+    pub(crate) holder: &'a str,
+    pub(crate) remembered: &'a Remembered,
 }
 
 /// An acquired lease.
-pub(in crate::table) struct Lease {
+pub(crate) struct Lease {
     table: String,
     /// The SQL condition for the lease row, as long as this term owns it.
     owned: String,
     now: &'static str,
     duration: i64,
-    pub(in crate::table) crashes: CrashHistory,
+    pub(crate) crashes: CrashHistory,
     dialect: Dialect,
     /// Where the baseline goes, and with which namespace, if the lease table has no column for it.
     remembered: Option<(Remembered, String)>,
@@ -331,7 +323,7 @@ pub(in crate::table) struct Lease {
 
 impl Candidate<'_> {
     /// Reads the stream's row, after checking that this relay may serve the stream. `None` if the stream is new.
-    pub(in crate::table) async fn find(&self) -> Result<Option<Stored>, SourceError> {
+    pub(crate) async fn find(&self) -> Result<Option<Stored>, SourceError> {
         let stored = find(self.connection, self.mapping, &self.config.stream).await?;
         if stored.as_ref().is_some_and(|stored| stored.has_sink) && self.config.told == Told::Nothing {
             return Err(sink_not_configured(&self.config.stream));
@@ -340,7 +332,7 @@ impl Candidate<'_> {
     }
 
     /// Creates the stream's row, unless another relay just did.
-    pub(in crate::table) async fn register(&self, start_position: Option<i64>) -> Result<(), SourceError> {
+    pub(crate) async fn register(&self, start_position: Option<i64>) -> Result<(), SourceError> {
         let dialect = self.mapping.dialect;
         let start = start_position.map(|position| position.to_string());
         let sql = format!(
@@ -363,7 +355,7 @@ impl Candidate<'_> {
     }
 
     /// Makes the lease expire with its send window, if the holder has disconnected. Only for PostgreSQL.
-    pub(in crate::table) async fn shorten(&self) -> Result<(), SourceError> {
+    pub(crate) async fn shorten(&self) -> Result<(), SourceError> {
         let (dialect, stream) = (self.mapping.dialect, &self.config.stream);
         let sql = format!(
             "UPDATE {} SET expires_at = window_until WHERE stream = {} AND {} RETURNING 1",
@@ -380,7 +372,7 @@ impl Candidate<'_> {
     /// How long another relay still holds the lease.
     ///
     /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
-    pub(in crate::table) fn must_wait(&self, stored: &Stored) -> Option<Duration> {
+    pub(crate) fn must_wait(&self, stored: &Stored) -> Option<Duration> {
         stored.remaining.filter(|_| stored.holder.as_deref() != Some(self.holder) && !self.evicts(stored))
     }
 
@@ -390,7 +382,7 @@ impl Candidate<'_> {
 
     /// Takes the lease, unless it has changed hands or was renewed since `stored` was read. Also returns the row as it is
     /// afterwards, when no former owner can change it any more.
-    pub(in crate::table) async fn take(&self, stored: &Stored) -> Result<Option<(Lease, Stored)>, SourceError> {
+    pub(crate) async fn take(&self, stored: &Stored) -> Result<Option<(Lease, Stored)>, SourceError> {
         let (mapping, dialect) = (self.mapping, self.mapping.dialect);
         let (stream, holder) = (dialect.literal(&self.config.stream), dialect.literal(self.holder));
         let lease = Lease {
@@ -453,7 +445,7 @@ impl Candidate<'_> {
 
 impl Lease {
     /// Extends the lease, and stores the send window if there is one. `error` is SQL.
-    pub(in crate::table) async fn renew(
+    pub(crate) async fn renew(
         &self,
         connection: &Connection,
         error: &str,
@@ -471,7 +463,7 @@ impl Lease {
     }
 
     /// The statement that stores a baseline, for [`Lease::write`]. `None` if it is kept in memory instead.
-    pub(in crate::table) fn store_baseline(&self, baseline: &impl Serialize) -> Option<String> {
+    pub(crate) fn store_baseline(&self, baseline: &impl Serialize) -> Option<String> {
         let json = serde_json::to_string(baseline).expect("strings and numbers always serialize");
         if let Some((remembered, namespace)) = &self.remembered {
             *remembered.lock().unwrap_or_else(PoisonError::into_inner) = Some((json, namespace.clone()));
@@ -482,13 +474,13 @@ impl Lease {
 
     /// A statement that fails if `rows`, which follows `FROM`, selects any. Plain SQL cannot raise an error, so it violates
     /// a constraint instead.
-    pub(in crate::table) fn fail_if_any(&self, rows: &str) -> String {
+    pub(crate) fn fail_if_any(&self, rows: &str) -> String {
         format!("INSERT INTO {} (stream) SELECT NULL FROM {rows}", self.table)
     }
 
     /// Applies `assignments` to the lease row and runs `statements`, in one transaction that fails unless this term still
     /// owns the lease.
-    pub(in crate::table) async fn write(
+    pub(crate) async fn write(
         &self,
         connection: &Connection,
         action: &'static str,

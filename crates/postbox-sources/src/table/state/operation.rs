@@ -7,39 +7,35 @@
 use super::FINISHED;
 use super::held::{HeldRows, with_ids};
 use super::record::HeldWriter;
-use crate::acts::{self, Act, Done, Verb};
+use crate::admin::acts::{self, Act, Done, Verb};
+use crate::db::sql::{Connection, Row};
 use crate::error::refused;
-use crate::sql::{Connection, Row};
 use crate::table::mapping::Mapping;
 use postbox_engine::{Event, EventParts, HeldChange, HeldId, HeldState, PageBuilder, SourceError};
 use std::collections::HashMap;
 
 const ACTION: &str = "change held events";
 /// Held rows per transaction, so that the lease row is locked for only a fraction of a second.
-pub(in crate::table) const BATCH: usize = 2_000;
+pub(crate) const BATCH: usize = 2_000;
 
-pub(in crate::table) struct Operation<'a> {
-    pub(in crate::table) connection: &'a Connection,
-    pub(in crate::table) mapping: &'a Mapping,
-    pub(in crate::table) stream: &'a str,
-    pub(in crate::table) act: &'a Act,
-    pub(in crate::table) done: Done,
+pub(crate) struct Operation<'a> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) stream: &'a str,
+    pub(crate) act: &'a Act,
+    pub(crate) done: Done,
 }
 
 /// A held row that an operation may change.
-pub(in crate::table) struct Target {
-    pub(in crate::table) id: HeldId,
-    pub(in crate::table) row_key: String,
+pub(crate) struct Target {
+    pub(crate) id: HeldId,
+    pub(crate) row_key: String,
     /// The row in the source table was marked when the event was discarded.
-    pub(in crate::table) is_marked: bool,
+    pub(crate) is_marked: bool,
 }
 
 /// Begins a transaction that locks the stream's lease row. Returns the id of the next log record.
-pub(in crate::table) async fn begin(
-    connection: &Connection,
-    mapping: &Mapping,
-    stream: &str,
-) -> Result<i64, SourceError> {
+pub(crate) async fn begin(connection: &Connection, mapping: &Mapping, stream: &str) -> Result<i64, SourceError> {
     let (table, name) = (&mapping.table, mapping.dialect.literal(stream));
     let sql = format!(
         "BEGIN; SELECT 1 FROM {} WHERE stream = {name} FOR UPDATE; SELECT max(id) FROM {} WHERE stream = {name}",
@@ -53,20 +49,20 @@ pub(in crate::table) async fn begin(
 }
 
 /// A row of the log of admin operations.
-pub(in crate::table) struct LogRecord<'a> {
-    pub(in crate::table) stream: &'a str,
-    pub(in crate::table) id: i64,
-    pub(in crate::table) request: i64,
-    pub(in crate::table) verb: &'static str,
-    pub(in crate::table) selection: &'a str,
-    pub(in crate::table) events: usize,
-    pub(in crate::table) who: &'a str,
-    pub(in crate::table) why: Option<&'a str>,
+pub(crate) struct LogRecord<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) id: i64,
+    pub(crate) request: i64,
+    pub(crate) verb: &'static str,
+    pub(crate) selection: &'a str,
+    pub(crate) events: usize,
+    pub(crate) who: &'a str,
+    pub(crate) why: Option<&'a str>,
 }
 
 impl LogRecord<'_> {
     /// The statements that store the record and announce it to the relay.
-    pub(in crate::table) fn statements(&self, mapping: &Mapping) -> [String; 2] {
+    pub(crate) fn statements(&self, mapping: &Mapping) -> [String; 2] {
         let LogRecord { id, request, verb, events, .. } = self;
         let (table, stream) = (&mapping.table, mapping.dialect.literal(self.stream));
         let insert = format!(
@@ -84,17 +80,17 @@ impl LogRecord<'_> {
 
 impl Operation<'_> {
     /// Begins a batch. Returns the id of its log record.
-    pub(in crate::table) async fn begin(&self) -> Result<i64, SourceError> {
+    pub(crate) async fn begin(&self) -> Result<i64, SourceError> {
         begin(self.connection, self.mapping, self.stream).await
     }
 
     /// The id of the operation's first log record, given the id of the current batch.
-    pub(in crate::table) fn request(&self, id: i64) -> i64 {
+    pub(crate) fn request(&self, id: i64) -> i64 {
         if self.done.record == 0 { id } else { self.done.record }
     }
 
     /// Runs `statements`, which change `events` events, writes the log record and commits.
-    pub(in crate::table) async fn commit(
+    pub(crate) async fn commit(
         &mut self,
         id: i64,
         events: usize,
@@ -116,7 +112,7 @@ impl Operation<'_> {
     }
 
     /// The stream's held rows `h` that meet `condition`, which may end with `ORDER BY` or `LIMIT`.
-    pub(in crate::table) async fn select(&self, condition: &str) -> Result<Vec<Target>, SourceError> {
+    pub(crate) async fn select(&self, condition: &str) -> Result<Vec<Target>, SourceError> {
         let sql = format!(
             "SELECT id, replay, row_key, marked FROM {} h WHERE h.stream = {} AND {condition}",
             self.mapping.table.side_table("held"),
@@ -127,7 +123,7 @@ impl Operation<'_> {
     }
 
     /// Retries or discards those of `candidates` that still meet `condition`, in one batch.
-    pub(in crate::table) async fn apply(&mut self, candidates: &[Target], condition: &str) -> Result<(), SourceError> {
+    pub(crate) async fn apply(&mut self, candidates: &[Target], condition: &str) -> Result<(), SourceError> {
         let id = self.begin().await?;
         let held = HeldRows { connection: self.connection, mapping: self.mapping, stream: self.stream };
         held.release_reused_keys(&ids_of(candidates)).await?;
@@ -145,7 +141,7 @@ impl Operation<'_> {
     }
 
     /// Queues the next events of a replay that began at `now`, in one batch together with `statements`.
-    pub(in crate::table) async fn replay(
+    pub(crate) async fn replay(
         &mut self,
         events: &[Event],
         now: i64,
@@ -178,10 +174,7 @@ impl Operation<'_> {
 
     /// Discards those of `candidates` whose row was deleted, or was marked as published by someone else. Returns the
     /// keys of those rows.
-    pub(in crate::table) async fn discard_orphans(
-        &mut self,
-        candidates: Vec<Target>,
-    ) -> Result<Vec<String>, SourceError> {
+    pub(crate) async fn discard_orphans(&mut self, candidates: Vec<Target>) -> Result<Vec<String>, SourceError> {
         let suspects = self.orphans(candidates).await?;
         if suspects.is_empty() {
             return Ok(Vec::new());

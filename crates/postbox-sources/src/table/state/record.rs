@@ -1,7 +1,7 @@
 //! The statements that persist delivery results.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
-use crate::sql::{Dialect, join};
+use crate::db::sql::{Dialect, join};
 use crate::table::mapping::Mapping;
 use postbox_engine::{HeldChange, HeldState};
 use std::collections::{BTreeMap, HashMap};
@@ -16,15 +16,15 @@ const HELD_COLUMNS: &str = "id, replay, stream, row_key, order_key, state, attem
 const MYSQL_APPLIES: &str = "operation = VALUES(operation) OR VALUES(state) IN ('done', 'replay')";
 
 /// Writes the held rows of one stream.
-pub(in crate::table) struct HeldWriter<'a> {
-    pub(in crate::table) mapping: &'a Mapping,
-    pub(in crate::table) stream: &'a str,
-    pub(in crate::table) relay: Option<&'a str>,
+pub(crate) struct HeldWriter<'a> {
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) stream: &'a str,
+    pub(crate) relay: Option<&'a str>,
 }
 
 impl HeldWriter<'_> {
     /// Inserts or updates the rows. `due_times` has the absolute due times, by event id, of delayed events and replays.
-    pub(in crate::table) fn upsert(&self, changes: &[HeldChange], due_times: &HashMap<i64, i64>) -> Vec<String> {
+    pub(crate) fn upsert(&self, changes: &[HeldChange], due_times: &HashMap<i64, i64>) -> Vec<String> {
         let table = self.mapping.table.side_table("held");
         // A later admin operation wins, except over a publication or a new dead letter.
         let columns = ["state", "attempts", "failing", "due_at", "relay", "changed_at"];
@@ -107,7 +107,7 @@ impl HeldWriter<'_> {
 }
 
 /// Copies the failures of first deliveries into the source table's own columns. A blocked row cannot be written.
-pub(in crate::table) fn write_back_failures(mapping: &Mapping, changes: &[HeldChange]) -> Vec<String> {
+pub(crate) fn write_back_failures(mapping: &Mapping, changes: &[HeldChange]) -> Vec<String> {
     let mut failures: BTreeMap<(u32, &str), Vec<&str>> = BTreeMap::new();
     for change in changes
         .iter()

@@ -1,9 +1,9 @@
 //! Installs the side tables, and checks that they are there before a table is mapped.
 
 use crate::admin::{Migrated, find_part};
-use crate::common::ledger;
+use crate::db::ledger;
+use crate::db::sql::{Connection, Dialect, Server};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect, Server};
 use crate::table::definition::Table;
 use crate::table::mapping::{Known, Mapping};
 use crate::table::state::lease;
@@ -35,7 +35,7 @@ const MYSQL: Part = Part {
 };
 
 /// The side tables, without their prefix.
-pub(in crate::table) const TABLES: [&str; 4] = ["identity", "lease", "held", "operation"];
+pub(crate) const TABLES: [&str; 4] = ["identity", "lease", "held", "operation"];
 
 /// The parts that `postbox migrate NAME` installs. For an existing table, `outbox` means only the side tables.
 fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
@@ -51,26 +51,26 @@ fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
     })
 }
 
-pub(in crate::table) async fn migrate(table: &Table, name: &str) -> Result<Migrated, SourceError> {
+pub(crate) async fn migrate(table: &Table, name: &str) -> Result<Migrated, SourceError> {
     let (schema, mut results) = (&*table.location.schema, Vec::new());
     for part in parts(table, name)? {
         results.push(match &table.server {
-            Server::Postgres(url) => crate::postgres::admin::migrate(url, schema, part, Duration::ZERO).await?,
+            Server::Postgres(url) => crate::db::postgres::install(url, schema, part, Duration::ZERO).await?,
             #[cfg(feature = "mysql")]
-            Server::MySql(target) => Box::pin(crate::mysql::migrate(target, schema, part)).await?,
+            Server::MySql(target) => Box::pin(crate::db::mysql::migrate(target, schema, part)).await?,
         });
     }
     Ok(*results.iter().find(|result| result.from < result.to).unwrap_or(&results[0]))
 }
 
 /// The script that brings the named part from version `installed` (0: not installed) to the newest.
-pub(in crate::table) fn script(table: &Table, name: &str, installed: i32) -> Result<String, SourceError> {
+pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String, SourceError> {
     let schema = &table.location.schema;
     let script = |part: &Part| match table.dialect() {
-        Dialect::Postgres => crate::postgres::migrate::script(schema, part, Duration::ZERO),
+        Dialect::Postgres => crate::db::postgres::migrate::script(schema, part, Duration::ZERO),
         // The outbox's version does not say whether the side tables exist: its SQL file does not create them.
         Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema)),
-        Dialect::MySql => Ok(crate::mysql::script(schema, part, installed)),
+        Dialect::MySql => Ok(crate::db::mysql::script(schema, part, installed)),
     };
     parts(table, name)?.into_iter().map(script).collect()
 }
@@ -79,7 +79,8 @@ pub(in crate::table) fn script(table: &Table, name: &str, installed: i32) -> Res
 fn repeatable_mysql_script(schema: &str) -> String {
     // Base64 means the same in every `sql_mode` of the client.
     let text = |text: &str| format!("CONVERT({} USING utf8mb4)", Dialect::MySql.bytes(text.as_bytes()));
-    let script = crate::mysql::script(schema, &MYSQL, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
+    let script =
+        crate::db::mysql::script(schema, &MYSQL, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
     [("table_held", "history"), ("table_lease", "baseline")].into_iter().fold(script, |script, (table, column)| {
         let alter = format!("ALTER TABLE {}.{table} ADD COLUMN {column} text", Dialect::MySql.identifier(schema));
         let guarded = format!(
@@ -95,16 +96,16 @@ fn repeatable_mysql_script(schema: &str) -> String {
 }
 
 /// What [`require`] finds in the side tables.
-pub(in crate::table) struct Installed {
-    pub(in crate::table) known: Known,
+pub(crate) struct Installed {
+    pub(crate) known: Known,
     /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
-    pub(in crate::table) has_operations: bool,
+    pub(crate) has_operations: bool,
     /// Whether the lease table has the column `baseline`.
-    pub(in crate::table) has_baseline: bool,
+    pub(crate) has_baseline: bool,
 }
 
 /// Checks the side tables, and maps the source table.
-pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
+pub(crate) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
     let Installed { known, has_operations, has_baseline } = require(connection, table).await?;
     let mut mapping = Box::pin(Mapping::load(connection, table, &known)).await?;
     mapping.has_operations = has_operations;
@@ -113,7 +114,7 @@ pub(in crate::table) async fn open(connection: &Connection, table: &Arc<Table>) 
 }
 
 /// Checks that this build can work with the installed side tables.
-pub(in crate::table) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
+pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
     let (dialect, schema) = (table.dialect(), &*table.location.schema);
     let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
     let existing = connection.tables(schema).await?;

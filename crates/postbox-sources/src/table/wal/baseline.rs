@@ -5,7 +5,7 @@
 use super::keys::{EarlierIdsByTable, KeyState, Reuse};
 use super::position::Lsn;
 use super::publication::{Coverage, OtherCoverage};
-use crate::sql::join;
+use crate::db::sql::join;
 use crate::table::mapping::Mapping;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// This is a stored format. See [`Coverage`] for the fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(in crate::table) struct Baseline {
+pub(crate) struct Baseline {
     version: String,
     settings: String,
     /// The entries and the storage of each member, by its id.
@@ -43,8 +43,8 @@ struct OtherTable {
 
 /// A change after which the publication is complete, but during which it may not have been.
 #[derive(Debug, PartialEq)]
-pub(in crate::table) struct Doubt {
-    pub(in crate::table) cause: &'static str,
+pub(crate) struct Doubt {
+    pub(crate) cause: &'static str,
     /// The members whose inserts may be missing.
     pub(super) members: Vec<u32>,
     /// Whether the change looks as if it was made and then undone. Only the table's rows can then clear the doubt.
@@ -87,7 +87,7 @@ impl Baseline {
     }
 
     /// See [`KeyState::rebase`].
-    pub(in crate::table) fn rebase(&mut self, table: &Mapping, reuse: Option<&Reuse>) {
+    pub(crate) fn rebase(&mut self, table: &Mapping, reuse: Option<&Reuse>) {
         match table.other_name() {
             Some(name) => self.others.get_mut(&name).into_iter().for_each(|other| other.sequence.rebase(reuse)),
             None => self.sequence.rebase(reuse),
@@ -134,7 +134,7 @@ impl Baseline {
         now.unaccepted_filter().filter(|_| !self.has_unaccepted_filter)
     }
 
-    pub(in crate::table) fn doubt(&self, now: &Coverage) -> Option<Doubt> {
+    pub(crate) fn doubt(&self, now: &Coverage) -> Option<Doubt> {
         let all = Vec::from_iter(now.members.iter().map(|member| member.id));
         let changed = |differs: fn(Option<&(String, String)>, &str, &str) -> bool| {
             let changed = now.members.iter().filter(|m| differs(self.members.get(&m.id), &m.entries, &m.storage));

@@ -1,7 +1,7 @@
 //! The SQL for `wal_event`, the table of full copies. A copy is a pending row until its event is published. It is either
 //! in the spool, from which it is read in order, or it belongs to a held event.
 
-use crate::sql::{Connection, join};
+use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
 use postbox_engine::{Event, SourceError};
 
@@ -10,7 +10,7 @@ const COLUMNS: &str = "row_key, stream, number, spool_bytes, event_id, aggregate
 
 /// Why an event is copied.
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::table) enum Reason {
+pub(crate) enum Reason {
     Held,
     Spooled,
     Replayed,
@@ -18,9 +18,9 @@ pub(in crate::table) enum Reason {
 
 /// The copies of one stream.
 #[derive(Clone, Copy)]
-pub(in crate::table) struct Copies<'a> {
-    pub(in crate::table) mapping: &'a Mapping,
-    pub(in crate::table) stream: &'a str,
+pub(crate) struct Copies<'a> {
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) stream: &'a str,
 }
 
 /// The size that an event counts for in the spool.
@@ -30,13 +30,13 @@ pub(super) fn spool_bytes(event: &Event) -> u64 {
 
 impl Copies<'_> {
     /// The key of the stream's event with this number.
-    pub(in crate::table) fn key(self, number: impl std::fmt::Display) -> String {
+    pub(crate) fn key(self, number: impl std::fmt::Display) -> String {
         format!("{number}/{}", self.stream)
     }
 
     /// Copies events, each with its due time if it is delayed. `None` if there are none. A copy that exists stays as it
     /// is, so the statement can be repeated.
-    pub(in crate::table) fn insert<'e>(
+    pub(crate) fn insert<'e>(
         self,
         events: impl IntoIterator<Item = (&'e Event, Option<i64>)>,
         reason: Reason,
@@ -75,12 +75,12 @@ impl Copies<'_> {
     }
 
     /// `wal_event WHERE ..` for the spool.
-    pub(in crate::table) fn spool(self) -> String {
+    pub(crate) fn spool(self) -> String {
         let (table, stream) = (&self.mapping.name, self.mapping.dialect.literal(self.stream));
         format!("{table} WHERE stream = {stream} AND published_at IS NULL AND spool_bytes IS NOT NULL")
     }
 
-    pub(in crate::table) async fn spool_bytes(self, connection: &Connection) -> Result<u64, SourceError> {
+    pub(crate) async fn spool_bytes(self, connection: &Connection) -> Result<u64, SourceError> {
         let sql = format!("SELECT sum(spool_bytes) FROM {}", self.spool());
         Ok(connection.query_one("measure the spool", sql).await?.int(0).unsigned_abs())
     }

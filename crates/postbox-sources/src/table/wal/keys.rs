@@ -3,8 +3,8 @@
 
 use super::baseline::Baseline;
 use super::decode::Change;
+use crate::db::sql::{ColumnKind, Connection};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Connection};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
@@ -96,13 +96,13 @@ impl KeyState {
 }
 
 /// By [`Mapping::other_name`].
-pub(in crate::table) type EarlierIdsByTable = BTreeMap<Option<String>, EarlierIds>;
+pub(crate) type EarlierIdsByTable = BTreeMap<Option<String>, EarlierIds>;
 
 /// The events that keep the ids from before a rebase: those of the former sequence that were still in the WAL. With new
 /// ids, they would collide with the rows to which the restarted sequence gives their keys later. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(in crate::table) struct EarlierIds {
+pub(crate) struct EarlierIds {
     namespace: String,
     /// The highest key that the restarted sequence had given out.
     above: i64,
@@ -123,16 +123,16 @@ impl EarlierIds {
 }
 
 /// Keys that were given out for the second time.
-pub(in crate::table) struct Reuse {
+pub(crate) struct Reuse {
     /// The SQL condition for the rows that have them.
-    pub(in crate::table) rows: String,
-    pub(in crate::table) earlier_ids: EarlierIds,
-    pub(in crate::table) error: SourceError,
+    pub(crate) rows: String,
+    pub(crate) earlier_ids: EarlierIds,
+    pub(crate) error: SourceError,
     now: Keys,
 }
 
 /// Compares the table's sequence with the one that a stream has relied on.
-pub(in crate::table) async fn reuse(
+pub(crate) async fn reuse(
     connection: &Connection,
     outbox: &Mapping,
     baseline: &Baseline,
@@ -176,7 +176,7 @@ pub(in crate::table) async fn reuse(
 
 /// # Errors
 /// Besides those of the database: [`reuse`] has found something.
-pub(in crate::table) async fn require_unique(
+pub(crate) async fn require_unique(
     connection: &Connection,
     tables: &[Arc<Mapping>],
     baseline: Option<&Baseline>,

@@ -10,6 +10,7 @@
 
 pub(super) mod baseline;
 pub(super) mod copies;
+pub mod debezium;
 pub(super) mod decode;
 pub(super) mod keys;
 mod pgoutput;
@@ -32,8 +33,8 @@ pub(super) use pump::Pump;
 
 use super::mapping::Mapping;
 use super::state::lease::Lease;
-use crate::SourceConfig;
-use crate::sql::Connection;
+use crate::config::SourceConfig;
+use crate::db::sql::Connection;
 use position::Position;
 use postbox_engine::SourceError;
 use std::sync::Arc;

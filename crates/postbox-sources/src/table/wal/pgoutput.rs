@@ -2,8 +2,8 @@
 //! transaction only after it has committed. This module has no I/O.
 
 use super::position::Lsn;
-use crate::postgres::Replication;
 use bytes::{Buf, Bytes};
+use postbox_postgres::internal::replication::Replication;
 
 pub(super) enum Output {
     /// `committed_at` is in microseconds since the Unix epoch.
@@ -36,7 +36,7 @@ pub(super) enum Output {
 
 /// A table as it was when a row was written.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::table) struct Relation {
+pub(crate) struct Relation {
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) columns: Vec<Attribute>,

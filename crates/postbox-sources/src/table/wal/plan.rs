@@ -5,24 +5,25 @@ use super::position::Lsn;
 use super::publication::Publication;
 use super::slot::{IS_AMAZON_SQL, Slot};
 use super::{replaced, standbys};
+use crate::db::sql::{Connection, Dialect};
 use crate::error::refused;
-use crate::postgres::{self, Replication, Role, Session};
-use crate::sql::{Connection, Dialect};
 use crate::table::definition::Table;
 use crate::table::mapping::Mapping;
 use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_postgres::internal::replication::Replication;
+use postbox_postgres::internal::session::{self, Role, Session};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-pub(in crate::table) struct Plan {
-    pub(in crate::table) decoder: Decoder,
-    pub(in crate::table) publication: Publication,
-    pub(in crate::table) slot: Slot,
-    pub(in crate::table) start: Start,
+pub(crate) struct Plan {
+    pub(crate) decoder: Decoder,
+    pub(crate) publication: Publication,
+    pub(crate) slot: Slot,
+    pub(crate) start: Start,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::table) enum Start {
+pub(crate) enum Start {
     /// From the stream's checkpoint.
     Resume,
     /// From the confirmed position of a slot that something else has read so far.
@@ -35,7 +36,7 @@ pub(in crate::table) enum Start {
 
 impl Plan {
     /// Reads the state without judging it.
-    pub(in crate::table) async fn read(
+    pub(crate) async fn read(
         connection: &Connection,
         copies: &Arc<Mapping>,
         stream: &str,
@@ -55,7 +56,7 @@ impl Plan {
     }
 
     /// Fails if the stream must not start.
-    pub(in crate::table) async fn verify(&self, connection: &Connection, copies: &Mapping) -> Result<(), SourceError> {
+    pub(crate) async fn verify(&self, connection: &Connection, copies: &Mapping) -> Result<(), SourceError> {
         self.slot.require_intact()?;
         self.verify_names(connection, copies).await?;
         replaced::require_overlap(connection, self).await?;
@@ -82,10 +83,7 @@ impl Plan {
     }
 
     /// What a new stream would be refused for, as problems and hints. A stream that has run so far keeps running.
-    pub(in crate::table) async fn warnings(
-        &self,
-        connection: &Connection,
-    ) -> Result<Vec<(String, String)>, SourceError> {
+    pub(crate) async fn warnings(&self, connection: &Connection) -> Result<Vec<(String, String)>, SourceError> {
         let Some(stored) = self.slot.stored.as_ref().filter(|_| self.start == Start::Resume) else {
             return Ok(Vec::new());
         };
@@ -156,7 +154,7 @@ impl Plan {
     }
 
     /// Applies only to a new slot. Refusing to read an existing one would make it grow.
-    pub(in crate::table) fn require_bounded(&self) -> Result<(), SourceError> {
+    pub(crate) fn require_bounded(&self) -> Result<(), SourceError> {
         let is_kept = self.slot.is_readable() && self.start != Start::Create;
         if is_kept || self.slot.server.keep_bytes.is_some() || self.decoder.wal.options.allow_unbounded_wal {
             return Ok(());
@@ -177,7 +175,7 @@ impl Plan {
 }
 
 /// Checks the server's settings, and opens a replication connection.
-pub(in crate::table) async fn connect(connection: &Connection, table: &Table) -> Result<Session, SourceError> {
+pub(crate) async fn connect(connection: &Connection, table: &Table) -> Result<Session, SourceError> {
     let sql =
         format!("SELECT current_setting('wal_level'), current_setting('synchronous_standby_names'), {IS_AMAZON_SQL}");
     let settings = connection.query_one("read the server's settings", sql).await?;
@@ -200,7 +198,7 @@ pub(in crate::table) async fn connect(connection: &Connection, table: &Table) ->
     }
     let url = table.server.postgres_url().expect("`Table::wal` refuses MySQL");
     // Another connection to this URL works, so a refusal is about replication.
-    Box::pin(postgres::connect(url, Role::Replication)).await.map_err(|error| match error.kind {
+    Box::pin(session::connect(url, Role::Replication)).await.map_err(|error| match error.kind {
         SourceErrorKind::Refused => {
             let hint = "the role needs REPLICATION (`postbox migrate --print --roles RELAY` prints the grants), and the \
                         URL must not go through a pooler";

@@ -6,7 +6,7 @@ use std::fmt;
 
 /// A byte position in the WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::table) struct Lsn(pub(in crate::table) u64);
+pub(crate) struct Lsn(pub(crate) u64);
 
 impl Lsn {
     pub(super) fn parse(text: &str) -> Option<Lsn> {
@@ -15,7 +15,7 @@ impl Lsn {
         Some(Lsn(half(high)? << 32 | half(low)?))
     }
 
-    pub(in crate::table) fn bytes_since(self, earlier: Lsn) -> u64 {
+    pub(crate) fn bytes_since(self, earlier: Lsn) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -29,8 +29,8 @@ impl fmt::Display for Lsn {
 /// A stream has passed every transaction that committed before `lsn`, and the first `changes` of the transaction that
 /// commits at `lsn`. The server resumes with that transaction, so `lsn` is always safe to confirm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::table) struct Position {
-    pub(in crate::table) lsn: Lsn,
+pub(crate) struct Position {
+    pub(crate) lsn: Lsn,
     /// Counts every insert and message that the server sends, so that it does not depend on the configuration.
     pub(super) changes: u64,
     /// The number of the last event. An event that is read again after a crash therefore gets the same number.

@@ -5,8 +5,8 @@ use super::decode::Decoder;
 use super::keys::Keys;
 use super::position::Lsn;
 use super::slot::{self, Server};
+use crate::db::sql::{Connection, Dialect, Row, join};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect, Row, join};
 use crate::table::catalog;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
@@ -20,8 +20,8 @@ const ACTION: &str = "read the publication";
 const VERSION_WITH_FILTERS: i64 = 150_000;
 
 #[derive(Clone)]
-pub(in crate::table) struct Publication {
-    pub(in crate::table) name: String,
+pub(crate) struct Publication {
+    pub(crate) name: String,
     wal: Arc<Wal>,
     /// Empty if the source reads only messages.
     tables: Vec<Arc<Mapping>>,
@@ -30,7 +30,7 @@ pub(in crate::table) struct Publication {
 
 /// What the catalog says about a publication and the table at one moment.
 #[derive(Clone)]
-pub(in crate::table) struct Coverage {
+pub(crate) struct Coverage {
     /// The publication's id, and that of its entry for the table. This is a stored format.
     pub(super) membership: String,
     /// Changes with each `ALTER PUBLICATION` that affects the publication as a whole.
@@ -82,7 +82,7 @@ pub(super) struct Defect {
 
 impl Publication {
     /// `stored` is the name that the stream has used so far.
-    pub(in crate::table) fn new(decoder: &Decoder, stored: Option<&str>, server: &Server) -> Publication {
+    pub(crate) fn new(decoder: &Decoder, stored: Option<&str>, server: &Server) -> Publication {
         let wal = &decoder.wal;
         let name = wal.options.publication.as_deref().or(stored);
         Publication {
@@ -94,7 +94,7 @@ impl Publication {
     }
 
     /// `None` if the publication does not exist.
-    pub(in crate::table) async fn coverage(&self, connection: &Connection) -> Result<Option<Coverage>, SourceError> {
+    pub(crate) async fn coverage(&self, connection: &Connection) -> Result<Option<Coverage>, SourceError> {
         let table = SQL.optional(self.tables.first().map(|table| &*table.name));
         let publication = format!(
             "SELECT pg_current_snapshot(), concat(p.oid, ' ', r.oid), p.xmin, md5(p::text), p.pubinsert::int,
@@ -266,7 +266,7 @@ impl Publication {
 
     /// Creates the publication unless it exists. It publishes only inserts, because the application's DELETE would
     /// otherwise fail on a table without a primary key.
-    pub(in crate::table) async fn create(&self, connection: &Connection) -> Result<(), SourceError> {
+    pub(crate) async fn create(&self, connection: &Connection) -> Result<(), SourceError> {
         if self.coverage(connection).await?.is_some() {
             return Ok(());
         }
@@ -285,7 +285,7 @@ impl Publication {
     }
 
     /// The coverage of a publication that a stream may start on.
-    pub(in crate::table) async fn require(&self, connection: &Connection) -> Result<Coverage, SourceError> {
+    pub(crate) async fn require(&self, connection: &Connection) -> Result<Coverage, SourceError> {
         let Some(coverage) = self.coverage(connection).await? else {
             return Err(refused(format!(
                 "publication {} does not exist; hint: in [source.wal], set publication to the one that the slot was read \
@@ -305,7 +305,7 @@ impl Publication {
 
     /// Describes the other published tables that look like outboxes, if there are any. Whatever has read the slot so far
     /// may have sent their rows, and postbox will not.
-    pub(in crate::table) async fn other_outboxes(
+    pub(crate) async fn other_outboxes(
         &self,
         connection: &Connection,
     ) -> Result<Option<(String, String)>, SourceError> {
@@ -349,7 +349,7 @@ impl Coverage {
     ///
     /// # Errors
     /// No statement can.
-    pub(in crate::table) fn fix(&self) -> Result<Option<String>, SourceError> {
+    pub(crate) fn fix(&self) -> Result<Option<String>, SourceError> {
         let mut statements = Vec::new();
         for Defect { problem, fix } in self.defects.iter().chain(&self.filters) {
             let Some(fix) = fix else {
@@ -364,12 +364,12 @@ impl Coverage {
     }
 
     /// A row filter that the configuration does not accept.
-    pub(in crate::table) fn unaccepted_filter(&self) -> Option<&str> {
+    pub(crate) fn unaccepted_filter(&self) -> Option<&str> {
         self.filters.first().map(|filter| &*filter.problem)
     }
 
     /// The condition for the table's rows that are not in an ignored child.
-    pub(in crate::table) fn not_ignored_sql(&self) -> String {
+    pub(crate) fn not_ignored_sql(&self) -> String {
         format!("tableoid <> ALL ('{{{}}}')", join(&self.ignored, ","))
     }
 
@@ -379,7 +379,7 @@ impl Coverage {
     }
 
     /// The condition for a table's rows whose inserts are sent.
-    pub(in crate::table) fn published_sql(&self, table: &Mapping) -> String {
+    pub(crate) fn published_sql(&self, table: &Mapping) -> String {
         let mut filtered: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
         for member in self.members.iter().filter(|member| self.owner(member.id) == table.other_name()) {
             member.filter.iter().for_each(|filter| filtered.entry(filter).or_default().push(member.id));

@@ -3,20 +3,18 @@
 //! It also keeps the slot from growing. If the engine does not keep up and the unconfirmed WAL exceeds its limit, the
 //! events move into the spool, so that the slot can advance without them being sent.
 
-use super::Context;
 use super::copies::Copies;
 use super::position::{Lsn, Position};
 use super::receiver::Receiver;
-use super::slot;
-use super::standbys;
 use super::start::{self, Started};
 use super::store::WalStore;
-use crate::common::size_limit;
-use crate::internal::capture::{ChangeReader, Mark, Origin, Page, Read, Unrecorded};
-use crate::internal::lease::{Demand, Holder};
+use super::{Context, slot, standbys};
+use crate::shared::capture::{ChangeReader, Mark, Origin, Page, Read, Unrecorded};
+use crate::shared::lease::{Demand, Holder};
+use crate::shared::size_limit;
 use crate::table::held_events::HeldEvents;
 use crate::table::leases::{TableLease, TableLeases};
-use crate::table::read::PAGE_BYTES_MAX;
+use crate::table::polled::PAGE_BYTES_MAX;
 use crate::table::rows::{Detail, Fetcher};
 use async_trait::async_trait;
 use postbox_engine::{ClaimLimit, PageBuilder, SourceError};
@@ -36,7 +34,7 @@ const IDLE_BYTES: u64 = 16 << 20;
 /// A standby may be stopped for this many checks, as during a restart, before the lease term ends.
 const STANDBY_FAILURES_MAX: u32 = 2;
 
-pub(in crate::table) struct Pump {
+pub(crate) struct Pump {
     context: Arc<Context>,
     receiver: Receiver,
     unrecorded: Arc<Unrecorded<WalStore>>,

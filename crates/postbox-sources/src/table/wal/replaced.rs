@@ -3,8 +3,8 @@
 
 use super::plan::Plan;
 use super::slot;
+use crate::db::sql::{Connection, Dialect, Row};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect, Row};
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;

@@ -1,7 +1,6 @@
 //! Reads a slot up to the present before a lease term starts, without confirming anything: to audit a doubtful change, and
 //! to save the events of a stream that is being recovered.
 
-use super::Context;
 use super::baseline::Doubt;
 use super::copies::{Copies, Reason};
 use super::decode::Decoder;
@@ -10,9 +9,9 @@ use super::position::{Lsn, Position};
 use super::publication::Coverage;
 use super::receiver::Receiver;
 use super::scan::Scan;
-use super::slot;
 use super::tracker::Tracker;
-use crate::internal::capture::Page;
+use super::{Context, slot};
+use crate::shared::capture::Page;
 use postbox_engine::{ClaimLimit, SourceError};
 use std::collections::HashSet;
 use std::sync::Arc;

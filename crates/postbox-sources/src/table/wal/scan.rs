@@ -3,9 +3,9 @@
 
 use super::decode::{Change, Content, Outbox};
 use super::pgoutput::Relation;
-use crate::acts::Moment;
+use crate::admin::acts::Moment;
+use crate::db::sql::{ColumnKind, Connection, Purpose, Row, join};
 use crate::error::refused;
-use crate::sql::{ColumnKind, Connection, Purpose, Row, join};
 use crate::table::mapping::{Guarantee, Mapping};
 use crate::table::rows::decode_hex;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ const ROWS_MAX: usize = 2_000;
 const BYTES: usize = 2 << 20;
 
 /// A cursor with a connection of its own.
-pub(in crate::table) struct Scan {
+pub(crate) struct Scan {
     connection: Connection,
     relation: Arc<Relation>,
     /// Whether the values are selected as bytes, because they may not be convertible to UTF-8.
@@ -32,11 +32,7 @@ pub(in crate::table) struct Scan {
 ///
 /// # Errors
 /// `since` is set, but the table does not show the age of its rows.
-pub(in crate::table) fn existing_rows(
-    outbox: &Mapping,
-    since: Option<Moment>,
-    now: i64,
-) -> Result<String, SourceError> {
+pub(crate) fn existing_rows(outbox: &Mapping, since: Option<Moment>, now: i64) -> Result<String, SourceError> {
     let pending = outbox.marker().map_or("true", |marker| &marker.pending);
     match (since, &outbox.fields.created_at) {
         (None, _) => Ok(pending.into()),
@@ -53,7 +49,7 @@ pub(in crate::table) fn existing_rows(
 }
 
 /// The `ORDER BY` list that comes closest to the commit order.
-pub(in crate::table) fn oldest_first(outbox: &Mapping) -> String {
+pub(crate) fn oldest_first(outbox: &Mapping) -> String {
     let has_no_order = outbox.order.guarantee == Guarantee::Approximate
         && outbox.fields.created_at.is_none()
         && outbox.key.kind != ColumnKind::Integer;
@@ -62,11 +58,7 @@ pub(in crate::table) fn oldest_first(outbox: &Mapping) -> String {
 
 impl Scan {
     /// `selection` follows the table's name. `snapshot` names an exported snapshot.
-    pub(in crate::table) async fn open(
-        outbox: &Outbox,
-        snapshot: Option<&str>,
-        selection: &str,
-    ) -> Result<Scan, SourceError> {
+    pub(crate) async fn open(outbox: &Outbox, snapshot: Option<&str>, selection: &str) -> Result<Scan, SourceError> {
         let (mapping, dialect) = (&outbox.mapping, outbox.mapping.dialect);
         let connection = mapping.table.connect(Purpose::Admin).await?;
         let now = connection.now().await?;
@@ -99,7 +91,7 @@ impl Scan {
     }
 
     /// The next rows, or none at the end. `identify` gives each its id and the key of its copy.
-    pub(in crate::table) async fn next(
+    pub(crate) async fn next(
         &mut self,
         mut identify: impl FnMut() -> (HeldId, String),
     ) -> Result<Vec<Change>, SourceError> {

@@ -1,8 +1,8 @@
 //! Reads a stream's replication slot together with what postbox has stored about it, and decides whether it is lost.
 
 use super::position::{Lsn, Position};
+use crate::db::sql::{Connection, Row};
 use crate::error::refused;
-use crate::sql::{Connection, Row};
 use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
 
@@ -10,62 +10,62 @@ const ACTION: &str = "read the replication slot";
 /// Whether the server is Amazon RDS or Aurora, which take their settings from a parameter group.
 pub(super) const IS_AMAZON_SQL: &str = "(current_setting('rds.logical_replication', true) IS NOT NULL)::int";
 
-pub(in crate::table) struct Slot {
-    pub(in crate::table) stream: String,
-    pub(in crate::table) name: String,
+pub(crate) struct Slot {
+    pub(crate) stream: String,
+    pub(crate) name: String,
     /// The name that the stream gets if none is configured.
     pub(super) derived_name: String,
     is_configured: bool,
-    pub(in crate::table) server: Server,
+    pub(crate) server: Server,
     /// `None` if the server has no such slot.
-    pub(in crate::table) live: Option<Live>,
+    pub(crate) live: Option<Live>,
     /// `None` for a new stream.
-    pub(in crate::table) stored: Option<Stored>,
+    pub(crate) stored: Option<Stored>,
     /// Whether the slot's creation had finished before `live` was read.
     was_created: bool,
 }
 
-pub(in crate::table) struct Server {
+pub(crate) struct Server {
     pub(super) cluster: String,
     pub(super) timeline: String,
-    pub(in crate::table) current: Lsn,
-    pub(in crate::table) is_standby: bool,
+    pub(crate) current: Lsn,
+    pub(crate) is_standby: bool,
     /// As in `server_version_num`.
     pub(super) version: i64,
     /// Whether slots can be synchronized to standbys, which needs PostgreSQL 17.
-    pub(in crate::table) has_failover_slots: bool,
+    pub(crate) has_failover_slots: bool,
     /// See [`IS_AMAZON_SQL`].
     pub(super) is_amazon: bool,
     /// `max_slot_wal_keep_size`. `None` is unlimited.
-    pub(in crate::table) keep_bytes: Option<u64>,
+    pub(crate) keep_bytes: Option<u64>,
 }
 
 /// A row of `pg_replication_slots`.
-pub(in crate::table) struct Live {
+pub(crate) struct Live {
     /// Whether it is a `pgoutput` slot of this database.
-    pub(in crate::table) is_usable: bool,
-    pub(in crate::table) reader_pid: Option<i64>,
-    pub(in crate::table) confirmed: Lsn,
+    pub(crate) is_usable: bool,
+    pub(crate) reader_pid: Option<i64>,
+    pub(crate) confirmed: Lsn,
     /// The oldest WAL that the slot keeps. `None` once the server has invalidated the slot.
-    pub(in crate::table) restart: Option<Lsn>,
-    pub(in crate::table) safe_bytes: Option<u64>,
-    pub(in crate::table) is_failover: bool,
+    pub(crate) restart: Option<Lsn>,
+    pub(crate) safe_bytes: Option<u64>,
+    pub(crate) is_failover: bool,
     is_synchronized: bool,
 }
 
 /// A row of `wal_slot`, which describes its columns, and the stream's checkpoint.
-pub(in crate::table) struct Stored {
-    pub(in crate::table) publication: String,
-    pub(in crate::table) is_own: bool,
-    pub(in crate::table) existing: Option<String>,
+pub(crate) struct Stored {
+    pub(crate) publication: String,
+    pub(crate) is_own: bool,
+    pub(crate) existing: Option<String>,
     problem: Option<String>,
     pub(super) cluster: String,
     timeline: String,
-    pub(in crate::table) membership: String,
+    pub(crate) membership: String,
     pub(super) mapped_fields: String,
-    pub(in crate::table) waiting: u64,
-    pub(in crate::table) waiting_since: Option<i64>,
-    pub(in crate::table) position: Position,
+    pub(crate) waiting: u64,
+    pub(crate) waiting_since: Option<i64>,
+    pub(crate) position: Position,
 }
 
 /// A valid name for a slot or a publication. `unique` tells apart the names that would otherwise be the same.
@@ -76,7 +76,7 @@ pub(super) fn derived_name(subject: &str, unique: Option<u64>) -> String {
 }
 
 /// The statement that changes a stream's row in `wal_slot`.
-pub(in crate::table) fn update(copies: &Mapping, stream: &str, assignments: &str) -> String {
+pub(crate) fn update(copies: &Mapping, stream: &str, assignments: &str) -> String {
     format!(
         "UPDATE {} SET {assignments} WHERE stream = {}",
         copies.table.wal_table("slot"),
@@ -85,11 +85,7 @@ pub(in crate::table) fn update(copies: &Mapping, stream: &str, assignments: &str
 }
 
 impl Slot {
-    pub(in crate::table) async fn read(
-        connection: &Connection,
-        copies: &Mapping,
-        stream: &str,
-    ) -> Result<Slot, SourceError> {
+    pub(crate) async fn read(connection: &Connection, copies: &Mapping, stream: &str) -> Result<Slot, SourceError> {
         let (table, dialect) = (&copies.table, copies.dialect);
         let own = format!("{} w WHERE w.stream = {}", table.wal_table("slot"), dialect.literal(stream));
         let sql = format!(
@@ -138,7 +134,7 @@ impl Slot {
     }
 
     /// Why the stream cannot continue without a gap, if so.
-    pub(in crate::table) fn loss(&self) -> Option<String> {
+    pub(crate) fn loss(&self) -> Option<String> {
         let stored = self.stored.as_ref().filter(|stored| self.was_created && stored.existing.is_none())?;
         let problem = match &self.live {
             _ if self.server.is_standby => return None,
@@ -166,7 +162,7 @@ impl Slot {
     }
 
     /// Whether the server still has the slot and its WAL.
-    pub(in crate::table) fn is_readable(&self) -> bool {
+    pub(crate) fn is_readable(&self) -> bool {
         self.live.as_ref().is_some_and(|live| live.is_usable && live.restart.is_some())
     }
 
@@ -176,12 +172,12 @@ impl Slot {
     }
 
     /// Whether `postbox recover` has run, and no relay has finished the recovery yet.
-    pub(in crate::table) fn is_recovering(&self) -> bool {
+    pub(crate) fn is_recovering(&self) -> bool {
         self.stored.as_ref().is_some_and(|stored| stored.existing.is_some() && stored.position != Position::default())
     }
 
     /// The name of the slot that replaces a lost one.
-    pub(in crate::table) fn replacement(&self) -> Result<&str, SourceError> {
+    pub(crate) fn replacement(&self) -> Result<&str, SourceError> {
         match &self.live {
             Some(live) if !live.is_usable && self.is_configured => Err(refused(format!(
                 "replication slot {} belongs to another database; hint: remove the key slot from [source.wal]",
@@ -192,17 +188,17 @@ impl Slot {
         }
     }
 
-    pub(in crate::table) fn require_intact(&self) -> Result<(), SourceError> {
+    pub(crate) fn require_intact(&self) -> Result<(), SourceError> {
         self.loss().map_or(Ok(()), |loss| Err(lost(&self.stream, &loss)))
     }
 
     /// The statement that disconnects the slot's reader, and waits for it to exit.
-    pub(in crate::table) fn terminate_reader(&self) -> String {
+    pub(crate) fn terminate_reader(&self) -> String {
         format!("SELECT pg_terminate_backend(active_pid, 5000) FROM {}", self.in_this_database())
     }
 
     /// The statement that drops the slot if it exists.
-    pub(in crate::table) fn drop(&self) -> String {
+    pub(crate) fn drop(&self) -> String {
         format!("SELECT pg_drop_replication_slot(slot_name) FROM {}", self.in_this_database())
     }
 

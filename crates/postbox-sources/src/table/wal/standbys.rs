@@ -1,11 +1,11 @@
 //! Finds out whether the server holds a failover slot back. It sends such a slot only what the standbys in
 //! `synchronized_standby_slots` have received, and meanwhile looks like a server without new events.
 
-use crate::sql::{Connection, Dialect};
+use crate::db::sql::{Connection, Dialect};
 use postbox_engine::{SourceError, SourceErrorKind};
 
 /// Fails while a listed standby is not receiving WAL. The stream continues by itself afterwards.
-pub(in crate::table) async fn require_running(connection: &Connection, slot: &str) -> Result<(), SourceError> {
+pub(crate) async fn require_running(connection: &Connection, slot: &str) -> Result<(), SourceError> {
     let sql = format!(
         "SELECT name, s.slot_type, (s.restart_lsn IS NULL OR s.wal_status = 'lost')::int
          FROM regexp_split_to_table(current_setting('synchronized_standby_slots', true), ',') listed,

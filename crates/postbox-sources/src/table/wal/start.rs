@@ -3,22 +3,22 @@
 //! The intent to create a slot is stored first. The existing rows then go into the spool, from the slot's snapshot, and
 //! count only once the first checkpoint is stored. After a crash in between, the next relay starts over.
 
-use super::Context;
 use super::baseline::Baseline;
 use super::copies::{Copies, Reason, spool_bytes};
-use super::keys;
 use super::plan::{self, Plan, Start};
 use super::position::{Lsn, Position};
 use super::publication::Coverage;
-use super::reread;
 use super::scan::{self, Scan};
 use super::slot::Slot;
 use super::tracker::{self, Tracker};
-use crate::acts::Moment;
+use super::{Context, keys, reread};
+use crate::admin::acts::Moment;
 use crate::error::refused;
-use crate::postgres::{self, Replication, Session};
 use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
+use postbox_postgres::internal::error::failed;
+use postbox_postgres::internal::replication::Replication;
+use postbox_postgres::internal::session::Session;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryMessage;
@@ -212,8 +212,7 @@ async fn create(
     let options = if plan.slot.server.has_failover_slots { "(SNAPSHOT 'export', FAILOVER)" } else { "EXPORT_SNAPSHOT" };
     let command =
         format!("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}", context.copies.dialect.identifier(&slot));
-    let created =
-        session.simple_query(&command).await.map_err(|error| postgres::failed("create the replication slot", error))?;
+    let created = session.simple_query(&command).await.map_err(|error| failed("create the replication slot", error))?;
     let created = created.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some((Lsn::parse(row.get(1)?)?, row.get(2)?)),
         _ => None,

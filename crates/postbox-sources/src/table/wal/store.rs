@@ -7,7 +7,7 @@ use super::Context;
 use super::copies::{Copies, Reason, spool_bytes};
 use super::decode::Decoder;
 use super::position::Position;
-use crate::internal::capture::{Origin, Page, Progress, Read, SpoolStore, StateStore};
+use crate::shared::capture::{Origin, Page, Progress, Read, SpoolStore, StateStore};
 use crate::table::held_events::HeldEvents;
 use crate::table::state::record::HeldWriter;
 use async_trait::async_trait;
@@ -15,7 +15,7 @@ use postbox_engine::{HeldId, HeldPage, HeldQuery, HeldState, Loaded, SourceError
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-pub(in crate::table) struct WalStore {
+pub(crate) struct WalStore {
     pub(super) context: Arc<Context>,
     pub(super) held: HeldEvents,
 }

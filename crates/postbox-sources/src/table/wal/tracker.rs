@@ -7,13 +7,13 @@ use super::keys;
 use super::pgoutput::Relation;
 use super::position::Lsn;
 use super::publication::{Coverage, Publication};
-use crate::sql::{Connection, join};
+use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub(in crate::table) struct Tracker {
+pub(crate) struct Tracker {
     pub(super) publication: Publication,
     /// See [`Coverage::membership`].
     pub(super) membership: String,
@@ -36,7 +36,7 @@ pub(super) enum Origin {
 }
 
 /// Why inserts are missing, or probably were. `membership` and `baseline` are what the stream has stored.
-pub(in crate::table) fn problem(
+pub(crate) fn problem(
     publication: &Publication,
     now: Option<&Coverage>,
     membership: &str,

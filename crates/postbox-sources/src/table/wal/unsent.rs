@@ -5,8 +5,8 @@ use super::decode::{Change, Content, Decoder};
 use super::pgoutput::{self, Output, Relation};
 use super::publication::Coverage;
 use super::slot::Slot;
+use crate::db::sql::{Connection, Dialect, Purpose};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect, Purpose};
 use crate::table::mapping::Mapping;
 use crate::table::rows::decode_hex;
 use postbox_engine::{Event, SourceError};
@@ -18,7 +18,7 @@ const ACTION: &str = "read a copy of the replication slot";
 const ROWS: usize = 500;
 
 /// The ids of the events after the stream's checkpoint.
-pub(in crate::table) async fn in_the_wal(
+pub(crate) async fn in_the_wal(
     connection: &Connection,
     (copies, decoder): (&Mapping, &mut Decoder),
     slot: &Slot,

@@ -5,23 +5,18 @@ use super::super::check::{
 };
 use super::super::{Session, backlog};
 use crate::admin::Finding;
-use crate::common::size_limit::UNLIMITED;
+use crate::shared::size_limit::UNLIMITED;
 use crate::table::definition::{Table, Wal};
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::state::schema;
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::decode::Decoder;
-use crate::table::wal::keys;
 use crate::table::wal::plan::{self, Plan, Start};
-use crate::table::wal::tracker;
+use crate::table::wal::{keys, tracker};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-pub(in crate::table::admin) async fn run(
-    table: &Arc<Table>,
-    wal: &Wal,
-    findings: &mut Vec<Finding>,
-) -> Result<(), SourceError> {
+pub(crate) async fn run(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
     if !connection.is_pooled {
         let replication = plan::connect(&connection, table).await;
@@ -56,7 +51,7 @@ pub(in crate::table::admin) async fn run(
 }
 
 impl Session {
-    pub(in crate::table::admin) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
+    pub(crate) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
         if !self.is_wal() {
             return Ok(Vec::new());
         }

@@ -9,7 +9,7 @@ mod scan;
 
 use super::Session;
 use crate::admin::{SlotStatus, StreamStatus};
-use crate::common::size_limit::UNLIMITED;
+use crate::shared::size_limit::UNLIMITED;
 use crate::table::state::held::duration;
 use crate::table::wal::copies::Copies;
 use crate::table::wal::decode::Decoder;

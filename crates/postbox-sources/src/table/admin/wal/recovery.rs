@@ -3,9 +3,9 @@
 
 use super::super::Session;
 use crate::admin::Resend;
-use crate::common::size_limit::UNLIMITED;
+use crate::db::sql::Dialect;
 use crate::error::refused;
-use crate::sql::Dialect;
+use crate::shared::size_limit::UNLIMITED;
 use crate::table::wal::plan::Plan;
 use crate::table::wal::{scan, slot};
 use postbox_engine::SourceError;
@@ -45,11 +45,7 @@ impl Session {
         Ok(Some(Recovery { plan, loss, existing, fix }))
     }
 
-    pub(in crate::table::admin) async fn plan_recovery(
-        &self,
-        stream: &str,
-        resend: Resend,
-    ) -> Result<Option<String>, SourceError> {
+    pub(crate) async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
         let Some(Recovery { plan, loss, existing, fix }) = self.recovery(stream, resend).await? else {
             return Ok(None);
         };
@@ -83,7 +79,7 @@ impl Session {
         Ok(Some(lines.join("\n")))
     }
 
-    pub(in crate::table::admin) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+    pub(crate) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
         let sql = format!("stream = {}", Dialect::Postgres.literal(stream));
         // A new epoch fences the relay that has the lease. The check comes after it, under the row's lock.
         let leases = self.mapping.table.side_table("lease");

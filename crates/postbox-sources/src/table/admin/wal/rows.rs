@@ -2,7 +2,7 @@
 
 use super::super::Session;
 use super::super::filter::RowFilter;
-use crate::acts::{self, Act, Counts, Done};
+use crate::admin::acts::{self, Act, Counts, Done};
 use crate::admin::{Preview, Progress};
 use crate::error::refused;
 use crate::table::ids::Ids;
@@ -13,12 +13,12 @@ use postbox_engine::SourceError;
 
 impl Session {
     /// The rules by which the source derives its event ids.
-    pub(in crate::table::admin) async fn wal_ids(&self) -> Result<Ids, SourceError> {
+    pub(crate) async fn wal_ids(&self) -> Result<Ids, SourceError> {
         Ok(self.decoder().await?.ids())
     }
 
     /// Any row will do, and finding the newest could sort the whole table.
-    pub(in crate::table::admin) async fn preview_row(&self) -> Result<Option<Preview>, SourceError> {
+    pub(crate) async fn preview_row(&self) -> Result<Option<Preview>, SourceError> {
         let mut decoder = self.decoder().await?;
         for outbox in decoder.outboxes.clone() {
             let changes = Scan::open(&outbox, None, "LIMIT 1").await?.next(Default::default).await?;
@@ -44,7 +44,7 @@ impl Session {
     }
 
     /// The table does not show which rows were sent, so every matching row counts.
-    pub(in crate::table::admin) async fn count_retained(&self, act: &Act, now: i64) -> Result<Counts, SourceError> {
+    pub(crate) async fn count_retained(&self, act: &Act, now: i64) -> Result<Counts, SourceError> {
         acts::replay_streams(&self.stream_names(None)?, act).map_err(refused)?;
         let mut count = 0;
         for (outbox, condition) in self.replayed(&self.decoder().await?, act, now)? {
@@ -54,7 +54,7 @@ impl Session {
         Ok(act.states().into_iter().take(1).filter(|_| count > 0).map(|state| (state, count)).collect())
     }
 
-    pub(in crate::table::admin) async fn replay_retained(
+    pub(crate) async fn replay_retained(
         &self,
         act: &Act,
         now: i64,

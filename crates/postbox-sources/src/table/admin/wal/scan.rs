@@ -2,9 +2,9 @@
 
 use super::super::Session;
 use super::super::filter::RowFilter;
-use crate::acts::Selection;
-use crate::internal::{Scanned, Visit};
-use crate::sql::join;
+use crate::admin::acts::Selection;
+use crate::admin::scan::{Scanned, Visit};
+use crate::db::sql::join;
 use crate::table::wal::publication::Publication;
 use crate::table::wal::scan::Scan;
 use crate::table::wal::unsent;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 impl Session {
     /// An event moves from the WAL to a copy, and from there to the destination. Looking in that order misses none.
-    pub(in crate::table::admin) async fn scan_retained(
+    pub(crate) async fn scan_retained(
         &self,
         stream: &str,
         selection: &Selection,

@@ -8,20 +8,20 @@ use postbox_engine::HeldId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-pub(in crate::table) struct Change {
-    pub(in crate::table) id: HeldId,
+pub(crate) struct Change {
+    pub(crate) id: HeldId,
     /// The key that a copy of the event has in `wal_event`.
-    pub(in crate::table) key: String,
+    pub(crate) key: String,
     /// In microseconds since the Unix epoch.
-    pub(in crate::table) committed_at: i64,
+    pub(crate) committed_at: i64,
     /// The transaction's id, if the change comes from the WAL.
-    pub(in crate::table) xid: Option<u32>,
+    pub(crate) xid: Option<u32>,
     /// The server's time when the change was read, which decides whether its event is due.
-    pub(in crate::table) read_at: i64,
-    pub(in crate::table) content: Content,
+    pub(crate) read_at: i64,
+    pub(crate) content: Content,
 }
 
-pub(in crate::table) enum Content {
+pub(crate) enum Content {
     /// Values in PostgreSQL's text form.
     Row { relation: Arc<Relation>, values: Vec<Option<Bytes>> },
     /// `position` identifies a message that has no id of its own.
@@ -75,7 +75,7 @@ impl Value {
 }
 
 impl Content {
-    pub(in crate::table) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Content::Row { values, .. } => values.iter().flatten().map(Bytes::len).sum(),
             Content::Message { content, .. } => content.len(),

@@ -4,7 +4,7 @@
 //! the same row each time. So values arrive as they are stored, and go back to the server in one query per batch.
 
 use super::change::{Change, Content};
-use crate::sql::{Connection, Dialect, data_error_code, join};
+use crate::db::sql::{Connection, Dialect, data_error_code, join};
 use crate::table::rows::decode_hex;
 use bytes::Bytes;
 use postbox_engine::SourceError;
@@ -16,24 +16,24 @@ const UNCONVERTED: u8 = 0xff;
 
 /// The database's encoding, by PostgreSQL's name.
 #[derive(Clone)]
-pub(in crate::table) struct Encoding(pub(super) String);
+pub(crate) struct Encoding(pub(super) String);
 
 impl Encoding {
-    pub(in crate::table) fn is_utf8(&self) -> bool {
+    pub(crate) fn is_utf8(&self) -> bool {
         self.0 == "UTF8"
     }
 
     /// `SQL_ASCII` gives no meaning to bytes, so they stay as they are.
-    pub(in crate::table) fn needs_conversion(&self) -> bool {
+    pub(crate) fn needs_conversion(&self) -> bool {
         !self.is_utf8() && self.0 != "SQL_ASCII"
     }
 
     /// SQL for the stored bytes of some text, in bytea's text form.
-    pub(in crate::table) fn stored_bytes_sql(&self, text: &str) -> String {
+    pub(crate) fn stored_bytes_sql(&self, text: &str) -> String {
         format!("convert_to({text}, '{}')", self.0)
     }
 
-    pub(in crate::table) async fn encode(&self, connection: &Connection, text: &str) -> Result<Vec<u8>, SourceError> {
+    pub(crate) async fn encode(&self, connection: &Connection, text: &str) -> Result<Vec<u8>, SourceError> {
         if text.is_ascii() || !self.needs_conversion() {
             return Ok(text.into());
         }
@@ -62,11 +62,7 @@ impl Encoding {
     }
 
     /// Replaces each text with its UTF-8 form, or else with bytes that are not valid UTF-8.
-    pub(in crate::table) async fn decode(
-        &self,
-        connection: &Connection,
-        mut texts: Vec<&mut Bytes>,
-    ) -> Result<(), SourceError> {
+    pub(crate) async fn decode(&self, connection: &Connection, mut texts: Vec<&mut Bytes>) -> Result<(), SourceError> {
         texts.retain(|text| self.needs_conversion() && !text.is_ascii());
         let (mut done, mut count) = (0, texts.len());
         while done < texts.len() {

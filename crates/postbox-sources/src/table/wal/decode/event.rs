@@ -2,23 +2,23 @@
 
 use super::change::{Change, Content};
 use super::layout::{Evaluated, Layout, Values};
-use crate::common::size_limit;
-use crate::debezium::{Routed, Router};
-use crate::internal::capture::Page;
+use crate::shared::capture::Page;
+use crate::shared::size_limit;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
+use crate::table::wal::debezium::{Routed, Router};
 use crate::table::wal::keys::{EarlierIds, EarlierIdsByTable};
 use postbox_engine::{EventParts, PageBuilder};
 use uuid::Uuid;
 
 /// A [`Page`] whose events can still be adjusted.
-pub(in crate::table) struct Decoded {
+pub(crate) struct Decoded {
     pub(super) page: PageBuilder,
     delays: Vec<(u32, i64)>,
 }
 
 impl Decoded {
-    pub(in crate::table) fn finish(mut self) -> Page {
+    pub(crate) fn finish(mut self) -> Page {
         Page { events: self.page.finish(), delays: self.delays, ..Page::default() }
     }
 }

@@ -1,10 +1,10 @@
 //! Fills an event's fields from the values of one version of the table. A plain column is copied. For an expression, the
 //! values go back to the server, in one query per page.
 
-use crate::debezium::Router;
-use crate::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
+use crate::db::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::table::mapping::{Field, Mapping};
 use crate::table::rows::{Fetched, cell_fields};
+use crate::table::wal::debezium::Router;
 use bytes::Bytes;
 use postbox_engine::{SourceError, SourceErrorKind};
 

@@ -1,6 +1,6 @@
 //! Treats the JSON object in a logical message as a row. Each member is a column, whose value is what `->>` would return.
 
-use crate::sql::ColumnKind;
+use crate::db::sql::ColumnKind;
 use crate::table::catalog::{Column, Description, Index};
 use crate::table::definition::Wal;
 use crate::table::mapping::{is_event_id, usual_kind};

@@ -15,13 +15,13 @@ pub(in crate::table) use event::Decoded;
 pub(in crate::table) use outbox::Outbox;
 
 use super::pgoutput::{Attribute, Relation};
-use crate::debezium::Router;
+use crate::db::sql::Connection;
 use crate::error::refused;
-use crate::sql::Connection;
 use crate::table::catalog::Description;
 use crate::table::definition::{Table, Wal};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
+use crate::table::wal::debezium::Router;
 use crate::table::wal::keys::EarlierIdsByTable;
 use event::EventBuilder;
 use layout::Layout;
@@ -36,11 +36,11 @@ const LAYOUTS_MAX: usize = 256;
 /// A layout, or why the columns cannot be mapped.
 type Mapped = Result<Arc<Layout>, String>;
 
-pub(in crate::table) struct Decoder {
+pub(crate) struct Decoder {
     copies: Arc<Mapping>,
-    pub(in crate::table) wal: Arc<Wal>,
+    pub(crate) wal: Arc<Wal>,
     /// The first table, followed by the `other_tables`. Empty if the source reads only messages.
-    pub(in crate::table) outboxes: Vec<Outbox>,
+    pub(crate) outboxes: Vec<Outbox>,
     pub(super) encoding: Encoding,
     /// In the database's encoding.
     pub(super) message_prefix: Option<Vec<u8>>,
@@ -56,7 +56,7 @@ pub(in crate::table) struct Decoder {
 
 impl Decoder {
     /// Fails unless the rows that are written now can be mapped. `copies` is the mapping of `wal_event`.
-    pub(in crate::table) async fn open(
+    pub(crate) async fn open(
         connection: &Connection,
         copies: &Arc<Mapping>,
         event_bytes_max: i64,
@@ -102,7 +102,7 @@ impl Decoder {
     }
 
     /// The mappings of the tables.
-    pub(in crate::table) fn tables(&self) -> Vec<Arc<Mapping>> {
+    pub(crate) fn tables(&self) -> Vec<Arc<Mapping>> {
         self.outboxes.iter().map(|outbox| outbox.mapping.clone()).collect()
     }
 
@@ -111,7 +111,7 @@ impl Decoder {
     }
 
     /// The rules for the ids of the first table's events, or else of the messages.
-    pub(in crate::table) fn ids(&self) -> Ids {
+    pub(crate) fn ids(&self) -> Ids {
         let of_messages =
             || Ids::new(&self.copies.known.namespace, &message::describe(&self.wal.subject(), &Vec::new()).label());
         self.outboxes.first().map_or_else(of_messages, |outbox| outbox.mapping.ids.clone())
@@ -133,7 +133,7 @@ impl Decoder {
     }
 
     /// Turns changes in the database's encoding into events.
-    pub(in crate::table) async fn decode(
+    pub(crate) async fn decode(
         &mut self,
         connection: &Connection,
         mut changes: Vec<Change>,

@@ -1,12 +1,12 @@
 //! The user's table as the catalog has it now, and the description of its earlier versions, which the WAL still has.
 
 use super::encoding::Encoding;
-use crate::debezium;
+use crate::db::sql::{Connection, Dialect, Row, join};
 use crate::error::refused;
-use crate::sql::{Connection, Dialect, Row, join};
 use crate::table::catalog::{Column, Description, base_type_sql, postgres_kind};
 use crate::table::definition::Table;
 use crate::table::mapping::Mapping;
+use crate::table::wal::debezium;
 use crate::table::wal::pgoutput::{Attribute, Relation};
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ const ACTION: &str = "describe the table";
 const SQL: Dialect = Dialect::Postgres;
 
 #[derive(Clone)]
-pub(in crate::table) struct Outbox {
-    pub(in crate::table) mapping: Arc<Mapping>,
+pub(crate) struct Outbox {
+    pub(crate) mapping: Arc<Mapping>,
     id: u32,
     /// The columns that the WAL carries, which excludes generated ones.
-    pub(in crate::table::wal) relation: Arc<Relation>,
+    pub(crate) relation: Arc<Relation>,
     /// The same, with `None` in the place of each dropped column.
     pub(super) history: Vec<Option<Attribute>>,
-    pub(in crate::table::wal) encoding: Encoding,
+    pub(crate) encoding: Encoding,
 }
 
 impl Outbox {

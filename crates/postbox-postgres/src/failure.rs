@@ -1,0 +1,52 @@
+//! Classifies a failed connection attempt, so that `session` can try another host or add the right hint.
+
+use super::error::sqlstate;
+use super::target::Target;
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::io;
+use tokio_postgres::config::TargetSessionAttrs;
+
+/// Why a connection attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectFailure {
+    /// The server sent an error, or its certificate is not trusted. The message already gives the reason.
+    Rejected,
+    /// `target_session_attrs=read-write` found a server that accepts no writes.
+    ReadOnly,
+    /// The server has no TLS, or the handshake failed.
+    Tls,
+    /// Any other failure, such as a closed port or a timeout.
+    Unreachable,
+}
+
+impl ConnectFailure {
+    pub(crate) fn of(error: &SourceError, target: &Target) -> ConnectFailure {
+        if error.kind != SourceErrorKind::Unavailable || sqlstate(error).is_some() {
+            return ConnectFailure::Rejected;
+        }
+        let Some(driver) = &error.source else { return ConnectFailure::Unreachable };
+        // The driver reports mismatched session attributes as `PermissionDenied`. A firewall's denial has an OS code.
+        let cause = driver.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        let mismatch = cause.is_some_and(|e| e.kind() == io::ErrorKind::PermissionDenied && e.raw_os_error().is_none());
+        if mismatch && target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite {
+            return ConnectFailure::ReadOnly;
+        }
+        // The driver exposes this kind of error only through `Display`. It selects a hint and nothing else.
+        if driver.to_string().contains("TLS") { ConnectFailure::Tls } else { ConnectFailure::Unreachable }
+    }
+}
+
+/// Appends the likely cause to the error of a connection attempt.
+pub(crate) fn with_hint(mut error: SourceError, target: &Target) -> SourceError {
+    let failure = ConnectFailure::of(&error, target);
+    error.message += match failure {
+        ConnectFailure::Rejected => "",
+        ConnectFailure::ReadOnly => "; hint: every listed server is a standby or has default_transaction_read_only on",
+        ConnectFailure::Tls => {
+            "; hint: if the server has no TLS, enable TLS on the server or add sslmode=disable to the database \
+             URL (or set PGSSLMODE=disable)"
+        }
+        ConnectFailure::Unreachable => "; hint: check that the server is running and that the database URL is correct",
+    };
+    error
+}

@@ -1,0 +1,125 @@
+//! Verifies the server's certificate for each `sslmode`.
+//!
+//! rustls applies the rules of the public web, and refuses the certificates that PostgreSQL's manual tells people to
+//! create: self-signed ones, X.509 version 1, and a host name that is only the common name. psql accepts them, and so
+//! does this verifier. The system's certificates never vouch for such a certificate.
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::{
+    CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
+};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
+use x509_cert::der::{Decode, Encode};
+use x509_cert::{Certificate, Version};
+
+type Algorithms<'a> = &'a [&'static dyn SignatureVerificationAlgorithm];
+
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+    /// `None` accepts any certificate. The server must still prove that it has the certificate's key.
+    pub(crate) trust: Option<Trust>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Trust {
+    pub(crate) roots: RootCertStore,
+    /// The roots that come from the user's file.
+    pub(crate) own: Vec<CertificateDer<'static>>,
+    pub(crate) checks_name: bool,
+}
+
+impl Trust {
+    /// Whether the certificate is currently valid, and is either in the user's file or issued directly by a certificate
+    /// in that file. rustls cannot check the first case, and cannot parse version 1.
+    fn vouches_for(&self, der: &CertificateDer<'_>, now: UnixTime, algorithms: Algorithms<'_>) -> Option<Certificate> {
+        let certificate = Certificate::from_der(der).ok()?;
+        let signed = certificate.tbs_certificate.to_der().ok()?;
+        let signature = certificate.signature.as_bytes()?;
+        let has_signed = |root| public_key(root).is_ok_and(|key| is_signed(&key, algorithms, &signed, signature));
+        let validity = certificate.tbs_certificate.validity;
+        let period = validity.not_before.to_unix_duration().as_secs()..=validity.not_after.to_unix_duration().as_secs();
+        let is_trusted = self.own.iter().any(|root| root == der || has_signed(root));
+        (is_trusted && period.contains(&now.as_secs())).then_some(certificate)
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let parsed = ParsedCertificate::try_from(server);
+        let all = self.algorithms.all;
+        let parsed = || parsed.as_ref().map_err(Error::clone);
+        let vouched = trust.vouches_for(server, now, all);
+        let is_version_1 = vouched.as_ref().is_some_and(|c| c.tbs_certificate.version == Version::V1);
+        // Any other certificate has extensions that limit its use, and rustls must check them.
+        if !(is_version_1 || vouched.is_some() && trust.own.iter().any(|root| root == server)) {
+            verify_server_cert_signed_by_trust_anchor(parsed()?, &trust.roots, intermediates, now, all)?;
+        }
+        if trust.checks_name && !vouched.is_some_and(|certificate| has_only_common_name(&certificate, name)) {
+            verify_server_name(parsed().map_err(|_| CertificateError::NotValidForName)?, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let mut mapping = self.algorithms.mapping.iter();
+        let algorithms = mapping.find(|(scheme, _)| *scheme == signed.scheme).map_or(&[][..], |(_, all)| all);
+        match is_signed(&public_key(certificate)?, algorithms, message, signed.signature()) {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => Err(CertificateError::BadSignature.into()),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+    ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info()).or_else(|error| {
+        let key = Certificate::from_der(certificate).and_then(|c| c.tbs_certificate.subject_public_key_info.to_der());
+        key.map(Into::into).map_err(|_| error)
+    })
+}
+
+fn is_signed(key: &SubjectPublicKeyInfoDer<'_>, algorithms: Algorithms<'_>, message: &[u8], signature: &[u8]) -> bool {
+    webpki::RawPublicKeyEntity::try_from(key).is_ok_and(|key| {
+        algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok())
+    })
+}
+
+/// Whether the certificate has no alternative names, and its common name is the host.
+fn has_only_common_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
+    let certificate = &certificate.tbs_certificate;
+    let has_alternatives = certificate.extensions.iter().flatten().any(|e| e.extn_id == ID_CE_SUBJECT_ALT_NAME);
+    let mut attributes = certificate.subject.0.iter().flat_map(|names| names.0.iter());
+    let common_name = attributes.find(|attribute| attribute.oid == COMMON_NAME);
+    !has_alternatives
+        && common_name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
+}

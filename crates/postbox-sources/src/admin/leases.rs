@@ -1,0 +1,50 @@
+//! What commands and monitoring see of a shard's lease.
+
+use std::time::Duration;
+
+/// The error that a relay has stored with a shard's lease.
+#[derive(Clone, Debug)]
+pub struct LeaseReport {
+    /// The stream's name.
+    pub stream: String,
+    /// The shard's number.
+    pub shard: i16,
+    /// Why the relay cannot deliver.
+    pub error: String,
+    /// Whether a relay has given up the lease within the last minute, because it could not start its term.
+    pub is_failed_start: bool,
+}
+
+/// A shard's lease while a relay holds it.
+#[derive(Clone, Debug)]
+pub struct HeldLease {
+    /// The stream's name.
+    pub stream: String,
+    /// The shard's number.
+    pub shard: i16,
+    /// The time until the lease expires, unless it is renewed.
+    pub remaining: Duration,
+    /// The time for which the holder acquires and renews the lease.
+    pub duration: Duration,
+    /// Whether a standby could take over before the lease expires.
+    pub takeover: Takeover,
+}
+
+/// The state of early takeover for one lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Takeover {
+    /// It happens as soon as the holder disconnects.
+    Connected,
+    /// It happens when the send window ends.
+    Disconnected,
+    /// The database does not support it.
+    Unsupported,
+    /// The table of leases lacks its columns.
+    OldSchema,
+    /// The holder has neither taken its lock nor stored a send window.
+    Unannounced,
+    /// The server has restarted or failed over since the holder's last renewal.
+    OtherServer,
+    /// A crash would be blamed on the event in flight.
+    Isolating,
+}

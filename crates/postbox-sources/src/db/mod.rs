@@ -1,0 +1,14 @@
+//! How to reach a database and install postbox's schema in it. Nothing here reads events.
+//!
+//! `location` parses a URL. `postgres` and `mysql` migrate the schema, and record each step in the `ledger`. `sql` runs
+//! statements on either server, for the table sources and the queue.
+
+#[cfg(feature = "postgres")]
+pub(crate) mod connection_limit;
+pub(crate) mod ledger;
+pub(crate) mod location;
+pub mod mysql;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
+#[cfg(feature = "postgres")]
+pub(crate) mod sql;

@@ -1,0 +1,261 @@
+//! Applies migrations over a connection, with the same result as piping [`script`](super::script) into the client.
+//!
+//! MySQL commits each DDL statement separately. The table `migration_progress` therefore records how far an unfinished
+//! step got. The next run resumes there, and can tell the step's own objects from someone else's with the same names.
+
+use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, number};
+use super::script::{checksum, create_ledger, quote, record};
+use super::statements::{Object, created, split};
+use super::target::Target;
+use crate::admin::Migrated;
+use crate::db::ledger::{self, Applied};
+use crate::error::refused;
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+use postbox::schema::{Migration, Part};
+use postbox_engine::{SourceError, SourceErrorKind, key_of};
+
+/// How long to wait for a concurrent migration, in seconds. A migration normally takes about one.
+const LOCK_TIMEOUT_SECONDS: u32 = 300;
+
+/// The errors for a table, column, index, routine or event that already exists.
+const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
+
+/// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
+pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
+    let sql = format!(
+        "SELECT version, checksum, compatible_from FROM {}.migration WHERE part = ? ORDER BY 1",
+        quote(database)
+    );
+    let rows: Vec<mysql_async::Row> = match conn.exec(sql, (part.name,)).await {
+        Ok(rows) => rows,
+        Err(error) => match number(&error) {
+            Some(UNKNOWN_DATABASE | UNKNOWN_TABLE) => return Ok(0),
+            Some(UNKNOWN_COLUMN) => return Err(foreign_table(database, "migration")),
+            _ => return Err(failed("read the schema version", error)),
+        },
+    };
+    let applied = rows.into_iter().map(|row| {
+        let (version, checksum, compatible_from) = mysql_async::from_row_opt(row).ok()?;
+        Some(Applied { version, checksum, compatible_from })
+    });
+    let applied: Vec<Applied> = applied.collect::<Option<_>>().ok_or_else(|| foreign_table(database, "migration"))?;
+    ledger::verify(&applied, part, checksum).map_err(refused)
+}
+
+/// Brings the part in `database` to the newest version, and creates the database if necessary. It is safe to repeat,
+/// to interrupt and to run concurrently.
+pub(crate) async fn migrate(target: &Target, database: &str, part: &Part) -> Result<Migrated, SourceError> {
+    let mut conn = target.connect().await?;
+    let result = migrate_on(&mut conn, database, part).await;
+    // Ending the session releases the lock and rolls back a failed statement's transaction.
+    let _ = conn.disconnect().await;
+    result
+}
+
+async fn migrate_on(conn: &mut Conn, database: &str, part: &Part) -> Result<Migrated, SourceError> {
+    lock(conn, database).await?;
+    let from = installed(conn, database, part).await?;
+    let mut to = from;
+    for step in part.steps.iter().filter(|step| step.version > from) {
+        Step { conn, database, part, step }.apply().await?;
+        to = step.version;
+    }
+    Ok(Migrated { from, to, retention_changed: false })
+}
+
+pub(super) async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
+    // A lock name has at most 64 characters, and some servers ignore the case of database names.
+    let name = format!("postbox_migrate_{:016x}", key_of("mysql", &database.to_lowercase()));
+    let locked: Option<Option<i64>> = conn
+        .query_first(format!("SELECT get_lock('{name}', {LOCK_TIMEOUT_SECONDS})"))
+        .await
+        .map_err(|error| failed("take the migration lock", error))?;
+    if locked.flatten() != Some(1) {
+        let message = format!(
+            "MySQL: another migration of database {database} is still running; hint: retry later, or find its \
+             connection with SELECT is_used_lock('{name}')"
+        );
+        return Err(SourceError::new(SourceErrorKind::Unavailable, message));
+    }
+    Ok(())
+}
+
+/// The objects that the user may see.
+pub(super) async fn existing(conn: &mut Conn, database: &str) -> mysql_async::Result<Vec<Object>> {
+    let mut objects = Vec::new();
+    // Separate queries, because the collations of these views differ.
+    for sql in [
+        "SELECT 'table', table_name FROM information_schema.tables WHERE table_schema = ?",
+        "SELECT lower(routine_type), routine_name FROM information_schema.routines WHERE routine_schema = ?",
+        "SELECT 'event', event_name FROM information_schema.events WHERE event_schema = ?",
+    ] {
+        objects.extend(conn.exec_map(sql, (database,), |(kind, name)| Object { kind, name }).await?);
+    }
+    Ok(objects)
+}
+
+fn foreign_table(database: &str, table: &str) -> SourceError {
+    refused(format!("table {database}.{table} does not belong to postbox; hint: choose another source.schema"))
+}
+
+/// How far an earlier run of a step got.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    /// The number of statements that are known to have succeeded.
+    done: usize,
+    /// Whether the next statement was sent, with an unknown outcome.
+    in_flight: bool,
+}
+
+/// One migration step, on a connection that holds the migration lock.
+struct Step<'a> {
+    conn: &'a mut Conn,
+    database: &'a str,
+    part: &'a Part,
+    step: &'a Migration,
+}
+
+impl Step<'_> {
+    async fn apply(&mut self) -> Result<(), SourceError> {
+        let statements = split(self.step.template);
+        let recorded = self.progress().await?;
+        let progress = self.check_objects(&statements, recorded).await?;
+        self.create_bookkeeping().await.map_err(|error| self.failed(error))?;
+        self.run(&statements, progress).await.map_err(|error| self.failed(error))
+    }
+
+    async fn progress(&mut self) -> Result<Progress, SourceError> {
+        let sql = format!("SELECT checksum, statements_done, in_flight FROM {}", self.progress_row());
+        match self.conn.query_first::<(String, usize, bool), _>(sql).await {
+            Ok(Some((sum, done, in_flight))) if sum == checksum(self.step) => Ok(Progress { done, in_flight }),
+            // The progress of another build's SQL says nothing about these statements.
+            Ok(_) => Ok(Progress::default()),
+            Err(error) => match number(&error) {
+                Some(UNKNOWN_DATABASE | UNKNOWN_TABLE) => Ok(Progress::default()),
+                Some(UNKNOWN_COLUMN) => Err(foreign_table(self.database, "migration_progress")),
+                _ => Err(self.failed(error)),
+            },
+        }
+    }
+
+    /// Compares the database's objects with the recorded progress, before anything is changed. Returns where to resume.
+    async fn check_objects(&mut self, statements: &[String], progress: Progress) -> Result<Progress, SourceError> {
+        let existing = existing(self.conn, self.database).await.map_err(|error| self.failed(error))?;
+        let (mut ours, mut missing, mut taken) = (0, Vec::new(), Vec::new());
+        for (index, statement) in statements.iter().enumerate() {
+            let Some(object) = created(statement) else { continue };
+            let attempted = index < progress.done + usize::from(progress.in_flight);
+            match existing.contains(&object) {
+                true if attempted => ours += 1,
+                true => taken.push(object.to_string()),
+                false if index < progress.done => missing.push(object.to_string()),
+                false => {}
+            }
+        }
+        let (database, name, version) = (self.database, self.part.name, self.step.version);
+        if !taken.is_empty() {
+            let mut hint = "choose another source.schema, or rename what is in the way".to_owned();
+            if postbox::schema::MYSQL.iter().any(|part| part.name == name) {
+                hint = format!(
+                    "if you installed the {name} from postbox's SQL file, record it with `postbox migrate {name} \
+                     --print --from {version} | mysql`; otherwise {hint}"
+                );
+            }
+            return Err(refused(format!(
+                "database {database} already has {}, but its migration table has no record of version {version} of \
+                 the {name}; hint: {hint}",
+                taken.join(", ")
+            )));
+        }
+        match (missing.is_empty(), ours) {
+            (true, _) => Ok(progress),
+            // Someone has cleaned up after the failed run.
+            (false, 0) => Ok(Progress::default()),
+            (false, _) => Err(refused(format!(
+                "cannot resume the migration of the {name} in database {database}, because {} was dropped; hint: drop \
+                 the other objects that version {version} of the {name} created, then run `postbox migrate` again",
+                missing.join(", ")
+            ))),
+        }
+    }
+
+    async fn create_bookkeeping(&mut self) -> mysql_async::Result<()> {
+        let schema = quote(self.database);
+        // Even with IF NOT EXISTS, CREATE DATABASE needs a privilege, so it runs only when it is necessary.
+        match self.conn.query_drop(create_ledger(&schema)).await {
+            Err(error) if number(&error) == Some(UNKNOWN_DATABASE) => {
+                self.conn.query_drop(format!("CREATE DATABASE IF NOT EXISTS {schema}")).await?;
+                self.conn.query_drop(create_ledger(&schema)).await?;
+            }
+            result => result?,
+        }
+        let sql = format!(
+            "CREATE TABLE IF NOT EXISTS {schema}.migration_progress (part varchar(32), version int, checksum char(16) \
+             NOT NULL, statements_done int NOT NULL, in_flight boolean NOT NULL, PRIMARY KEY (part, version)) \
+             ENGINE = InnoDB"
+        );
+        self.conn.query_drop(sql).await
+    }
+
+    async fn run(&mut self, statements: &[String], resumed: Progress) -> mysql_async::Result<()> {
+        let schema = quote(self.database);
+        for (index, template) in statements.iter().enumerate() {
+            let sql = template.replace("{schema}", &schema);
+            if template.starts_with("SET ") {
+                // Session settings must be repeated when a step resumes.
+                self.conn.query_drop(sql).await?;
+            } else if index >= resumed.done && !template.starts_with("CREATE DATABASE ") {
+                self.run_once(&sql, index, index == resumed.done && resumed.in_flight).await?;
+            }
+        }
+        self.conn.query_drop("START TRANSACTION").await?;
+        self.conn.query_drop(record(&schema, self.part, self.step)).await?;
+        self.conn.query_drop(format!("DELETE FROM {}", self.progress_row())).await?;
+        self.conn.query_drop("COMMIT").await
+    }
+
+    /// Runs one statement and records it. `repeated` means that an interrupted run may already have executed it.
+    async fn run_once(&mut self, sql: &str, index: usize, repeated: bool) -> mysql_async::Result<()> {
+        self.save(Progress { done: index, in_flight: true }).await?;
+        // An INSERT commits together with its progress. DDL commits by itself, and fails if it is repeated.
+        self.conn.query_drop("START TRANSACTION").await?;
+        if let Err(error) = self.conn.query_drop(sql).await {
+            match number(&error) {
+                Some(number) if repeated && ALREADY_EXISTS.contains(&number) => {}
+                Some(_) if !repeated => {
+                    // The statement had no effect, so an object that appears under its name later is not ours. The
+                    // statement's error matters more than a failure to record that.
+                    let _ = self.conn.query_drop("ROLLBACK").await;
+                    let _ = self.save(Progress { done: index, in_flight: false }).await;
+                    return Err(error);
+                }
+                _ => return Err(error),
+            }
+        }
+        self.save(Progress { done: index + 1, in_flight: false }).await?;
+        self.conn.query_drop("COMMIT").await
+    }
+
+    async fn save(&mut self, Progress { done, in_flight }: Progress) -> mysql_async::Result<()> {
+        let sql = format!(
+            "REPLACE INTO {}.migration_progress (part, version, checksum, statements_done, in_flight) \
+             VALUES ('{}', {}, '{}', {done}, {in_flight})",
+            quote(self.database),
+            self.part.name,
+            self.step.version,
+            checksum(self.step),
+        );
+        self.conn.query_drop(sql).await
+    }
+
+    /// The table and the condition that select this step's progress.
+    fn progress_row(&self) -> String {
+        let (schema, name, version) = (quote(self.database), self.part.name, self.step.version);
+        format!("{schema}.migration_progress WHERE part = '{name}' AND version = {version}")
+    }
+
+    fn failed(&self, error: mysql_async::Error) -> SourceError {
+        failed(&format!("migrate the {} in database {}", self.part.name, self.database), error)
+    }
+}

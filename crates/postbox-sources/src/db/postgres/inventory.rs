@@ -1,0 +1,94 @@
+//! Finds the missing objects of the parts besides the outbox, and their sequences that a logical copy has left behind.
+
+use crate::admin::Finding;
+use crate::db::ledger;
+use crate::db::postgres::{migrate, objects};
+use postbox::schema::{POSTGRES, quote};
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, refused, with_timeout};
+use postbox_postgres::internal::session::{Session, connect_admin};
+use tokio_postgres::types::Type;
+
+const ACTION: &str = "compare the sequences with their tables";
+/// The tables whose column `id` has a sequence.
+const NUMBERED: [&str; 2] = ["queue_operation", "audit"];
+
+enum Sequence {
+    Current,
+    /// Below this id.
+    Behind(i64),
+    /// The role may not read it.
+    Hidden,
+}
+
+pub(crate) async fn problems(url: &str, schema: &str) -> Result<Vec<Finding>, SourceError> {
+    let session = connect_admin(url).await?;
+    let mut problems = Vec::new();
+
+    for part in POSTGRES.iter().filter(|part| part.name != "outbox") {
+        let version = migrate::recorded_version(&session, schema, part).await?;
+        let mut missing = objects::missing(&session, schema, part, version).await?;
+        missing.retain(objects::Object::is_definition);
+
+        if !missing.is_empty() {
+            let ok = !missing.iter().any(objects::Object::is_required);
+            let names = ledger::damaged(&Vec::from_iter(missing.iter().map(ToString::to_string)));
+            let what = format!("{}schema {}: {names}", if ok { "warning: " } else { "" }, quote(schema));
+            problems.push(Finding { ok, what, remedy: None });
+        }
+    }
+
+    // The audit trail is left out, because it can be too large to scan.
+    if let Sequence::Behind(_) = sequence(&session, schema, "queue_operation").await? {
+        let what = "the sequence of table queue_operation is behind its ids, as after logical replication".into();
+        problems.push(Finding { ok: false, what, remedy: Some("run `postbox rebase`".into()) });
+    }
+    Ok(problems)
+}
+
+pub(crate) async fn advance_sequences(url: &str, schema: &str) -> Result<Vec<String>, SourceError> {
+    let session = connect_admin(url).await?;
+    let mut changes = Vec::new();
+
+    for table in NUMBERED {
+        match sequence(&session, schema, table).await? {
+            Sequence::Current => {}
+            Sequence::Hidden => {
+                changes.push(format!("skipped the sequence of table {table}, which only its owner can read"))
+            }
+            Sequence::Behind(id) => {
+                let name = format!("{}.{table}_id_seq", quote(schema));
+                let values = [(&name as _, Type::TEXT), (&id as _, Type::INT8)];
+                let set = with_timeout(
+                    STATEMENT_TIMEOUT,
+                    "set a sequence",
+                    session.query_typed("SELECT setval($1, $2)", &values),
+                );
+                set.await
+                    .map_err(|error| refused(format!("{}; hint: connect as the tables' owner", error.problem())))?;
+                changes.push(format!("moved the sequence of table {table} past its ids"));
+            }
+        }
+    }
+    Ok(changes)
+}
+
+async fn sequence(session: &Session, schema: &str, table: &str) -> Result<Sequence, SourceError> {
+    let name = format!("{}.{table}", quote(schema));
+    let sql = "SELECT has_table_privilege(to_regclass($1), 'SELECT')
+                 AND has_sequence_privilege(to_regclass($1 || '_id_seq'), 'SELECT')";
+    match with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(sql, &[(&name, Type::TEXT)])).await?.get(0) {
+        None => return Ok(Sequence::Current),
+        Some(false) => return Ok(Sequence::Hidden),
+        Some(true) => {}
+    }
+
+    let sql = format!(
+        "SELECT max(id)
+         FROM {name}
+         WHERE id >= (SELECT last_value + is_called::int FROM {name}_id_seq)"
+    );
+    let highest: Option<i64> =
+        with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(&sql, &[])).await?.get(0);
+    Ok(highest.map_or(Sequence::Current, Sequence::Behind))
+}

@@ -1,0 +1,330 @@
+//! Creates and migrates postbox's tables, and stores the retention that determines how the partitions rotate.
+//!
+//! A migration runs in one transaction under an advisory lock, and records each step with its checksum. It never drops
+//! an object or changes a schema that it does not recognize. A DBA can run the SQL from [`script`] instead of `postbox
+//! migrate`, with the same result.
+
+use super::{objects, partitions};
+use crate::admin::Migrated;
+use crate::db::ledger::{self, Applied};
+use postbox::schema::{Migration, POSTGRES, Part, quote};
+use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_postgres::internal::values::literal;
+use std::time::Duration;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, IsolationLevel};
+use xxhash_rust::xxh3::xxh3_64;
+
+const OUTBOX: &Part = &POSTGRES[0];
+
+/// The newest version of the outbox that this program knows. It also runs on every older version.
+pub const NEWEST: i32 = OUTBOX.steps.len() as i32;
+
+/// A migration fails after this time, because waiting for a lock blocks every statement that queues behind it.
+const LOCK_TIMEOUT: &str = "10s";
+
+/// 'pbmi' in ASCII: the namespace of the advisory lock that lets one migration run at a time.
+const LOCK_CLASS: i32 = 0x7062_6d69;
+
+/// Applies the outbox's pending migrations and sets its `retention`. Idempotent, and safe to run concurrently.
+///
+/// # Errors
+/// `Refused` if the schema is newer and incompatible, a table is missing, a checksum differs, the role lacks
+/// privileges, or the server is not PostgreSQL 14 or later. `Unavailable` if the connection was lost or a lock timed
+/// out, in which case the call can be retried.
+pub async fn migrate(client: &mut Client, schema: &str, retention: Duration) -> Result<Migrated, SourceError> {
+    install(client, schema, OUTBOX, retention).await
+}
+
+/// Like [`migrate`], for any one part of the schema. `retention` applies only to the outbox.
+///
+/// # Errors
+/// The same as for [`migrate`].
+pub async fn install(
+    client: &mut Client,
+    schema: &str,
+    part: &Part,
+    retention: Duration,
+) -> Result<Migrated, SourceError> {
+    let schema = validate_name(schema)?;
+    check_server(client).await?;
+    let failed = |e| failed(e, schema);
+    let tx = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).read_only(false);
+    let tx = tx.start().await.map_err(failed)?;
+    tx.batch_execute(&prelude_sql(schema)).await.map_err(failed)?;
+    let from = verified_version(tx.client(), schema, part).await?;
+    for step in part.steps.iter().filter(|step| step.version > from) {
+        let sql = [extend_ledger_sql(step, schema), step.sql(schema), record_step_sql(part, step, schema)].concat();
+        tx.batch_execute(&sql).await.map_err(failed)?;
+    }
+    let mut differs = false;
+    if part.name == OUTBOX.name {
+        let installed: i64 =
+            tx.query_typed_one(&partitions::read_retention_sql(schema), &[]).await.map_err(failed)?.get(0);
+        differs = installed != partitions::retention_seconds(retention);
+    }
+    if differs {
+        tx.batch_execute(&partitions::set_retention_sql(schema, retention)).await.map_err(failed)?;
+    }
+    tx.commit().await.map_err(failed)?;
+    Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: differs && from > 0 })
+}
+
+/// Returns an idempotent SQL script that installs a part. Run it with `psql -v ON_ERROR_STOP=1`.
+///
+/// # Errors
+/// `Refused` if the schema name is invalid.
+pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, SourceError> {
+    let (name, version) = (part.name, part.steps.len());
+    let mut text = format!(
+        "-- postbox, schema {}: {name}, version {version}. One transaction, safe to run again. Run as the role that will own the schema:\n\
+         --   psql -v ON_ERROR_STOP=1 -f FILE\nBEGIN;\n{}",
+        quote(schema),
+        prelude_sql(validate_name(schema)?),
+    );
+    for step in part.steps {
+        text += &format!(
+            "DO $postbox$ BEGIN\nIF NOT EXISTS (SELECT FROM {}.migration WHERE part = '{name}' AND version = {}) THEN\n\
+             {}EXECUTE $step$\n{}$step$;\n{}END IF;\nEND $postbox$;\n",
+            quote(schema),
+            step.version,
+            extend_ledger_sql(step, schema),
+            step.sql(schema),
+            record_step_sql(part, step, schema),
+        );
+    }
+    if name == OUTBOX.name {
+        text += &partitions::set_retention_sql(schema, retention);
+    }
+    Ok(text + "COMMIT;\n")
+}
+
+/// The version of the outbox in this schema, or 0 if none is installed.
+///
+/// # Errors
+/// The same as for [`migrate`].
+pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> {
+    let failed = |e| failed(e, schema);
+    let table = format!("{}.migration", quote(validate_name(schema)?));
+    let found = client.query_typed("SELECT to_regclass($1) IS NOT NULL", &[(&table, Type::TEXT)]).await;
+    if !found.map_err(failed)?[0].get::<_, bool>(0) {
+        return Ok(0);
+    }
+    let newest = format!("SELECT coalesce(max(version), 0) FROM {table} WHERE part = 'outbox'");
+    Ok(client.query_typed(&newest, &[]).await.map_err(failed)?[0].get(0))
+}
+
+/// Checks that this build can work with the installed schema, without migrating it.
+///
+/// # Errors
+/// `Refused`, with a hint, when the schema is missing, has other checksums, is newer and incompatible, or is subject to
+/// row-level security.
+pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
+    require_all_rows_visible(client, schema).await?;
+    if version(client, schema).await? == 0 {
+        return Err(refused(format!(
+            "schema {}: the outbox does not exist; hint: run `postbox migrate`",
+            quote(schema)
+        )));
+    }
+    recorded_version(client, schema, OUTBOX).await.map(drop)
+}
+
+/// Rejects tables with active row-level security. Queries on them would fail anyway (`row_security = off`), but this
+/// error names the tables and the fix.
+async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), SourceError> {
+    let sql = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.relname), quote_ident(current_user) \
+               FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = $1 AND c.relrowsecurity \
+               AND c.relname ~ '^(outbox(_[0-9]+|_kept)?|cursor|lease|held|relay|act|migration)$' AND row_security_active(c.oid)";
+    let row =
+        client.query_typed_one(sql, &[(&validate_name(schema)?, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let (Some(tables), role) = (row.get::<_, Option<&str>>(0), row.get::<_, &str>(1)) else { return Ok(()) };
+    Err(refused(format!(
+        "row-level security on {tables} could hide events from role {role}; \
+         hint: ALTER ROLE {role} BYPASSRLS, or ALTER TABLE .. DISABLE ROW LEVEL SECURITY"
+    )))
+}
+
+/// SQL that precedes the steps. It overrides session settings that could change their meaning, takes the migration
+/// lock, and creates the schema and the `migration` table.
+pub(crate) fn prelude_sql(schema: &str) -> String {
+    let (name, literal) = (quote(schema), literal(schema));
+    format!(
+        "SET LOCAL standard_conforming_strings = on;\n\
+         SET LOCAL client_min_messages = warning;\n\
+         SET LOCAL lock_timeout = '{LOCK_TIMEOUT}';\n\
+         DO $postbox$ BEGIN\n\
+         PERFORM pg_advisory_xact_lock({LOCK_CLASS}, hashtext({literal}));\n\
+         IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {literal}) THEN\n  CREATE SCHEMA {name};\nEND IF;\n\
+         IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = {literal} AND tablename = 'migration') THEN\n  \
+         CREATE TABLE {name}.migration (part text, version integer, checksum text NOT NULL,\n    \
+         applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));\nEND IF;\n\
+         END $postbox$;\n"
+    )
+}
+
+/// The `migration` table of a version 1 schema has no column for compatibility.
+pub(crate) fn extend_ledger_sql(step: &Migration, schema: &str) -> String {
+    match step.version {
+        2 => format!("ALTER TABLE {}.migration ADD COLUMN IF NOT EXISTS compatible_from integer;\n", quote(schema)),
+        _ => String::new(),
+    }
+}
+
+pub(crate) fn record_step_sql(part: &Part, step: &Migration, schema: &str) -> String {
+    let (column, value) = match step.version {
+        1 => ("", String::new()),
+        _ => (", compatible_from", format!(", {}", step.compatible_from())),
+    };
+    format!(
+        "INSERT INTO {}.migration (part, version, checksum{column}) VALUES ('{}', {}, '{}'{value});\n",
+        quote(schema),
+        part.name,
+        step.version,
+        checksum(step),
+    )
+}
+
+/// Hashes the template, so that the checksum does not depend on the schema name.
+pub(crate) fn checksum(step: &Migration) -> String {
+    format!("{:016x}", xxh3_64(step.template.as_bytes()))
+}
+
+/// The recorded version of a part, if this program can work with it; 0 when the part is not installed.
+pub(crate) async fn recorded_version(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
+    let sql = format!(
+        "SELECT version, checksum, (to_jsonb(m) ->> 'compatible_from')::integer FROM {}.migration m WHERE part = $1 ORDER BY version",
+        quote(schema)
+    );
+    let rows = client.query_typed(&sql, &[(&part.name, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let applied =
+        rows.iter().map(|row| Applied { version: row.get(0), checksum: row.get(1), compatible_from: row.get(2) });
+    ledger::verify(&Vec::from_iter(applied), part, checksum)
+        .map_err(|why| refused(format!("schema {}: {why}", quote(schema))))
+}
+
+/// As [`recorded_version`], and the part's tables, views and functions must still exist.
+pub(crate) async fn verified_version(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
+    let version = recorded_version(client, schema, part).await?;
+    let missing = objects::missing(client, schema, part, version).await?;
+    let missing: Vec<String> = missing.iter().filter(|object| object.is_required()).map(ToString::to_string).collect();
+    if !missing.is_empty() {
+        return Err(refused(format!("schema {}: {}", quote(schema), ledger::damaged(&missing))));
+    }
+    Ok(version)
+}
+
+/// Rejects a name that is not a valid identifier, or that would terminate a dollar-quoted function body.
+pub(crate) fn validate_name(schema: &str) -> Result<&str, SourceError> {
+    let reason = match schema {
+        "" => "it is empty",
+        s if s.len() > 63 => "it is longer than 63 bytes, so PostgreSQL would truncate it",
+        s if s.contains('\0') => "it contains a NUL byte",
+        s if ["$postbox$", "$step$", "$body$", "$name$"].iter().any(|tag| s.contains(tag)) => {
+            "it contains a dollar quote"
+        }
+        s => return Ok(s),
+    };
+    Err(refused(format!("invalid schema or role name {}: {reason}; hint: choose another name", quote(schema))))
+}
+
+/// Requires a primary with `pg_snapshot` and `xid8`. Servers that are only wire-compatible lack these types.
+async fn check_server(client: &Client) -> Result<(), SourceError> {
+    let sql = "SELECT version(), pg_catalog.to_regtype('pg_catalog.xid8') IS NOT NULL
+        AND pg_catalog.to_regtype('pg_catalog.pg_snapshot') IS NOT NULL
+        AND pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 140000, pg_catalog.pg_is_in_recovery()";
+    let rows = client.simple_query(sql).await.map_err(|e| {
+        let refused =
+            refused("this server is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot");
+        if e.as_db_error().is_some() { refused.caused_by(e) } else { failed(e, "") }
+    })?;
+    let row = rows.iter().find_map(|m| match m {
+        tokio_postgres::SimpleQueryMessage::Row(row) => Some(row),
+        _ => None,
+    });
+    let row = row.expect("a SELECT without FROM has one row");
+    if row.get(1) != Some("t") {
+        let name = row.get(0).unwrap_or("this server");
+        return Err(refused(format!(
+            "{name} is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot"
+        )));
+    }
+    if row.get(2) == Some("t") {
+        return Err(refused("this server is a standby; hint: connect to the primary"));
+    }
+    Ok(())
+}
+
+fn refused(message: impl Into<String>) -> SourceError {
+    SourceError::new(SourceErrorKind::Refused, message)
+}
+
+fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
+    let name = quote(schema);
+    let (kind, message) = match e.as_db_error() {
+        None => (SourceErrorKind::Unavailable, "the connection to PostgreSQL was lost; hint: try again".to_owned()),
+        Some(db) if *db.code() == SqlState::LOCK_NOT_AVAILABLE => (
+            SourceErrorKind::Unavailable,
+            format!(
+                "schema {name}: another transaction held a lock for too long, and nothing was changed; hint: try \
+             again"
+            ),
+        ),
+        Some(db) if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE => (
+            SourceErrorKind::Refused,
+            format!(
+                "schema {name}: {}; hint: as the schema's owner, run the SQL from `postbox migrate --print`, then \
+                 the grants from `postbox migrate --print --roles WRITER,RELAY`",
+                db.message()
+            ),
+        ),
+        Some(db) if [SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_FUNCTION].contains(db.code()) => (
+            SourceErrorKind::Refused,
+            format!("schema {name}: {} ({}); hint: {}", db.message(), db.code().code(), ledger::NAME_TAKEN),
+        ),
+        Some(db) => (SourceErrorKind::Refused, format!("schema {name}: {} ({})", db.message(), db.code().code())),
+    };
+    SourceError::new(kind, message).caused_by(e)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    #[test]
+    fn names_that_would_be_cut_or_would_break_out_are_refused() {
+        for name in ["", &"x".repeat(64), "a$body$; DROP TABLE x", "a\0b"] {
+            let error = script(name, OUTBOX, DAY).expect_err("a bad name");
+            assert_eq!(error.kind, SourceErrorKind::Refused, "{name}");
+        }
+        for name in ["postbox", r#"My-App"x"#, "it's", "$1", "ünï"] {
+            assert!(script(name, OUTBOX, DAY).expect("a good name").contains(&quote(name)));
+        }
+    }
+
+    #[test]
+    fn a_record_of_another_build_is_refused() {
+        let row = |version, checksum| Applied { version, checksum, compatible_from: None };
+        let compare = |applied: &[Applied]| ledger::verify(applied, OUTBOX, checksum);
+        let mut ours: Vec<_> = OUTBOX.steps.iter().map(|m| row(m.version, checksum(m))).collect();
+        assert_eq!([compare(&[]), compare(&ours[..1]), compare(&ours)], [Ok(0), Ok(1), Ok(NEWEST)]);
+        assert!(compare(&[row(1, "0".into())]).expect_err("another text").contains("another build"));
+        ours.push(Applied { compatible_from: Some(NEWEST), ..row(NEWEST + 1, "0".into()) });
+        assert_eq!(compare(&ours), Ok(NEWEST + 1));
+        ours.push(row(NEWEST + 2, "0".into()));
+        assert!(compare(&ours).expect_err("newer").contains("use a newer postbox"));
+    }
+
+    #[test]
+    fn steps_are_numbered_without_gaps_and_drop_no_data() {
+        for (n, step) in POSTGRES.iter().flat_map(|part| part.steps.iter().enumerate()) {
+            assert_eq!(step.version, n as i32 + 1);
+            let statements = step.template.lines().filter(|line| !line.trim_start().starts_with("--"));
+            let words: Vec<String> = statements.flat_map(str::split_whitespace).map(str::to_lowercase).collect();
+            assert!(words.windows(2).all(|pair| pair[0] != "drop" || pair[1] == "constraint"));
+        }
+    }
+}

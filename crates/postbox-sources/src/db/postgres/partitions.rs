@@ -1,0 +1,70 @@
+//! SQL for the outbox's ring of partitions: their names, their generation, and the retention period that rotates them.
+
+use postbox::schema::quote;
+use postbox_postgres::internal::values::literal;
+use std::cmp::Ordering;
+use std::time::Duration;
+
+/// Caps the retention at 100 years, so that timestamps stay within PostgreSQL's range.
+const SECONDS_MAX: u64 = 100 * 365 * 86_400;
+
+/// Rounds a retention up to whole seconds, the unit in which the schema computes the rotation period.
+pub(crate) fn retention_seconds(retention: Duration) -> i64 {
+    let seconds = retention.as_secs() + u64::from(retention.subsec_nanos() > 0);
+    i64::try_from(seconds.clamp(1, SECONDS_MAX)).expect("100 years in seconds fit in an i64")
+}
+
+/// Selects the retention that the schema was migrated with, in seconds.
+pub(crate) fn read_retention_sql(schema: &str) -> String {
+    format!("SELECT {}.retention_seconds()", quote(schema))
+}
+
+/// SQL that sets the retention and the rotation period of the current generation of partitions. It locks no table.
+///
+/// Existing rows stay in their partitions. That is safe, because the retention task does not infer from a partition's
+/// number or its place in the rotation whether the partition has expired.
+pub(crate) fn set_retention_sql(schema: &str, retention: Duration) -> String {
+    let (name, seconds) = (quote(schema), retention_seconds(retention));
+    let period = (seconds + 3) / 4; // rounded up: four of the six periods must cover the retention
+    format!(
+        "CREATE OR REPLACE FUNCTION {name}.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE\nRETURN {seconds};\n\
+         DO $postbox$ BEGIN\n\
+         EXECUTE format($body$CREATE OR REPLACE FUNCTION %s.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE\n\
+         RETURN (%s * 6 + date_part('epoch', now())::bigint / {period} %% 6)::smallint$body$, $name${name}$name$,\n  \
+         (SELECT count(*) / 6 - 1 FROM pg_inherits WHERE inhparent = $name${name}.outbox$name$::regclass));\n\
+         END $postbox$;\n"
+    )
+}
+
+/// Returns a warning if the schema was migrated with a retention other than the configured one.
+pub(crate) fn retention_mismatch(installed: i64, configured: Duration) -> Option<String> {
+    let configured = retention_seconds(configured);
+    let consequence = match installed.cmp(&configured) {
+        Ordering::Equal => return None,
+        Ordering::Less => {
+            "events are kept for at least the configured time, and continuous writes may prevent any partition \
+             from being truncated"
+        }
+        Ordering::Greater => "events are kept for the schema's retention",
+    };
+    Some(format!(
+        "retention: source.retention is {configured} s, but the schema was migrated with {installed} s; until \
+         they match, {consequence}"
+    ))
+}
+
+/// Selects the generation that receives writes. The outbox has six partitions per generation, plus `outbox_kept`.
+pub(crate) fn generation_sql(schema: &str) -> String {
+    let outbox = format!("{}.outbox", quote(schema)).replace('\'', "''");
+    format!("SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = '{outbox}'::regclass")
+}
+
+/// Selects the names of the partitions that retention truncates, in all generations.
+pub(crate) fn names_sql(schema: &str) -> String {
+    let table = |name: &str| format!("{}::regclass", literal(&format!("{}.{name}", quote(schema))));
+    format!(
+        "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = {} AND inhrelid <> {}",
+        table("outbox"),
+        table("outbox_kept")
+    )
+}

@@ -1,0 +1,310 @@
+//! A connection that a task of its own drives. Requests run in the order of their calls, and run to their end even if
+//! the caller is cancelled. A lost connection is never reopened, because the new server may have other rows.
+
+use super::dialect::Dialect;
+#[cfg(feature = "mysql")]
+use super::mysql;
+use super::plan::PollPlan;
+use super::postgres;
+use super::row::{Row, Rows};
+use super::zone::Zone;
+use crate::db::location::{Database, Location};
+use crate::error::refused;
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::time::Duration;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+/// How often an idle connection is used, so that MySQL can close the connection of a stalled process quickly.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A validated server address, with its credentials.
+#[derive(Clone)]
+pub(crate) enum Server {
+    Postgres(String),
+    #[cfg(feature = "mysql")]
+    MySql(Box<crate::db::mysql::Target>),
+}
+
+impl Server {
+    pub(crate) fn new(location: &Location) -> Result<Server, SourceError> {
+        match location.database()? {
+            Database::Postgres(url) => Ok(Server::Postgres(url)),
+            #[cfg(feature = "mysql")]
+            Database::MySql => Ok(Server::MySql(Box::new(crate::db::mysql::Target::new(location)?))),
+            #[cfg(not(feature = "mysql"))]
+            database @ Database::MySql => Err(database.not_built_error()),
+            Database::Memory { .. } | Database::Sqlite(_) => Err(refused(
+                "postbox reads an existing table only on PostgreSQL, MySQL and MariaDB; hint: use a postgres:// or \
+                 mysql:// URL",
+            )),
+        }
+    }
+
+    pub(crate) fn postgres_url(&self) -> Option<&str> {
+        match self {
+            Server::Postgres(url) => Some(url),
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => None,
+        }
+    }
+
+    pub(crate) fn dialect(&self) -> Dialect {
+        match self {
+            Server::Postgres(_) => Dialect::Postgres,
+            #[cfg(feature = "mysql")]
+            Server::MySql(_) => Dialect::MySql,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A relay's connection, which needs a writable primary.
+    Relay,
+    /// A command's connection. It may be read-only, and its queries may scan a large table.
+    Admin,
+}
+
+impl Purpose {
+    pub(super) fn statement_timeout(self) -> Duration {
+        Duration::from_secs(if self == Purpose::Relay { 60 } else { 600 })
+    }
+}
+
+enum Driver {
+    Postgres(Box<postbox_postgres::internal::session::Session>),
+    #[cfg(feature = "mysql")]
+    MySql(mysql_async::Conn),
+}
+
+/// A failed statement, and whether the server rejected it and the connection is still usable.
+pub(super) struct Failure {
+    pub(super) error: SourceError,
+    pub(super) is_rejection: bool,
+}
+
+struct Request {
+    action: &'static str,
+    /// Each part takes one round trip.
+    parts: Vec<String>,
+    /// Collects the result.
+    rows: Rows,
+    reply: oneshot::Sender<Result<Rows, SourceError>>,
+}
+
+/// Dropping the connection closes it, which rolls back an open transaction.
+pub(crate) struct Connection {
+    requests: mpsc::UnboundedSender<Request>,
+    task: JoinHandle<()>,
+    pub(super) dialect: Dialect,
+    /// Whether the connection leads to a pooler in transaction mode, which only `Purpose::Admin` accepts.
+    pub(crate) is_pooled: bool,
+    /// Present on a relay's connection to PostgreSQL.
+    plan: Option<Mutex<PollPlan>>,
+}
+
+impl Connection {
+    pub(crate) async fn open(
+        server: &Server,
+        purpose: Purpose,
+        time_zone: Option<&str>,
+    ) -> Result<Connection, SourceError> {
+        let time_zone = time_zone.map(Zone::parse).transpose()?;
+        match server {
+            Server::Postgres(url) => {
+                let session = Box::pin(postgres::connect(url, purpose, time_zone)).await?;
+                let is_pooled = session.is_pooled();
+                Ok(Connection::spawn(Driver::Postgres(Box::new(session)), Dialect::Postgres, purpose, is_pooled))
+            }
+            #[cfg(feature = "mysql")]
+            Server::MySql(target) => {
+                let driver = Driver::MySql(Box::pin(target.connect()).await?);
+                let connection = Connection::spawn(driver, Dialect::MySql, purpose, false);
+                connection.query("configure the connection", mysql::settings(purpose)).await?;
+                if let Some(zone) = time_zone {
+                    // MySQL knows zones by name only if their tables were loaded.
+                    let zone = Dialect::MySql.literal(match &zone {
+                        Zone::Offset(offset) => offset,
+                        Zone::Name(name) if name.eq_ignore_ascii_case("utc") => "+00:00",
+                        Zone::Name(name) => name,
+                    });
+                    let set = connection.query("set the time zone", format!("SET time_zone = {zone}")).await;
+                    set.map_err(|error| if connection.is_closed() { error } else { invalid_time_zone(error) })?;
+                }
+                Ok(connection)
+            }
+        }
+    }
+
+    fn spawn(driver: Driver, dialect: Dialect, purpose: Purpose, is_pooled: bool) -> Connection {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let plan = (dialect == Dialect::Postgres && purpose == Purpose::Relay).then(Mutex::default);
+        Connection { requests, task: tokio::spawn(drive(driver, receiver, purpose)), dialect, is_pooled, plan }
+    }
+
+    /// Attributes a rejected statement to a configuration key. An error of the connection stays as it is.
+    pub(crate) fn blame(&self, error: SourceError, key: &str, hint: &str) -> SourceError {
+        if self.is_closed() { error } else { attribute(error, key, hint) }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.requests.is_closed()
+    }
+
+    /// Runs statements that are separated by semicolons, and returns the rows of all of them. `action` completes
+    /// "could not ...". An error rolls back an open transaction.
+    pub(crate) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        Ok(self.request(action, vec![sql], Rows::default()).await?.rows)
+    }
+
+    /// Like `query`, for a single `SELECT` that is repeated many times a second with the same text.
+    pub(crate) async fn poll(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        let Some(plan) = &self.plan else { return self.query(action, sql).await };
+
+        let mut plan = plan.lock().await;
+        let rows = self.query(action, plan.statements(sql)).await?;
+        plan.confirm();
+        Ok(rows)
+    }
+
+    /// Runs a query that returns exactly one row.
+    pub(crate) async fn query_one(&self, action: &'static str, sql: String) -> Result<Row, SourceError> {
+        let row = self.query(action, sql).await?.pop();
+        row.ok_or_else(|| refused(format!("could not {action}: the row is missing; hint: run `postbox check`")))
+    }
+
+    /// Like `query`, but keeps at most `bytes_max` in memory. Also returns the size of all rows. The rows are `None` if
+    /// there were several and they did not fit. With `is_strict`, a warning about a value that MariaDB has replaced by
+    /// NULL is an error.
+    pub(crate) async fn query_within(
+        &self,
+        action: &'static str,
+        sql: String,
+        bytes_max: usize,
+        is_strict: bool,
+    ) -> Result<(Option<Vec<Row>>, usize), SourceError> {
+        let Rows { rows, bytes, overflowed, .. } =
+            self.request(action, vec![sql], Rows::within(bytes_max, is_strict)).await?;
+        Ok(((!overflowed).then_some(rows), bytes))
+    }
+
+    /// Runs statements in order, in one round trip unless they exceed MySQL's packet size.
+    pub(crate) async fn batch(
+        &self,
+        action: &'static str,
+        statements: impl IntoIterator<Item = String>,
+    ) -> Result<Vec<Row>, SourceError> {
+        // Half of the smallest default of max_allowed_packet.
+        let part_max = if self.dialect == Dialect::MySql { 2 << 20 } else { usize::MAX };
+        let mut parts: Vec<String> = Vec::new();
+        for statement in statements {
+            match parts.last_mut() {
+                Some(part) if part.len() + statement.len() < part_max => part.extend([";\n", &statement]),
+                _ => parts.push(statement),
+            }
+        }
+        Ok(self.request(action, parts, Rows::default()).await?.rows)
+    }
+
+    /// Like `batch`, in one transaction.
+    pub(crate) async fn transaction(
+        &self,
+        action: &'static str,
+        statements: Vec<String>,
+    ) -> Result<Vec<Row>, SourceError> {
+        self.batch(action, [vec!["BEGIN".into()], statements, vec!["COMMIT".into()]].into_iter().flatten()).await
+    }
+
+    /// Makes the server abandon each later query after `timeout`. Behind a pooler, the setting would reach other clients,
+    /// so the usual timeout stays.
+    pub(crate) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
+        let (millis, seconds) = (timeout.as_millis(), timeout.as_secs_f64());
+        let sql = match self.dialect {
+            Dialect::Postgres if self.is_pooled => return Ok(()),
+            Dialect::Postgres => format!("SET statement_timeout = {millis}"),
+            Dialect::MySql => {
+                format!(
+                    "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
+                )
+            }
+        };
+        self.query("limit the query time", sql).await.map(drop)
+    }
+
+    pub(crate) async fn now(&self) -> Result<i64, SourceError> {
+        Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
+    }
+
+    async fn request(&self, action: &'static str, parts: Vec<String>, rows: Rows) -> Result<Rows, SourceError> {
+        let (reply, receiver) = oneshot::channel();
+        let _ = self.requests.send(Request { action, parts, rows, reply }); // a failure drops `reply`
+        receiver.await.unwrap_or_else(|_| {
+            let message = format!("could not {action}: the connection to the database was lost");
+            Err(SourceError::new(SourceErrorKind::Unavailable, message))
+        })
+    }
+}
+
+fn attribute(error: SourceError, key: &str, hint: &str) -> SourceError {
+    let problem = error.problem();
+    refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
+}
+
+pub(super) fn invalid_time_zone(error: SourceError) -> SourceError {
+    attribute(error, "time_zone", "use \"UTC\" or an offset such as \"+02:00\"")
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedReceiver<Request>, purpose: Purpose) {
+    // Longer than the server's own timeout, whose error is more useful.
+    let limit = purpose.statement_timeout() + Duration::from_secs(5);
+    loop {
+        let Request { action, parts, rows, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
+            Ok(Some(request)) => request,
+            Ok(None) => return,
+            Err(_) => {
+                let parts = vec!["SELECT 1".into()];
+                Request { action: "ping the server", parts, rows: Rows::default(), reply: oneshot::channel().0 }
+            }
+        };
+        let result = timeout(limit, driver.run_all(action, parts, rows)).await.unwrap_or_else(|_| {
+            let message = format!("could not {action}: the database did not respond within {limit:?}");
+            Err(Failure { error: SourceError::new(SourceErrorKind::Unavailable, message), is_rejection: false })
+        });
+        let is_lost = result.as_ref().is_err_and(|failure| !failure.is_rejection);
+        if is_lost {
+            requests.close(); // before the reply, so that the caller sees `is_closed`
+        }
+        let _ = reply.send(result.map_err(|failure| failure.error));
+        if is_lost {
+            return;
+        }
+    }
+}
+
+impl Driver {
+    async fn run_all(&mut self, action: &str, parts: Vec<String>, mut rows: Rows) -> Result<Rows, Failure> {
+        for part in parts {
+            if let Err(mut failure) = self.run(action, &part, &mut rows).await {
+                failure.is_rejection = failure.is_rejection && self.run(action, "ROLLBACK", &mut rows).await.is_ok();
+                return Err(failure);
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn run(&mut self, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
+        match self {
+            Driver::Postgres(session) => postgres::run(session, action, sql, rows).await,
+            #[cfg(feature = "mysql")]
+            Driver::MySql(connection) => Box::pin(mysql::run(connection, action, sql, rows)).await,
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! The SQL fragments that differ between PostgreSQL and MySQL.
+//!
+//! Both kinds of session treat a backslash as an ordinary character, so a literal needs only its quotes doubled.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use std::fmt::{Display, Write as _};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Postgres,
+    MySql,
+}
+
+/// The groups of column types that need different SQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ColumnKind {
+    Integer,
+    Boolean,
+    Timestamp,
+    Text,
+    Json,
+    Uuid,
+    Binary,
+    /// MySQL's `binary(16)`.
+    BinaryUuid,
+    /// Any other type, or an expression. It is read as text.
+    Other,
+}
+
+impl Dialect {
+    pub(crate) fn literal(self, text: &str) -> String {
+        format!("'{}'", text.replace('\'', "''").replace('\0', "\\0"))
+    }
+
+    pub(crate) fn optional(self, text: Option<&str>) -> String {
+        text.map_or("NULL".into(), |text| self.literal(text))
+    }
+
+    /// Binary data as an SQL value.
+    pub(crate) fn bytes(self, bytes: &[u8]) -> String {
+        let text = BASE64_STANDARD.encode(bytes);
+        match self {
+            Dialect::Postgres => format!("decode('{text}', 'base64')"),
+            Dialect::MySql => format!("from_base64('{text}')"),
+        }
+    }
+
+    /// `('a', 'b')`, for a list that is not empty.
+    pub(crate) fn literals(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+        format!("({})", join(texts.into_iter().map(|text| self.literal(text.as_ref())), ", "))
+    }
+
+    pub(crate) fn identifier(self, name: &str) -> String {
+        match self {
+            Dialect::Postgres => postbox::schema::quote(name),
+            Dialect::MySql => crate::db::mysql::quote(name),
+        }
+    }
+
+    /// The time at which the statement arrived, in microseconds since the Unix epoch.
+    pub(crate) fn now(self) -> &'static str {
+        match self {
+            Dialect::Postgres => "(date_part('epoch', statement_timestamp()) * 1000000)::bigint",
+            Dialect::MySql => "timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))",
+        }
+    }
+
+    /// A timestamp in microseconds since the Unix epoch. One without a zone is taken to be in the session's zone.
+    pub(crate) fn micros(self, timestamp: &str) -> String {
+        match self {
+            Dialect::Postgres => format!("(date_part('epoch', {timestamp}::timestamptz) * 1000000)"),
+            // unix_timestamp() has no result after 2038 on some servers.
+            Dialect::MySql => format!(
+                "coalesce(nullif(unix_timestamp({timestamp}), 0) * 1000000, timestampdiff(MICROSECOND, '1970-01-01', {timestamp}))"
+            ),
+        }
+    }
+
+    /// The inverse of [`Dialect::micros`], for comparisons that can use an index.
+    pub(crate) fn timestamp(self, micros: i64) -> String {
+        let seconds = format!("{}.{:06}", micros.max(0) / 1_000_000, micros.max(0) % 1_000_000);
+        match self {
+            Dialect::Postgres => format!("to_timestamp({seconds})"),
+            Dialect::MySql => format!("coalesce(from_unixtime({seconds}), '9999-12-31')"),
+        }
+    }
+
+    /// A condition as 1 or 0. NULL counts as 0.
+    pub(crate) fn flag(self, condition: &str) -> String {
+        format!("CASE WHEN {condition} THEN 1 ELSE 0 END")
+    }
+
+    /// A value as text.
+    pub(crate) fn text(self, value: &str, kind: ColumnKind) -> String {
+        match (self, kind) {
+            (Dialect::Postgres, _) => format!("{value}::text"),
+            (Dialect::MySql, ColumnKind::BinaryUuid) => format!(
+                "insert(insert(insert(insert(lower(hex({value})), 9, 0, '-'), 14, 0, '-'), 19, 0, '-'), 24, 0, '-')"
+            ),
+            (Dialect::MySql, _) => value.into(),
+        }
+    }
+
+    /// Text that compares byte by byte, whatever the column's type and collation.
+    pub(crate) fn exact(self, text: &str) -> String {
+        match self {
+            Dialect::Postgres => format!("({text} COLLATE \"default\")"),
+            Dialect::MySql => format!("CAST(CONVERT({text} USING utf8mb4) AS BINARY)"),
+        }
+    }
+
+    /// A key as the text that side tables store, and that [`Dialect::one_of`] accepts.
+    pub(crate) fn key_text(self, column: &str, kind: ColumnKind) -> String {
+        match (self, kind) {
+            (Dialect::MySql, ColumnKind::Binary) => self.exact(&format!("lower(hex({column}))")),
+            _ => self.exact(&self.text(column, kind)),
+        }
+    }
+
+    /// The condition that a column has one of these values, in a form that uses its index. `keys` is not empty.
+    pub(crate) fn one_of(self, column: &str, kind: ColumnKind, keys: &[impl AsRef<str>]) -> String {
+        let keys = keys.iter().map(AsRef::as_ref);
+        if self == Dialect::Postgres {
+            let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
+            return format!("{column} = ANY ({})", self.literal(&format!("{{{}}}", join(keys.map(element), ","))));
+        }
+        format!("{column} IN ({})", join(keys.map(|key| self.key_value(kind, key)), ","))
+    }
+
+    /// The inverse of [`Dialect::key_text`].
+    pub(crate) fn key_value(self, kind: ColumnKind, key: &str) -> String {
+        match kind {
+            _ if self == Dialect::Postgres => self.literal(key),
+            // MySQL would compare a quoted number as a floating-point value.
+            ColumnKind::Integer if key.parse::<i128>().is_ok() => key.to_owned(),
+            ColumnKind::Binary | ColumnKind::BinaryUuid => format!("X{}", self.literal(&key.replace('-', ""))),
+            _ => self.literal(key),
+        }
+    }
+
+    /// Follows a derived table's query, so that each of its expressions is evaluated once.
+    pub(crate) fn evaluate_once(self) -> &'static str {
+        if self == Dialect::Postgres { " OFFSET 0" } else { "" }
+    }
+
+    /// Makes a statement use an index that MySQL's statistics might reject. It follows the table's name.
+    pub(crate) fn force_index(self, index: &str) -> String {
+        match self {
+            Dialect::Postgres => String::new(),
+            Dialect::MySql => format!(" FORCE INDEX ({})", self.identifier(index)),
+        }
+    }
+}
+
+pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
+    let mut text = String::new();
+    for (n, item) in items.into_iter().enumerate() {
+        let _ = write!(text, "{}{item}", if n == 0 { "" } else { separator }); // writing to a string cannot fail
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ColumnKind, Dialect};
+
+    #[test]
+    fn keys_stay_values() {
+        let keys = ["a'b", r#"c"\,}"#];
+        assert_eq!(Dialect::Postgres.one_of("k", ColumnKind::Text, &keys), r#"k = ANY ('{"a''b","c\"\\,}"}')"#);
+        assert_eq!(Dialect::MySql.one_of("k", ColumnKind::Text, &keys), r#"k IN ('a''b','c"\,}')"#);
+        assert_eq!(Dialect::MySql.one_of("k", ColumnKind::Integer, &["-7", "1) OR (1"]), "k IN (-7,'1) OR (1')");
+    }
+}

@@ -1,0 +1,75 @@
+//! The SQL conditions for the parts of an operator's search that do not depend on a table's layout.
+
+use super::Dialect;
+use crate::admin::acts::Selection;
+use crate::admin::erasure::Erasure;
+use crate::admin::search::like;
+use crate::admin::{ErrorMatch, Filter};
+
+/// The conditions on the event type and the aggregate. The list is never empty.
+pub(crate) fn name_filter(
+    dialect: Dialect,
+    selection: &Selection,
+    [event_type, aggregate_type, aggregate_id]: [String; 3],
+) -> Vec<String> {
+    let mut all = vec!["true".into()];
+    if let Some(pattern) = &selection.event_type {
+        all.push(format!("{event_type} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))));
+    }
+    if let Some(aggregate) = &selection.aggregate {
+        let name = dialect.literal(aggregate);
+        all.push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
+    }
+    all
+}
+
+/// The conditions on `headers`, an expression of text.
+pub(crate) fn header_filter(dialect: Dialect, headers: &str, filter: &Filter) -> Vec<String> {
+    let condition = |(name, value): &(String, String)| {
+        let key = dialect.literal(&format!("\"{name}\""));
+        let header = match dialect {
+            // The column may be text, and then only the rows that mention the header have to be valid JSON.
+            Dialect::Postgres => {
+                format!(
+                    "CASE WHEN strpos({headers}, {key}) > 0 THEN ({headers})::json ->> {} END",
+                    dialect.literal(name)
+                )
+            }
+            Dialect::MySql => {
+                let json = format!("CONVERT({headers} USING utf8mb4)");
+                format!("CASE WHEN json_valid({json}) THEN json_unquote(json_extract({json}, concat('$.', {key}))) END")
+            }
+        };
+        format!("{} = {}", dialect.exact(&header), dialect.literal(value))
+    };
+    filter.headers.iter().map(condition).collect()
+}
+
+/// The condition on the first line of the column `error`.
+pub(crate) fn error_filter(dialect: Dialect, error: &str, filter: &Filter) -> Option<String> {
+    let line = dialect.exact(&match dialect {
+        Dialect::Postgres => format!("split_part({error}, chr(10), 1)"),
+        Dialect::MySql => format!("substring_index({error}, '\n', 1)"),
+    });
+    filter.error.as_ref().map(|error| match error {
+        ErrorMatch::Contains(text) => format!("position({} IN {line}) > 0", dialect.exact(&dialect.literal(text))),
+        ErrorMatch::Pattern(pattern) => format!("{line} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))),
+    })
+}
+
+impl Erasure {
+    /// [`Erasure::condition`] for a table with the columns `aggregate_type` and `aggregate_id`.
+    pub(crate) fn condition_in(&self, dialect: Dialect) -> String {
+        let is = |column: &str, text: &str| format!("{} = {}", dialect.exact(column), dialect.literal(text));
+        self.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)))
+    }
+}
+
+/// The dead letters that the crate `postbox-consumer` keeps on PostgreSQL, as `TABLE WHERE ..`.
+pub(crate) fn inbox_dead_sql(schema: &str, erasure: &Erasure) -> String {
+    let literal = |text: &str| Dialect::Postgres.literal(text);
+    let condition = erasure.condition(|kind, id| {
+        format!("delivery ->> 'aggregate_type' = {} AND delivery ->> 'aggregate_id' = {}", literal(kind), literal(id))
+    });
+    format!("{schema}.inbox_dead WHERE {condition}")
+}

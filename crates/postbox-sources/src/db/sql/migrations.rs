@@ -1,0 +1,47 @@
+//! Reads the table `migration` on either server.
+
+use super::{Connection, Dialect};
+use crate::db::ledger::Applied;
+use postbox::schema::{Migration, Part};
+use postbox_engine::SourceError;
+
+impl Dialect {
+    pub(crate) fn checksum(self) -> fn(&Migration) -> String {
+        match self {
+            Dialect::Postgres => crate::db::postgres::migrate::checksum,
+            Dialect::MySql => crate::db::mysql::checksum,
+        }
+    }
+}
+
+impl Connection {
+    /// The names of the tables in a schema.
+    pub(crate) async fn tables(&self, schema: &str) -> Result<Vec<String>, SourceError> {
+        let tables = match self.dialect {
+            Dialect::Postgres => "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname",
+            Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema",
+        };
+        let rows = self.query("find postbox's tables", format!("{tables} = {}", self.dialect.literal(schema))).await?;
+        Ok(rows.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// The recorded steps of a part. The schema must have the table `migration`.
+    pub(crate) async fn applied_migrations(&self, schema: &str, part: &Part) -> Result<Vec<Applied>, SourceError> {
+        let compatible_from = match self.dialect {
+            Dialect::Postgres => "to_jsonb(m) ->> 'compatible_from'", // the column exists only after some version 2
+            Dialect::MySql => "compatible_from",
+        };
+        let sql = format!(
+            "SELECT version, checksum, {compatible_from} FROM {}.migration m WHERE part = '{}' ORDER BY version",
+            self.dialect.identifier(schema),
+            part.name
+        );
+        let rows = self.query("read the schema version", sql).await?;
+        let applied = rows.iter().map(|row| Applied {
+            version: row.int(0) as i32,
+            checksum: row.text(1),
+            compatible_from: row.optional_int(2).map(|version| version as i32),
+        });
+        Ok(applied.collect())
+    }
+}

@@ -1,0 +1,36 @@
+//! One way to run SQL on PostgreSQL and MySQL. Statements are plain text with quoted literals, so that a whole
+//! transaction fits into one round trip, and a stalled relay cannot keep its locks.
+
+mod connection;
+mod dialect;
+mod filter;
+mod migrations;
+#[cfg(feature = "mysql")]
+mod mysql;
+mod plan;
+mod postgres;
+mod row;
+mod zone;
+
+pub(crate) use connection::{Connection, Purpose, Server};
+pub(crate) use dialect::{ColumnKind, Dialect, join};
+pub(crate) use filter::{error_filter, header_filter, inbox_dead_sql, name_filter};
+pub(crate) use postgres::{TABLE_CHANGED, failed as postgres_failed};
+pub(crate) use row::Row;
+pub(crate) use zone::Zone;
+
+use postbox_engine::{SourceError, SourceErrorKind};
+
+/// Ends a lease term whose mapping or baseline is out of date. The next term accepts the change, or says why it cannot.
+pub(crate) fn table_changed() -> SourceError {
+    SourceError::new(SourceErrorKind::Disconnected, "the table has changed, so the relay verifies it again")
+}
+
+/// The server's error code, if a statement failed because of a value in one row, such as a failed cast.
+pub(crate) fn data_error_code(error: &SourceError) -> Option<String> {
+    #[cfg(feature = "mysql")]
+    if let Some(code) = mysql::data_error_code(error) {
+        return Some(code);
+    }
+    postgres::data_error_code(error)
+}

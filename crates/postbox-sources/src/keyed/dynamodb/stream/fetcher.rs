@@ -1,0 +1,113 @@
+//! The task that polls the shards and discovers new ones. It runs at most one round of requests ahead of the reader.
+
+use super::ReadError;
+use super::checkpoint::{Checkpoint, Step};
+use super::shards::{self, CONCURRENT_SHARDS, Entry, RECORDS_MAX, Shards};
+use crate::keyed::dynamodb::client::Aws;
+use crate::keyed::now;
+use futures_util::future::try_join_all;
+use postbox_engine::SourceMeter;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+
+/// After a shard ends, its children can take a moment to appear. The pause between listings then doubles from the
+/// first value to the second.
+const LISTING_PAUSE_MIN: Duration = Duration::from_millis(250);
+const LISTING_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A shard that has more to read is polled this many times as often as an idle one.
+const BUSY_FACTOR: u32 = 5;
+
+pub(super) type Fetched = Result<Vec<Entry>, ReadError>;
+
+pub(super) struct Fetcher {
+    aws: Aws,
+    meter: Arc<SourceMeter>,
+    checkpoint: Checkpoint,
+    /// For each shard that is being read, its iterator and the time of its next poll.
+    polls: HashMap<String, (Option<String>, Instant)>,
+    closed: HashSet<String>,
+    next_listing: Instant,
+    listing_pause: Duration,
+}
+
+impl Fetcher {
+    pub(super) fn new(aws: Aws, checkpoint: Checkpoint, meter: Arc<SourceMeter>) -> Fetcher {
+        let polls = HashMap::new();
+        let closed = HashSet::new();
+        let next_listing = Instant::now();
+        Fetcher { aws, meter, checkpoint, polls, closed, next_listing, listing_pause: LISTING_PAUSE_MAX }
+    }
+
+    /// Runs until an error, which is the last result.
+    pub(super) async fn run(mut self, results: mpsc::Sender<Fetched>) {
+        while let Ok(slot) = results.reserve().await {
+            match self.next().await {
+                Ok(entries) if entries.is_empty() => {}
+                Ok(entries) => {
+                    entries.iter().for_each(|entry| self.advance(&entry.step));
+                    slot.send(Ok(entries));
+                }
+                Err(error) => return slot.send(Err(error)),
+            }
+        }
+    }
+
+    fn advance(&mut self, step: &Step) {
+        self.checkpoint.apply(step);
+        if let Step::Finished { shard, .. } = step {
+            self.polls.remove(shard);
+            self.listing_pause = LISTING_PAUSE_MIN;
+            self.next_listing = self.next_listing.min(Instant::now() + LISTING_PAUSE_MIN);
+        }
+    }
+
+    async fn next(&mut self) -> Fetched {
+        if let Some(scan) = &self.checkpoint.scan {
+            return scan.next(&self.aws).await;
+        }
+        if self.next_listing <= Instant::now() {
+            let listing = shards::list(&self.aws, &self.checkpoint.arn).await?;
+            self.closed = listing.shards.iter().filter(|shard| shard.closed).map(|shard| shard.id.clone()).collect();
+            self.next_listing = Instant::now() + self.listing_pause;
+            self.listing_pause = (2 * self.listing_pause).min(LISTING_PAUSE_MAX);
+            return Ok(vec![Entry::step(Step::Listed(listing))]);
+        }
+        match self.checkpoint.loss(now()) {
+            Some(reason) => Err(ReadError::Lost(reason)),
+            None => self.poll().await,
+        }
+    }
+
+    /// Polls the shards that have been due the longest, or waits until there is something to do.
+    async fn poll(&mut self) -> Fetched {
+        let started = Instant::now();
+        let mut due = Vec::new();
+        for shard in self.checkpoint.readable() {
+            let (iterator, at) = self.polls.entry(shard.0.clone()).or_insert((None, started));
+            due.push((*at, shard, iterator.clone()));
+        }
+        due.sort_by_key(|(at, ..)| *at);
+        let wake = due.first().map_or(self.next_listing, |(at, ..)| self.next_listing.min(*at));
+        due.truncate(due.partition_point(|(at, ..)| *at <= started).min(CONCURRENT_SHARDS));
+        if due.is_empty() {
+            sleep_until(wake).await;
+            return Ok(Vec::new());
+        }
+        let shards = Shards { aws: &self.aws, checkpoint: &self.checkpoint };
+        let reads = due.iter().map(|(_, shard, iterator)| shards.read(*shard, iterator.clone(), RECORDS_MAX));
+        let reads = Vec::from_iter(reads);
+        let results = try_join_all(reads).await?;
+        let mut entries = Vec::new();
+        self.meter.polls.observe([started.elapsed().as_micros() as u64]);
+        for ((_, (shard, _), _), records) in due.into_iter().zip(results) {
+            let is_busy = !records.entries.is_empty() || self.closed.contains(shard);
+            let pause = self.aws.options.poll_interval / if is_busy { BUSY_FACTOR } else { 1 };
+            self.polls.insert(shard.clone(), (records.iterator, started + pause));
+            entries.extend(records.entries);
+        }
+        Ok(entries)
+    }
+}

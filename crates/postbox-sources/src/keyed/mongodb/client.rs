@@ -1,0 +1,178 @@
+//! The driver's client, which connects on first use, and the collections.
+
+use super::error::{Context, STANDALONE};
+use super::fields::Fields;
+use super::patience::Patience;
+use crate::config::mongodb::MongodbOptions;
+use crate::db::location::{Location, Password};
+use crate::error::refused;
+use mongodb::bson::{Bson, Document, RawDocumentBuf, Timestamp, doc};
+use mongodb::options::{ClientOptions, ReadConcern, ReadPreference, Tls, WriteConcern};
+use mongodb::{Client, ClientSession, Collection, Database};
+use postbox_engine::SourceError;
+use postbox_input::internal::scheme;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use uuid::Uuid;
+
+/// Tells postbox's sessions from the application's, which may share its URL.
+pub(super) const APP_NAME: &str = "postbox-relay";
+/// How long a request waits for a primary, and a write for a majority. An election takes about 12 s, and the engine retries.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(crate) struct Mongodb {
+    location: Location,
+    url: String,
+    pub(super) patience: Patience,
+    database: String,
+    pub(super) fields: Arc<Fields>,
+    connection: OnceCell<Connection>,
+}
+
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) database: Database,
+    pub(super) outbox: Collection<RawDocumentBuf>,
+    pub(super) state: Collection<Document>,
+    pub(super) inbox: Collection<Document>,
+    /// The cluster time of this process's newest write.
+    written_at: Arc<Mutex<Option<Timestamp>>>,
+}
+
+impl Mongodb {
+    /// Does not connect.
+    pub(crate) fn new(location: &Location, options: &MongodbOptions) -> Result<Mongodb, SourceError> {
+        options.validate(location)?;
+        let (url, named) = super::url::parse(scheme::unquoted(&location.url))?;
+        let database = options.database.clone().or(named).ok_or_else(|| {
+            refused("the MongoDB URL names no database; hint: add /DATABASE after the hosts, or set database in [source.mongodb]")
+        })?;
+        let fields = Arc::new(Fields::new(options));
+        Ok(Mongodb {
+            location: location.clone(),
+            url,
+            patience: Patience::default(),
+            database,
+            fields,
+            connection: OnceCell::new(),
+        })
+    }
+
+    pub(super) async fn connect(&self) -> Result<&Connection, SourceError> {
+        self.connection.get_or_try_init(|| self.patience.wait(Box::pin(self.open()))).await
+    }
+
+    async fn open(&self) -> Result<Connection, SourceError> {
+        let mut options = ClientOptions::parse(&self.url).await.context("find the servers")?;
+        if let Some(password) = &self.location.password {
+            options.credential.get_or_insert_default().password = Some(read_password(password)?);
+        }
+        // These override the URL, because the guarantees depend on them.
+        options.selection_criteria = Some(ReadPreference::Primary.into());
+        options.read_concern = Some(ReadConcern::majority());
+        let mut majority = WriteConcern::majority();
+        (majority.journal, majority.w_timeout) = (Some(true), Some(WAIT_MAX));
+        options.write_concern = Some(majority);
+        options.retry_writes = Some(true);
+        options.app_name = Some(APP_NAME.into());
+        options.server_selection_timeout.get_or_insert(WAIT_MAX);
+
+        // The driver trusts either one file or its own list of public authorities, so the two are tried at once.
+        let mut attempts = vec![Box::pin(self.open_with(options.clone()))];
+        if let Some(Tls::Enabled(tls)) = &mut options.tls
+            && tls.ca_file_path.is_none()
+            && let Some(of_system) = openssl_probe::probe().cert_file
+        {
+            tls.ca_file_path = Some(of_system);
+            attempts.push(Box::pin(self.open_with(options)));
+        }
+        futures_util::future::select_ok(attempts).await.map(|(connection, _)| connection)
+    }
+
+    async fn open_with(&self, options: ClientOptions) -> Result<Connection, SourceError> {
+        let database = Client::with_options(options).context("connect")?.database(&self.database);
+        let own = |suffix: &str| database.collection(&format!("{}_{suffix}", self.location.schema));
+        let connection = Connection {
+            outbox: database.collection(&self.fields.collection),
+            state: own("state"),
+            inbox: own("inbox"),
+            database,
+            written_at: Arc::default(),
+        };
+        connection.replica_set_name().await?;
+        Ok(connection)
+    }
+}
+
+fn read_password(password: &Password) -> Result<String, SourceError> {
+    match password {
+        Password::Text(text) => Ok(text.clone()),
+        Password::File(path) => match std::fs::read_to_string(path) {
+            Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).into()),
+            Err(error) => Err(refused(format!("cannot read {}: {error}; hint: check password_file", path.display()))),
+        },
+    }
+}
+
+impl Connection {
+    /// Refuses any other deployment than a replica set.
+    pub(super) async fn replica_set_name(&self) -> Result<String, SourceError> {
+        let hello = self.database.run_command(doc! { "hello": 1 }).await.context("connect")?;
+        match (hello.get_str("setName"), hello.get_str("msg")) {
+            (Ok(name), _) => Ok(name.into()),
+            (_, Ok("isdbgrid")) => Err(refused(
+                "the URL names a sharded cluster, whose change stream can reorder the events of a transaction; hint: keep the \
+                 service's data and its outbox on a replica set",
+            )),
+            _ => Err(refused(STANDALONE)),
+        }
+    }
+
+    /// A session whose reads see every write of this process. A new primary could otherwise answer from an older snapshot.
+    pub(super) async fn session(&self) -> Result<ClientSession, SourceError> {
+        let mut session = self.database.client().start_session().await.context("start a session")?;
+        if let Some(time) = *self.written_at.lock().unwrap_or_else(PoisonError::into_inner) {
+            session.advance_operation_time(time);
+        }
+        Ok(session)
+    }
+
+    pub(super) fn note_write(&self, session: &ClientSession) {
+        let mut written_at = self.written_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *written_at = session.operation_time().max(*written_at);
+    }
+
+    /// The entry of `listCollections`, if the name exists.
+    pub(super) async fn describe(&self, name: &str) -> Result<Option<Document>, SourceError> {
+        let command = doc! { "listCollections": 1, "filter": { "name": name } };
+        let reply = self.database.run_command(command).await.context("list the collections")?;
+        let entries = reply.get_document("cursor").and_then(|cursor| cursor.get_array("firstBatch"));
+        Ok(entries.context("list the collections")?.first().and_then(Bson::as_document).cloned())
+    }
+
+    /// Identifies the outbox collection, if it exists. A collection that replaces it has another id.
+    pub(super) async fn outbox_id(&self) -> Result<Option<Uuid>, SourceError> {
+        let Some(entry) = self.describe(self.outbox.name()).await? else { return Ok(None) };
+        let id = entry.get_document("info").ok().and_then(|info| match info.get("uuid")? {
+            Bson::Binary(id) => Uuid::from_slice(&id.bytes).ok(),
+            _ => None,
+        });
+        id.filter(|_| entry.get_str("type").is_ok_and(|kind| kind == "collection")).map(Some).ok_or_else(|| {
+            refused(format!(
+                "{} is a view or a time series, which has no change stream; hint: set collection to an ordinary collection",
+                self.outbox.namespace()
+            ))
+        })
+    }
+
+    pub(super) async fn existing_outbox_id(&self) -> Result<Uuid, SourceError> {
+        self.outbox_id().await?.ok_or_else(|| {
+            refused(format!(
+                "collection {} does not exist; hint: check collection in [source.mongodb], or run `postbox migrate`",
+                self.outbox.namespace()
+            ))
+        })
+    }
+}

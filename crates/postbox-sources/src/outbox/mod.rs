@@ -1,0 +1,11 @@
+//! postbox's own outbox: an insert-only log with one cursor per stream. Each database implements the engine's `Log`.
+//!
+//! The outbox on MySQL marks its rows instead, so it is one of the `table` sources.
+
+pub mod memory;
+#[cfg(feature = "postgres")]
+pub(crate) mod objects;
+#[cfg(feature = "postgres")]
+pub mod postgres;
+#[cfg(feature = "sqlite")]
+pub mod sqlite;

@@ -1,0 +1,59 @@
+//! Compares the objects in a schema with its recorded migrations, on PostgreSQL and MySQL. A dump can lack routines, and a
+//! logical copy lacks the values of sequences.
+
+use crate::admin::Finding;
+use crate::db::location::Location;
+use crate::db::postgres::inventory;
+use crate::db::sql::Server;
+use crate::outbox::postgres::admin::repair;
+use postbox_engine::SourceError;
+
+/// Puts its problems before the `findings` of another check, because they may be the cause of those.
+pub async fn check(location: &Location, findings: &mut Vec<Finding>) {
+    let problems = async {
+        match Server::new(location)? {
+            Server::Postgres(url) => inventory::problems(&url, &location.schema).await,
+            #[cfg(feature = "mysql")]
+            Server::MySql(target) => crate::db::mysql::inventory::problems(&target, &location.schema).await,
+        }
+    };
+
+    match Box::pin(problems).await {
+        Ok(problems) => drop(findings.splice(..0, problems)),
+        Err(error) if findings.iter().all(|finding| finding.ok) => {
+            findings.push(Finding { ok: false, what: error.message, remedy: None })
+        }
+        Err(_) => {} // the other check has reported why
+    }
+}
+
+/// Creates the missing objects again. Returns one line per change.
+pub async fn repair(location: &Location) -> Result<Vec<String>, SourceError> {
+    match Server::new(location)? {
+        Server::Postgres(url) if inventory::problems(&url, &location.schema).await.is_ok_and(|all| all.is_empty()) => {
+            Ok(Vec::new())
+        }
+        Server::Postgres(url) => Box::pin(repair::repair(&url, &location.schema)).await,
+        #[cfg(feature = "mysql")]
+        Server::MySql(target) => Box::pin(crate::db::mysql::inventory::repair(&target, &location.schema, false)).await,
+    }
+}
+
+/// Does the same if a MySQL dump has left the routines out.
+#[cfg_attr(not(feature = "mysql"), allow(unused_variables, clippy::unused_async, reason = "only MySQL has such dumps"))]
+pub async fn restore_routines(location: &Location) -> Result<Vec<String>, SourceError> {
+    #[cfg(feature = "mysql")]
+    if location.is_mysql() {
+        let target = crate::db::mysql::Target::new(location)?;
+        return Box::pin(crate::db::mysql::inventory::repair(&target, &location.schema, true)).await;
+    }
+    Ok(Vec::new())
+}
+
+/// Moves the sequences of the queue and the audit trail past their ids. Returns one line per change.
+pub async fn advance_sequences(location: &Location) -> Result<Vec<String>, SourceError> {
+    match Server::new(location) {
+        Ok(Server::Postgres(url)) => inventory::advance_sequences(&url, &location.schema).await,
+        _ => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,168 @@
+//! Implements [`Admin`] for PostgreSQL. Queries and operations on events reuse a connection. `check` connects anew,
+//! because connecting is part of what it tests. So do the rare schema tasks, which change session settings.
+
+use super::pool::Pool;
+use super::{check, commands, events, indexes, operations, pause, rebase, repair, reshard, scan, search, status};
+use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::leases::{HeldLease, LeaseReport};
+use crate::admin::scan::{Scanned, Visit};
+use crate::admin::{
+    Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Roles, RoutingSample,
+    SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
+};
+use crate::db::postgres::{migrate, roles};
+use crate::error::refused;
+use async_trait::async_trait;
+use postbox::schema::POSTGRES;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+pub(crate) struct PostgresAdmin {
+    pool: Pool,
+    listen_url: Option<String>,
+    retention: Duration,
+}
+
+impl PostgresAdmin {
+    pub(crate) fn new(url: &str, listen_url: Option<String>, schema: &str, retention: Duration) -> PostgresAdmin {
+        PostgresAdmin { pool: Pool::new(url, schema), listen_url, retention }
+    }
+}
+
+#[async_trait]
+impl Admin for PostgresAdmin {
+    fn name(&self) -> &'static str {
+        "PostgreSQL"
+    }
+
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::status(&self.pool).await
+    }
+
+    async fn check(&self) -> Vec<Finding> {
+        check::check(&self.pool.url, self.listen_url.as_deref(), &self.pool.schema, self.retention).await
+    }
+
+    async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        status::poll(&self.pool).await
+    }
+
+    async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
+        status::lease_errors(&self.pool).await
+    }
+
+    async fn held_leases(&self) -> Result<Vec<HeldLease>, SourceError> {
+        status::held_leases(&self.pool).await
+    }
+
+    async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
+        scan::scan(&self.pool, stream, selection, visit).await
+    }
+
+    async fn blocking_problem(&self) -> Option<Finding> {
+        check::blocking_problem(&self.pool.url, &self.pool.schema).await
+    }
+
+    async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
+        events::routing_samples(&self.pool, stream).await
+    }
+
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        status::trace(&self.pool, event_id).await
+    }
+
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        search::list(&self.pool, selection, filter, limit).await
+    }
+
+    async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        events::attempts(&self.pool, event_id).await
+    }
+
+    async fn indexes(&self) -> Result<Vec<SearchIndex>, SourceError> {
+        indexes::list(&self.pool).await
+    }
+
+    async fn set_index(&self, index: &SearchIndex, exists: bool) -> Result<(), SourceError> {
+        indexes::set(&self.pool, index, exists).await
+    }
+
+    async fn activity(&self, position: Option<i64>) -> Result<Option<Activity>, SourceError> {
+        status::activity(&self.pool, position).await.map(Some)
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        pause::list(&self.pool).await
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        pause::set(&self.pool, change).await
+    }
+
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        events::show(&self.pool, event_id).await
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        Box::pin(super::erase::erase(&self.pool, erasure)).await
+    }
+
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        events::records(&self.pool, limit).await
+    }
+
+    async fn count_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Counts, SourceError> {
+        operations::count(&self.pool, act, filter, progress).await
+    }
+
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        operations::act(&self.pool, act, filter, progress).await
+    }
+
+    async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
+        commands::publish(&self.pool, event).await
+    }
+
+    async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+        status::latencies(&self.pool, event_id).await
+    }
+
+    async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
+        crate::db::postgres::install(&self.pool.url, &self.pool.schema, find_part(POSTGRES, part)?, self.retention)
+            .await
+    }
+
+    fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
+        migrate::script(&self.pool.schema, find_part(POSTGRES, part)?, self.retention)
+    }
+
+    fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
+        match (part, &roles.relay) {
+            ("outbox", Some(relay)) => roles::roles_script(&self.pool.schema, &roles.writer, relay),
+            ("outbox", None) => Err(refused("the outbox needs two roles, a writer and a relay, as in shop,shop_relay")),
+            _ => roles::part_script(&self.pool.schema, part, roles),
+        }
+    }
+
+    async fn repair(&self) -> Result<Vec<String>, SourceError> {
+        Box::pin(repair::repair(&self.pool.url, &self.pool.schema)).await
+    }
+
+    async fn rebase(&self) -> Result<Option<u64>, SourceError> {
+        rebase::rebase(&self.pool.url, &self.pool.schema, self.retention).await
+    }
+
+    async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, SourceError> {
+        reshard::reshard(&self.pool.url, &self.pool.schema, stream, shards, updates).await
+    }
+
+    async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
+        commands::retire(&self.pool.url, &self.pool.schema, stream).await
+    }
+}

@@ -1,0 +1,185 @@
+//! Read-only reports: the lag and recent progress of each stream, and the delivery history of one event.
+
+use super::pool::Pool;
+use super::session::rfc3339;
+use crate::admin::leases::{HeldLease, LeaseReport};
+use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
+use crate::outbox::postgres::state::identity::verify_identity;
+use crate::outbox::postgres::state::lease::LEASE_ROW;
+use crate::shared::crashes::LeaseError;
+use crate::shared::presence::{takeover, takeover_sql};
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
+use postbox_postgres::internal::session::{READ_ONLY_SQL, Session};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+use tokio_postgres::Row;
+
+/// After a slower status query, the next one gets a connection of its own.
+const SLOW: Duration = Duration::from_millis(500);
+
+/// One row for each shard of every stream that a relay has registered.
+pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
+    let (mut streams, _) = streams(&session, schema).await?;
+    // The statistics depend on the cursor, and relays refuse an untrusted cursor, so report that as the error.
+    match verify_identity(&session, schema).await {
+        Ok(_) => pool.release(session),
+        Err(error) => streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone())),
+    }
+    Ok(streams)
+}
+
+/// The status in one statement, without verifying the cursor.
+pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
+    let session = pool.borrow().await?;
+
+    let started = Instant::now();
+    pool.is_slow.store(true, Relaxed);
+    let (streams, is_writable) = streams(&session, &pool.schema).await?;
+    pool.is_slow.store(started.elapsed() > SLOW, Relaxed);
+
+    // A demoted primary keeps answering, so the next poll must connect again to find the new one.
+    if is_writable {
+        pool.give_back(session);
+    }
+    Ok(streams)
+}
+
+pub(super) async fn lease_errors(pool: &Pool) -> Result<Vec<LeaseReport>, SourceError> {
+    let session = pool.for_polling().await?;
+    let sql = format!(
+        "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE \
+         FROM {}.lease WHERE {}",
+        quote(&pool.schema),
+        LeaseError::Delivery.predicate()
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&sql, &[])).await?;
+    pool.release(session);
+    Ok(rows
+        .iter()
+        .map(|row| LeaseReport {
+            stream: row.get(0),
+            shard: row.get(1),
+            error: row.get(2),
+            is_failed_start: row.get(3),
+        })
+        .collect())
+}
+
+pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceError> {
+    let session = pool.for_polling().await?;
+    let sql = format!(
+        "SELECT stream, shard, extract(epoch FROM until - now())::float8, extract(epoch FROM lasts)::float8, {} \
+         FROM {}.lease l WHERE owner IS NOT NULL AND until > now()",
+        takeover_sql(&LEASE_ROW),
+        quote(&pool.schema),
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&sql, &[])).await?;
+    pool.release(session);
+    let seconds = |value: Option<f64>| Duration::try_from_secs_f64(value.unwrap_or_default()).unwrap_or_default();
+    let lease = |row: &Row| HeldLease {
+        stream: row.get(0),
+        shard: row.get(1),
+        remaining: seconds(row.get(2)),
+        duration: seconds(row.get(3)),
+        takeover: takeover(row.get(4)),
+    };
+    Ok(rows.iter().map(lease).collect())
+}
+
+/// Reads the view `lag` and, in the same statement, whether the server accepts writes.
+async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
+    let ages = ["oldest_unpublished", "oldest_held", "oldest_dead", "last_settled", "oldest_bin", "oldest_pending"];
+    let ages: String = ages.map(|age| format!(", extract(epoch FROM {age})::float8")).concat();
+    let sql = format!(
+        "SELECT stream, shard, owner, pending, pending_is_estimate, retry, waiting, delayed, dead, last_error, replay{ages}, ({READ_ONLY_SQL}) = 'off' FROM {}.lag ORDER BY 1, 2",
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the status", session.query(&sql, &[])).await?;
+    Ok((rows.iter().map(stream_status).collect(), rows.iter().all(|row| row.get(17))))
+}
+
+fn stream_status(row: &Row) -> StreamStatus {
+    let count = |column: usize| row.get::<_, i64>(column).max(0) as u64;
+    let age = |column: usize| row.get::<_, Option<f64>>(column).map(|s| Duration::from_secs_f64(s.max(0.0)));
+    StreamStatus {
+        stream: row.get(0),
+        shard: row.get(1),
+        owner: row.get(2),
+        pending: count(3),
+        pending_is_estimate: row.get(4),
+        retry: count(5),
+        waiting: count(6),
+        delayed: count(7),
+        dead: count(8),
+        last_error: row.get(9),
+        replay: count(10),
+        oldest_unpublished: age(11),
+        oldest_held: age(12),
+        oldest_dead: age(13),
+        last_settled: age(14),
+        oldest_bin: age(15),
+        oldest_pending: age(16),
+    }
+}
+
+/// The delivery history of an event in each stream. Empty if the event is not in the outbox.
+pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+    let (session, schema) = (pool.verified().await?, &pool.schema);
+    let sql = format!(
+        "SELECT coalesce(stream, ''), state, {}, {}, {}, relay, attempts, error, operator FROM {}.trace($1::text::uuid)",
+        rfc3339("written_at"),
+        rfc3339("sent_at"),
+        rfc3339("published_at"),
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    pool.release(session);
+    let trace = |row: &Row| Trace {
+        stream: row.get(0),
+        state: row.get(1),
+        written_at: row.get(2),
+        sent_at: row.get(3),
+        published_at: row.get(4),
+        relay: row.get(5),
+        attempts: row.get::<_, i32>(6).unsigned_abs(),
+        error: row.get(7),
+        operator: row.get(8),
+    };
+    Ok(rows.iter().map(trace).collect())
+}
+
+/// The time from write to publication, for each stream that has published the event.
+pub(super) async fn latencies(pool: &Pool, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
+    let (session, schema) = (pool.for_polling().await?, &pool.schema);
+    let sql = format!(
+        "SELECT stream, greatest(extract(epoch FROM published_at - written_at), 0)::float8 FROM {}.trace($1::text::uuid) WHERE published_at IS NOT NULL",
+        quote(schema)
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    pool.release(session);
+    Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
+}
+
+/// The progress in the cursor rows after `position`. Only the newest rows of each shard are sampled for latency.
+pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activity, SourceError> {
+    let (session, s) = (pool.for_polling().await?, quote(&pool.schema));
+    let sql = format!(
+        "WITH newest AS MATERIALIZED (SELECT coalesce(max(seq), 0) AS seq FROM {s}.cursor), \
+         moves AS (SELECT stream, events, at, max_id, row_number() OVER (PARTITION BY stream, shard ORDER BY seq DESC) AS age \
+         FROM {s}.cursor WHERE seq > $1::bigint AND seq <= (SELECT seq FROM newest) AND events > 0) \
+         SELECT newest.seq, m.* FROM newest LEFT JOIN (SELECT stream, sum(events)::bigint, avg(CASE WHEN age <= 50 THEN \
+         (SELECT greatest(extract(epoch FROM at - o.created_at), 0)::float8 FROM {s}.outbox o WHERE o.id = max_id LIMIT 1) END) \
+         FROM moves GROUP BY stream) m ON true"
+    );
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the recent progress", session.query(&sql, &[&position])).await?;
+    pool.release(session);
+    let stream = |row: &Row| {
+        let (stream, latency) = (row.get::<_, Option<_>>(1)?, row.get::<_, Option<f64>>(3));
+        let events = row.get::<_, i64>(2).unsigned_abs();
+        Some(StreamActivity { stream, events, latency: latency.map(Duration::from_secs_f64) })
+    };
+    Ok(Activity { position: rows[0].get(0), streams: rows.iter().filter_map(stream).collect() })
+}

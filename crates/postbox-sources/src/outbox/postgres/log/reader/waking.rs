@@ -1,0 +1,80 @@
+//! What the reader does between two polls: it waits, peeks at the id sequence, and updates the wake lease.
+
+use super::Reader;
+use crate::outbox::postgres::log::pacing::{Observation, WAKE_LEASE, WakeAction};
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
+use std::time::Instant;
+
+impl Reader {
+    /// Returns when the next poll is due. The last one has `begun` at that time, and has `seen` this.
+    pub(super) async fn wait_for_writes(
+        &mut self,
+        mut begun: Instant,
+        mut seen: Observation,
+    ) -> Result<(), SourceError> {
+        loop {
+            let action = self.pacer.observe(begun, seen);
+            self.update_wake_lease(action).await?;
+            if self.at.until.is_some() || self.feeds[0].is_parked() {
+                return Ok(());
+            }
+
+            // A notification that came during the poll is still there: `Notify` keeps one.
+            let pause = self.pacer.pause(begun, self.readers(), self.sees_wake && self.wake.is_listening());
+            let is_notified =
+                tokio::time::timeout_at((begun + pause).into(), self.wake.notified.notified()).await.is_ok();
+
+            if is_notified {
+                self.pacer.notified();
+            }
+
+            begun = Instant::now();
+            if is_notified || !self.pacer.may_peek(begun) {
+                return Ok(());
+            }
+            let Some(unchanged) = self.peek().await? else { return Ok(()) };
+            seen = unchanged;
+        }
+    }
+
+    /// Returns `None` if the id sequence has moved since the last poll.
+    async fn peek(&mut self) -> Result<Option<Observation>, SourceError> {
+        let mut wire = self.take_connection().await?;
+        let [wake, sequence_value] = wire.query_one("peek", &[], |mut row| [row.i64(), row.i64()]).await?;
+        self.wire = Some(wire);
+
+        let seen = Observation { writers_skip: self.writers_skip(wake), ..Observation::default() };
+        Ok((sequence_value == Some(self.at.sequence_value)).then_some(seen))
+    }
+
+    /// Decodes that column of a poll or a peek.
+    pub(super) fn writers_skip(&mut self, column: Option<i64>) -> bool {
+        self.sees_wake = column != Some(-1);
+        column == Some(1)
+    }
+
+    /// The readers of this stream in all processes, or those of this process, whichever are more.
+    fn readers(&self) -> u32 {
+        let feeds = u32::try_from(self.feeds.len()).expect("a stream has at most 256 shards");
+        let shards = u32::from(self.context.options.shards.unsigned_abs());
+        shards.div_ceil(feeds).max(self.wake.readers().saturating_sub(feeds - 1))
+    }
+
+    /// Uses the settle connection, whose commits do not wait for the disk.
+    async fn update_wake_lease(&mut self, action: WakeAction) -> Result<(), SourceError> {
+        let reads = &self.context.reads;
+        let wake = || format!("{}.wake", quote(&self.context.options.schema));
+        let ahead = i64::try_from(WAKE_LEASE.as_millis()).expect("the wake lease lasts only seconds");
+
+        let update = async {
+            match action {
+                WakeAction::None => Ok(0),
+                WakeAction::Hold => self.settler.execute(&reads.hold, &[&wake(), &ahead]).await,
+                WakeAction::Release => self.settler.execute(&reads.release_wake, &[&wake()]).await,
+            }
+        };
+        with_timeout(STATEMENT_TIMEOUT, "update the wake lease", update).await.map(drop)
+    }
+}

@@ -1,0 +1,147 @@
+//! The retention task's state between rounds, and the helpers that its steps share for queries, locks and archiving.
+
+use super::archive::{Archiver, newest_event_sql};
+use crate::db::postgres::partitions;
+use crate::outbox::postgres::options::PostgresOptions;
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, sqlstate, with_timeout};
+use postbox_postgres::internal::session::Session;
+use postbox_postgres::internal::values::literal;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
+
+/// The interval between rounds while work remains, such as an expired partition in use or cursor rows to thin.
+pub(super) const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Rows scanned per statement.
+pub(super) const ROWS_MAX: i64 = 20_000;
+
+pub(super) struct RetentionTask {
+    pub(super) options: Arc<PostgresOptions>,
+    pub(super) session: Arc<Session>,
+    /// The schema name, quoted.
+    pub(super) schema: String,
+    pub(super) generation: i16,
+    /// The `seq` up to which the cursor rows are thinned.
+    pub(super) thinned_to: i64,
+    /// The id up to which `held` was scanned for rows whose event is gone.
+    pub(super) held_scanned_to: i64,
+    /// The id up to which `outbox_kept` was scanned for expired events.
+    pub(super) kept_scanned_to: i64,
+    /// For each partition, the id up to which its held events have been moved out.
+    pub(super) move_progress: BTreeMap<String, i64>,
+    /// The ids, as a SQL array, of expired and archived events whose deletion waits for the lock on `outbox_kept`.
+    pub(super) deletable_ids: Option<String>,
+    /// When to next delete the cursor rows of removed shards.
+    pub(super) sweep_at: Instant,
+    /// Present while this relay has events to archive and holds the advisory lock.
+    pub(super) archiver: Option<Archiver>,
+    /// Consecutive failures to lock a table.
+    pub(super) lock_failures: u32,
+    /// Another relay holds the archive lock, so this round cannot show whether an earlier archive error is resolved.
+    pub(super) other_relay_archives: bool,
+}
+
+impl RetentionTask {
+    pub(super) fn new(options: Arc<PostgresOptions>, session: Arc<Session>, generation: i16) -> RetentionTask {
+        let (schema, sweep_at) = (quote(&options.schema), Instant::now());
+        let (thinned_to, held_scanned_to, kept_scanned_to, move_progress, deletable_ids, archiver) =
+            (0, -1, 0, BTreeMap::new(), None, None);
+        let (lock_failures, other_relay_archives) = (0, false);
+        RetentionTask {
+            options,
+            session,
+            schema,
+            generation,
+            thinned_to,
+            held_scanned_to,
+            kept_scanned_to,
+            move_progress,
+            deletable_ids,
+            sweep_at,
+            archiver,
+            lock_failures,
+            other_relay_archives,
+        }
+    }
+
+    /// The retention period as a SQL interval: the longer of the configured and the migrated value. While the two
+    /// differ, no relay truncates a partition too early for either.
+    pub(super) fn retention_sql(&self) -> String {
+        format!(
+            "make_interval(secs => greatest({}, {}.retention_seconds()))",
+            partitions::retention_seconds(self.options.retention),
+            self.schema
+        )
+    }
+
+    /// Runs statements under an exclusive table lock. Returns false, without waiting, if the table is in use.
+    pub(super) async fn with_table_lock(
+        &mut self,
+        doing: &str,
+        table: &str,
+        statements: &str,
+    ) -> Result<bool, SourceError> {
+        let body = format!("BEGIN LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE NOWAIT; {statements}; END");
+        let done = self.unless_busy(doing, &format!("DO {}", literal(&body))).await?.is_some();
+        self.lock_failures = if done { 0 } else { self.lock_failures + 1 };
+        Ok(done)
+    }
+
+    /// Runs a statement. Returns `None` after a lock conflict, serialization failure or deadlock, for a later retry.
+    pub(super) async fn unless_busy(&self, doing: &str, sql: &str) -> Result<Option<Vec<Row>>, SourceError> {
+        const BUSY: [SqlState; 3] =
+            [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
+        let is_busy = |error: &SourceError| sqlstate(error).is_some_and(|code| BUSY.contains(code));
+        match with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &[])).await {
+            Err(error) if is_busy(&error) => Ok(None),
+            done => done.map(Some),
+        }
+    }
+
+    /// Runs a query that returns exactly one row.
+    pub(super) async fn query_one(&self, doing: &str, sql: &str) -> Result<Row, SourceError> {
+        with_timeout(STATEMENT_TIMEOUT, doing, self.session.query_one(sql, &[])).await
+    }
+
+    /// Archives a partition if an archive is configured. Returns a SQL condition that holds while the archived copy is
+    /// complete. Returns `None` if another relay archives, or the partition no longer counts as expired.
+    pub(super) async fn archive_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
+        if self.options.archive.is_none() {
+            return Ok((!self.others_archive().await?).then(|| "true".into()));
+        }
+        let Some(archiver) = self.archiver().await? else { return Ok(None) };
+        let seen = archiver.write_partition(bin, expired).await?;
+        Ok(seen.map(|seen| format!("{} = {}", newest_event_sql(bin), literal(&seen))))
+    }
+
+    /// Archives kept events, except those restored from the archive. Returns false if another relay archives.
+    pub(super) async fn archive_kept(&mut self, ids: &str) -> Result<bool, SourceError> {
+        if self.options.archive.is_none() {
+            return Ok(!self.others_archive().await?);
+        }
+        let kept = format!("{}.outbox_kept", self.schema);
+        let Some(archiver) = self.archiver().await? else { return Ok(false) };
+        archiver.write(&kept, &format!("o.id = ANY ('{ids}'::bigint[]) AND o.txid <> '0'")).await?;
+        Ok(true)
+    }
+
+    /// Whether the relay of any stream or shard has an archive. A relay without one must leave the removal to that
+    /// relay.
+    async fn others_archive(&self) -> Result<bool, SourceError> {
+        let sql = format!("SELECT EXISTS (SELECT FROM {}.lease WHERE archives)", self.schema);
+        Ok(self.query_one("check whether another relay archives", &sql).await?.get(0))
+    }
+
+    async fn archiver(&mut self) -> Result<Option<&mut Archiver>, SourceError> {
+        if self.archiver.as_ref().is_none_or(|archiver| archiver.is_closed()) {
+            self.archiver = Archiver::acquire(&self.options).await?;
+            self.other_relay_archives = self.archiver.is_none();
+        }
+        Ok(self.archiver.as_mut())
+    }
+}

@@ -1,0 +1,167 @@
+//! Checks that the stored cursor belongs to this database. Every settling connection does so before it takes a lease.
+//!
+//! A cursor consists of transaction ids, which are valid only in the cluster and database that wrote it. After a
+//! restore, a copy or a failover that lost transactions, the cursor would skip or resend events. This module only
+//! detects the problem. An operator fixes it with `postbox rebase`.
+
+use super::cursor::newest_cursors_sql;
+use crate::outbox::postgres::schema::layout::{self, sequence_value_sql};
+use postbox::schema::quote;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
+use postbox_postgres::internal::session::Session;
+use tokio_postgres::error::SqlState;
+
+/// Identifies the cluster, the database and the partition generation. Every cursor row stores it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// The cluster's system identifier, or 0 if the role may not read it.
+    pub(crate) system_id: i64,
+    pub(crate) database: u32,
+    /// The generation of partitions, which increases when the outbox is rebased onto another cluster.
+    pub(crate) generation: i16,
+}
+
+/// The identity in the newest cursor row of any stream, and whether that cursor is ahead of the server.
+struct StoredIdentity {
+    system_id: i64,
+    database: u32,
+    ahead: bool,
+}
+
+/// Whether the stored transaction ids are valid on this server.
+pub(crate) enum Verdict {
+    Trusted(Identity),
+    /// The cursor or the events come from another database or point in time. Holds the explanation for the operator.
+    NeedsRebase(String),
+}
+
+/// # Errors
+/// `Refused`, with the reason and a hint, if a check fails.
+pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<Identity, SourceError> {
+    match inspect(session, schema).await? {
+        Verdict::Trusted(identity) => Ok(identity),
+        Verdict::NeedsRebase(reason) => Err(refused(reason)),
+    }
+}
+
+/// Runs the checks of [`verify_identity`].
+///
+/// # Errors
+/// `Refused` for a defect that a rebase does not fix.
+pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, SourceError> {
+    let generation = layout::verify(session, schema).await?;
+    let (identity, datname) = current_identity(session).await?;
+    if let Some(reason) = foreign_cursor(session, schema, identity, &datname).await? {
+        return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {reason}")));
+    }
+    inspect_ids(session, schema, Identity { generation, ..identity }).await
+}
+
+/// Why the cursor does not belong to this database, if it does not.
+pub(crate) async fn foreign_cursor(
+    session: &Session,
+    schema: &str,
+    current: Identity,
+    datname: &str,
+) -> Result<Option<String>, SourceError> {
+    let name = quote(schema);
+    let sql = format!(
+        "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot()) \
+         FROM {name}.cursor ORDER BY seq DESC LIMIT 1"
+    );
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&sql, &[])).await?;
+    let stored = row.map(|r| StoredIdentity { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
+    Ok(stored.and_then(|s| mismatch_reason(&s, current.system_id, current.database, datname)))
+}
+
+/// Returns the identity of the connected database, with generation 0, and the database's name.
+pub(crate) async fn current_identity(session: &Session) -> Result<(Identity, String), SourceError> {
+    let sql = "SELECT oid, datname::text FROM pg_database WHERE datname = current_database()";
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(sql, &[])).await?;
+    Ok((Identity { system_id: system_id(session).await?, database: row.get(0), generation: 0 }, row.get(1)))
+}
+
+async fn system_id(session: &Session) -> Result<i64, SourceError> {
+    let answer = session.query_one("SELECT system_identifier FROM pg_control_system()", &[]);
+    match answer.await {
+        Ok(row) => Ok(row.get(0)),
+        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(0),
+        Err(e) => Err(failed("read the cluster's identifier", e)),
+    }
+}
+
+/// The hint for every problem that a rebase fixes. `/readyz` extracts the command at its end.
+const REBASE_HINT: &str = "nothing is lost while the relays wait, and the tables' owner can resume the outbox in \
+     this database; hint: run `postbox rebase`";
+
+fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
+    if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
+        return Some(format!(
+            "its transaction ids belong to cluster {}, but this is cluster {system_id} (after a restored dump, a \
+             logical copy or pg_upgrade); {REBASE_HINT}",
+            stored.system_id
+        ));
+    }
+    if stored.database != database {
+        return Some(format!(
+            "database {datname} is a copy of another database in this cluster, so pending events would be sent \
+             twice; {REBASE_HINT}"
+        ));
+    }
+    stored.ahead.then(|| {
+        format!(
+            "it is ahead of the server's transaction ids, because the server was restored to an earlier time or \
+             lost transactions in a failover; {REBASE_HINT}"
+        )
+    })
+}
+
+/// The transaction ids and event ids must be this cluster's, and the sequence must be ahead of every id in use.
+async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Result<Verdict, SourceError> {
+    let (name, generation) = (quote(schema), identity.generation);
+    let sql = format!(
+        "SELECT (SELECT txid::text FROM {name}.outbox WHERE bin >= 6 * {generation} AND txid >= pg_snapshot_xmax(pg_current_snapshot()) \
+          ORDER BY txid, id LIMIT 1), \
+         greatest((SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1), (SELECT max(id_floor) FROM ({}) c), 0), {}",
+        newest_cursors_sql(schema),
+        sequence_value_sql(&name)
+    );
+    let row = with_timeout(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[])).await?;
+    if let Some(txid) = row.get::<_, Option<String>>(0) {
+        return Ok(Verdict::NeedsRebase(format!(
+            "the outbox of schema {schema} has rows from another cluster: this server has not reached their \
+             transaction id {txid}; {REBASE_HINT}"
+        )));
+    }
+    let (used, sequence_value): (i64, i64) = (row.get(1), row.get(2));
+    if used > sequence_value {
+        return Err(refused(format!(
+            "the outbox has used id {used}, which is beyond its sequence {name}.outbox_id_seq (at {sequence_value}): the sequence was \
+             moved back by RESTART or setval, or a writer set the column id; hint: run `postbox repair`"
+        )));
+    }
+    Ok(Verdict::Trusted(identity))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_reason_for_mistrust_names_the_remedy() {
+        let stored = |system_id, database, ahead| StoredIdentity { system_id, database, ahead };
+        assert_eq!(mismatch_reason(&stored(7, 5, false), 7, 5, "shop"), None);
+        assert_eq!(
+            mismatch_reason(&stored(0, 5, false), 7, 5, "shop"),
+            None,
+            "an unknown system identifier is accepted"
+        );
+        for (row, word) in
+            [(stored(8, 5, false), "cluster 8"), (stored(7, 6, false), "copy"), (stored(7, 5, true), "ahead")]
+        {
+            let reason = mismatch_reason(&row, 7, 5, "shop").unwrap();
+            assert!(reason.contains(word) && reason.contains("postbox rebase"), "{reason}");
+        }
+    }
+}

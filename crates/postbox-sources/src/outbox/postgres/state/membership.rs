@@ -1,0 +1,208 @@
+//! Tracks the live relays of a stream, so that the engine can balance shards among them.
+//!
+//! A heartbeat refreshes this relay's row in the `relay` table, and reads the other relays and the shards' leases. A
+//! relay with less than its share of the shards polls more often. Only the database's clock decides when a row expires.
+//! The row of a relay that has disconnected is removed at once, so that the others start to acquire its shards.
+
+use super::connections::RelayConnections;
+use super::identity::verify_identity;
+use super::lease::{self, LeaseSql};
+use crate::config::Told;
+use crate::db::postgres::migrate;
+use crate::outbox::postgres::options::PostgresOptions;
+use crate::shared::presence::{self, SERVER_STARTED, is_gone_sql};
+use postbox::schema::quote;
+use postbox_engine::{Closed, SourceError, SourceErrorKind, View};
+use postbox_postgres::internal::error::{refused, with_timeout};
+use postbox_postgres::internal::session::Session;
+use std::sync::atomic::AtomicI16;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio_postgres::Statement;
+
+/// A relay's row is refreshed only when less than this fraction of its TTL remains, so that idle relays rarely write.
+const REFRESH_THRESHOLD: f64 = 0.7;
+
+/// After this time without a response, the connection is considered lost.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a stream that halts on dead events checks for them.
+const HALT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// This process's membership in one stream.
+pub(crate) struct Membership {
+    pub(crate) options: PostgresOptions,
+    connections: Arc<RelayConnections>,
+    /// The configured shard count. `None` accepts the count in the database.
+    shards: Option<u16>,
+    /// Whether the stream halts while it has a dead event.
+    pub(crate) halts: bool,
+    /// The shard count last read from the database, or 0 before the first read.
+    stored_shards: AtomicI16,
+    lease_sql: LeaseSql,
+    /// The connection whose server was verified, and the heartbeat statement prepared on it.
+    verified: Mutex<Option<(Weak<Session>, Statement)>>,
+}
+
+impl Membership {
+    pub(crate) fn new(connections: Arc<RelayConnections>, options: PostgresOptions, shards: Option<u16>) -> Membership {
+        Membership {
+            lease_sql: LeaseSql::new(&options.schema),
+            options,
+            connections,
+            shards,
+            halts: false,
+            stored_shards: AtomicI16::new(0),
+            verified: Mutex::default(),
+        }
+    }
+
+    /// Records that this relay is alive, and returns the live relays and the owner of each shard.
+    pub(crate) async fn heartbeat(&self) -> Result<View, SourceError> {
+        let state_session = self.connections.state_session().await?;
+        let view = self.heartbeat_on(&state_session).await;
+        if view.as_ref().is_err_and(|error| error.kind != SourceErrorKind::Refused) {
+            self.connections.discard_state_session(&state_session).await; // behind a proxy, it may never close
+        }
+        view
+    }
+
+    async fn heartbeat_on(&self, state_session: &Arc<Session>) -> Result<View, SourceError> {
+        let (statement, options) = (self.prepared(state_session).await?, &self.options);
+        let (stream, ttl) = (&*options.stream, options.ttl.as_secs_f64());
+        let rows = with_timeout(
+            HEARTBEAT_TIMEOUT,
+            "send the relay's heartbeat",
+            state_session.client.query(
+                &statement,
+                &[
+                    &stream,
+                    &self.connections.owner,
+                    &ttl,
+                    &REFRESH_THRESHOLD,
+                    &self.halts,
+                    &(options.told == Told::Nothing),
+                ],
+            ),
+        )
+        .await?;
+        let (mut relays, mut owners, mut halted) = (vec![self.connections.owner.clone()], Vec::new(), false);
+        for row in &rows {
+            match (row.get::<_, Option<i16>>(0), row.get::<_, Option<String>>(1)) {
+                (None, Some(relay)) => relays.push(relay),
+                (None, None) => halted = true,
+                (Some(-1), _) => return Err(crate::error::sink_not_configured(stream)),
+                (Some(_), owner) => owners.push(owner),
+            }
+        }
+        relays.sort();
+        let index_of = |owner: &String| relays.binary_search(owner).ok();
+        let view = View {
+            owners: owners.iter().map(|owner| owner.as_ref().and_then(index_of)).collect(),
+            relays: relays.len(),
+            me: index_of(&self.connections.owner).expect("the list includes this relay"),
+            lives: if self.halts { HALT_POLL_INTERVAL } else { options.ttl.mul_f64(REFRESH_THRESHOLD) },
+            closed: owners.is_empty().then_some(Closed::Dividing),
+        };
+        if owners.is_empty() {
+            *self.verified() = None; // resharding or retired: the next heartbeat registers the stream again
+        }
+        self.check_shard_count(i16::try_from(view.owners.len()).unwrap_or(i16::MAX))?;
+        Ok(if halted { View { owners: vec![], closed: Some(Closed::Halted), ..view } } else { view })
+    }
+
+    /// Returns the heartbeat statement. On a new connection, first verifies the database and registers the stream.
+    async fn prepared(&self, state_session: &Arc<Session>) -> Result<Statement, SourceError> {
+        let verified = self.verified().clone();
+        if let Some((_, statement)) =
+            verified.filter(|(known, _)| std::ptr::eq(known.as_ptr(), Arc::as_ptr(state_session)))
+        {
+            return Ok(statement);
+        }
+        let options = &self.options;
+        migrate::require(state_session, &options.schema).await?;
+        let identity = verify_identity(state_session, &options.schema).await?;
+        let shards = i16::try_from(self.shards.unwrap_or(1)).unwrap_or(i16::MAX);
+        self.check_shard_count(
+            lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?,
+        )?; // before the first heartbeat
+        let schema = quote(&options.schema);
+        let is_announced = presence::announce(
+            state_session,
+            &format!("{schema}.relay"),
+            presence::RELAY_COLUMNS,
+            &self.connections.owner,
+        )
+        .await?;
+        let sql = heartbeat_sql(&schema, is_announced);
+        let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&sql)).await?;
+        *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));
+        Ok(statement)
+    }
+
+    /// At startup, the configured shard count must match the database. After a later reshard, the relay logs a warning
+    /// and adopts the new count.
+    fn check_shard_count(&self, stored_shards: i16) -> Result<(), SourceError> {
+        if stored_shards == 0 {
+            return Ok(()); // resharding is in progress
+        }
+        let before = self.stored_shards.load(Relaxed);
+        let configured = self.shards.filter(|shards| i32::from(*shards) != i32::from(stored_shards));
+        if let (Some(configured), true) = (configured, before != stored_shards) {
+            let message = lease::shard_count_mismatch(&self.options.stream, stored_shards, configured);
+            if before == 0 {
+                return Err(refused(message));
+            }
+            tracing::warn!("{message}");
+        }
+        self.stored_shards.store(stored_shards, Relaxed);
+        Ok(())
+    }
+
+    /// See [`postbox_engine::Group::leave`].
+    pub(crate) async fn leave(&self) {
+        let Ok(state_session) = self.connections.state_session().await else { return };
+        let stream = &*self.options.stream;
+        let sql = format!("DELETE FROM {}.relay WHERE stream = $1 AND owner = $2", quote(&self.options.schema));
+        let left = async { state_session.execute(&sql, &[&stream, &self.connections.owner]).await };
+        if let Err(error) = with_timeout(self.options.ttl, "leave the stream", left).await {
+            tracing::debug!(%error, "could not deregister the relay; its heartbeat will expire");
+        }
+    }
+
+    fn verified(&self) -> MutexGuard<'_, Option<(Weak<Session>, Statement)>> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the other live relays, then the shards in order. Most heartbeats write nothing. $6 means that this relay has no
+/// configured sink. If the stream has a sink, such a relay does not join and gets a row with shard -1. A row of nulls means
+/// that the stream is halted.
+///
+/// `is_announced` says that the session holds the relay's advisory lock.
+fn heartbeat_sql(schema: &str, is_announced: bool) -> String {
+    let named = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
+    let (column, value, assignment, is_gone) = match is_announced {
+        true => (
+            ", server_started",
+            format!(", {SERVER_STARTED}"),
+            ", server_started = excluded.server_started",
+            is_gone_sql("owner <> $2 AND until > clock_timestamp()", "owner"),
+        ),
+        false => ("", String::new(), "", "false".into()),
+    };
+    format!(
+        "WITH lives AS (INSERT INTO {schema}.relay (stream, owner, until{column}) SELECT $1, $2, clock_timestamp() + make_interval(secs => $3){value} \
+         WHERE NOT ($6 AND EXISTS ({named})) AND NOT EXISTS (SELECT FROM {schema}.relay WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)) \
+         ON CONFLICT (stream, owner) DO UPDATE SET until = excluded.until{assignment}), \
+         gone AS (DELETE FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND (until < clock_timestamp() - interval '1 hour' OR {is_gone}) RETURNING owner) \
+         SELECT NULL::smallint AS shard, owner FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND until > clock_timestamp() \
+         AND owner <> ALL (ARRAY(SELECT owner FROM gone)) \
+         UNION ALL (SELECT shard, CASE WHEN until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts THEN owner END \
+         FROM {schema}.lease WHERE stream = $1 AND (closed IS NULL OR closed <= clock_timestamp()) ORDER BY shard) \
+         UNION ALL SELECT (-1)::smallint, NULL WHERE $6 AND EXISTS ({named}) \
+         UNION ALL SELECT NULL, NULL WHERE $5 AND EXISTS (SELECT FROM {schema}.held h WHERE stream = $1 AND state = 'dead' AND replay = 0 \
+         AND EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id))"
+    )
+}

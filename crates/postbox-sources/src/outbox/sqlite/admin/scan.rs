@@ -1,0 +1,118 @@
+//! What `postbox reconcile` reads from SQLite: the published events of a time range, and a consumer's inbox.
+
+use crate::admin::Filter;
+use crate::admin::acts::{Moment, PIECE, Selection};
+use crate::admin::inbox::{Inbox, InboxUse};
+use crate::admin::scan::{Scanned, Visit};
+use crate::outbox::sqlite::connection::error::Failure;
+use crate::outbox::sqlite::connection::{Database, clock};
+use crate::outbox::sqlite::events::{Criteria, Parameters, conditions, state_in, streams, text};
+use crate::outbox::sqlite::schema::with_outbox;
+use postbox_engine::{Event, EventParts, SourceError};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OpenFlags, Row, params_from_iter};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The retention in the inbox's trigger.
+const INBOX_RETENTION: Duration = Duration::from_secs(30 * 86_400);
+
+pub(crate) async fn scan(
+    (path, schema): (&Path, &str),
+    stream: &str,
+    selection: &Selection,
+    visit: Visit<'_>,
+) -> Result<Scanned, SourceError> {
+    let now = with_outbox(path, schema, "read the clock", clock).await?;
+    let fixed = |moment: Option<Moment>| moment.map(|moment| Moment::At(moment.micros(now * 1_000)));
+    let selection = Selection { since: fixed(selection.since), until: fixed(selection.until), ..selection.clone() };
+    let mut scanned = Scanned::default();
+    let mut after = 0;
+    loop {
+        let selection = selection.clone();
+        let stream = stream.to_owned();
+        let read = move |database: &Database, c: &Connection| {
+            streams(database, c, Some(&stream))?;
+            let mut values = Parameters::default();
+            let sql = format!(
+                "SELECT o.id, {}, event_id, aggregate_type, aggregate_id, event_type, destination, created_at
+                 FROM \"postbox_outbox\" o WHERE o.id > {after} AND {} ORDER BY o.id LIMIT {PIECE}",
+                state_in(&values.add(stream)),
+                conditions(Criteria { selection: &selection, filter: &Filter::default(), now }, None, &mut values),
+            );
+            let mut statement = c.prepare(&database.sql(&sql))?;
+            Ok(statement.query_map(params_from_iter(values.0), event)?.collect::<rusqlite::Result<Vec<_>>>()?)
+        };
+        let page = with_outbox(path, schema, "list events", read).await?;
+        for (event, _) in page.iter().filter(|(_, state)| scanned.is_published(state)) {
+            visit(event, Some(event.created_at()));
+        }
+        let Some((last, _)) = page.get(PIECE - 1) else { return Ok(scanned) };
+        after = last.id();
+    }
+}
+
+fn event(row: &Row<'_>) -> rusqlite::Result<(Event, String)> {
+    let destination = (row.get_ref(6)? != ValueRef::Null).then(|| text(row, 6)).transpose()?;
+    let event = Event::new(&EventParts {
+        id: row.get(0)?,
+        event_id: text(row, 2)?.parse::<Uuid>().unwrap_or_default().into_bytes(),
+        aggregate_type: &text(row, 3)?,
+        aggregate_id: &text(row, 4)?,
+        event_type: &text(row, 5)?,
+        destination: destination.as_deref(),
+        created_at: row.get::<_, i64>(7)?.saturating_mul(1_000),
+        ..EventParts::default()
+    });
+    Ok((event, row.get(1)?))
+}
+
+pub(crate) struct SqliteInbox {
+    pub(crate) path: PathBuf,
+    pub(crate) schema: String,
+}
+
+impl SqliteInbox {
+    async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Database, &Connection) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, SourceError> {
+        let path = self.path.clone();
+        let schema = self.schema.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            let database = Database::open_unchecked(&path, &schema, OpenFlags::empty())?;
+            database.run("read the inbox", |c| work(&database, c))
+        });
+        task.await.expect("the SQLite task does not panic")
+    }
+}
+
+#[async_trait::async_trait]
+impl Inbox for SqliteInbox {
+    async fn received(&self, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
+        let mut values = Parameters::default();
+        let sql = format!(
+            "SELECT event_id FROM \"postbox_inbox\" WHERE consumer = {} AND event_id IN {}",
+            values.add(consumer.to_owned()),
+            values.add_all(&Vec::from_iter(events.iter().map(Uuid::to_string))),
+        );
+        self.read(move |database, c| {
+            let mut statement = c.prepare(&database.sql(&sql))?;
+            let ids = statement.query_map(params_from_iter(values.0), |row| text(row, 0))?;
+            Ok(ids.collect::<rusqlite::Result<Vec<_>>>()?.iter().filter_map(|id| id.parse().ok()).collect())
+        })
+        .await
+    }
+
+    async fn describe(&self, consumer: &str) -> Result<InboxUse, SourceError> {
+        let consumer = consumer.to_owned();
+        self.read(move |database, c| {
+            let sql = "SELECT EXISTS (SELECT 1 FROM \"postbox_inbox\" WHERE consumer = ?1),
+                EXISTS (SELECT 1 FROM \"postbox_inbox_position\" WHERE consumer = ?1)";
+            let (has_ids, has_positions) = c.query_row(&database.sql(sql), [consumer], |row| row.try_into())?;
+            Ok(InboxUse { has_ids, has_positions, retention: INBOX_RETENTION })
+        })
+        .await
+    }
+}

@@ -1,0 +1,130 @@
+//! Implements `Log`. [`SqliteLog`] sends its requests to a dedicated thread (`worker`), so async code never blocks on the
+//! disk or on another process's lock. On that thread, `lease` holds the lease and records progress, and `page` reads events.
+
+pub(super) mod lease;
+pub(super) mod page;
+mod worker;
+
+use super::Options;
+use postbox_engine::{
+    Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
+};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Mutex, oneshot};
+use worker::{Page, Request, Worker};
+
+/// The worker thread runs until its last handle is dropped, so only a panic closes its channels.
+const WORKER_PANICKED: &str = "the SQLite thread panicked";
+
+/// The log of one SQLite file, for one stream and one relay.
+pub struct SqliteLog {
+    requests: std::sync::mpsc::Sender<Request>,
+    /// The reply to a cancelled read. The next read takes it, which makes `read` cancel-safe.
+    reading: Mutex<Option<oneshot::Receiver<Page>>>,
+    /// The relay's current error, to be stored in the lease row. See `Source::trouble`.
+    last_error: std::sync::Mutex<Option<String>>,
+    /// The crash history that the lease row had when the lease was acquired.
+    crashes: std::sync::Mutex<Crashes>,
+    meter: Arc<SourceMeter>,
+}
+
+impl SqliteLog {
+    /// Starts the thread that owns the connection. The file is opened by `acquire`.
+    pub fn new(options: Options) -> SqliteLog {
+        SqliteLog::limited(options, crate::shared::size_limit::UNLIMITED, None)
+    }
+
+    /// Like `new`, with a limit on the [size of an event](crate::common::size_limit), and `source.poll_interval`.
+    pub(crate) fn limited(options: Options, event_bytes_max: i64, poll_interval: Option<Duration>) -> SqliteLog {
+        let (requests, inbox) = std::sync::mpsc::channel();
+        let meter = Arc::<SourceMeter>::default();
+        let worker = Worker::new(Arc::new(options), meter.clone(), event_bytes_max, poll_interval);
+        std::thread::Builder::new()
+            .name("postbox-sqlite".into())
+            .spawn(move || worker.run(&inbox))
+            .expect("failed to spawn the SQLite thread");
+        SqliteLog {
+            requests,
+            reading: Mutex::new(None),
+            last_error: std::sync::Mutex::default(),
+            crashes: std::sync::Mutex::default(),
+            meter,
+        }
+    }
+
+    /// Runs `work` on the worker thread. It completes even if the future is dropped.
+    async fn call<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Worker) -> Result<T, SourceError> + Send + 'static,
+    ) -> Result<T, SourceError> {
+        let (reply, receiver) = oneshot::channel();
+        let call = Request::Call(Box::new(move |worker| {
+            drop(reply.send(work(worker)));
+        }));
+        self.requests.send(call).expect(WORKER_PANICKED);
+        receiver.await.expect(WORKER_PANICKED)
+    }
+}
+
+impl Log for SqliteLog {
+    type Mark = i64;
+
+    async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        *self.reading.lock().await = None; // a new lease term reads again from the stored cursor
+        let acquired = self.call(Worker::acquire).await?;
+        Ok(acquired.map(|(lease, crashes)| {
+            *self.crashes.lock().unwrap_or_else(PoisonError::into_inner) = crashes;
+            lease
+        }))
+    }
+    fn crashes(&self) -> Crashes {
+        *self.crashes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
+        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.call(move |worker| worker.term()?.suspect(event, last_error.as_deref())).await
+    }
+    async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.call(move |worker| worker.renew(last_error.as_deref())).await
+    }
+    async fn is_paused(&self) -> Result<bool, SourceError> {
+        self.call(|worker| worker.term()?.is_paused()).await
+    }
+    fn trouble(&self, error: Option<&str>) {
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
+            error.map(|text| crate::shared::crashes::LeaseError::Delivery.encode(text));
+    }
+    fn meter(&self) -> Arc<SourceMeter> {
+        self.meter.clone()
+    }
+    async fn release(&self) -> Result<(), SourceError> {
+        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.call(move |worker| worker.release(last_error.as_deref())).await
+    }
+    async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
+        let known = known.to_vec();
+        self.call(move |worker| worker.term()?.load(&known)).await
+    }
+    async fn read(&self, limit: ClaimLimit) -> Result<LogPage<i64>, SourceError> {
+        let mut reading = self.reading.lock().await;
+        if reading.is_none() {
+            let (reply, receiver) = oneshot::channel();
+            self.requests.send(Request::Read(limit, reply)).expect(WORKER_PANICKED);
+            *reading = Some(receiver);
+        }
+        let receiver = reading.as_mut().expect("set above");
+        let page = receiver.await; // if cancelled here, the reply stays for the next call
+        *reading = None;
+        page.map_err(|_| SourceError::lease_lost())? // no reply means that the lease term ended
+    }
+    async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
+        let query = query.clone();
+        self.call(move |worker| worker.held(&query)).await
+    }
+    async fn record(&self, changes: &Changes<i64>) -> Result<(), SourceError> {
+        let changes = changes.clone();
+        self.call(move |worker| worker.term()?.record(&changes)).await
+    }
+}

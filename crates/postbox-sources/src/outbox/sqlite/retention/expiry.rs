@@ -1,0 +1,28 @@
+//! The two conditions under which an event has expired. Archiving and deletion share them.
+
+use crate::outbox::sqlite::connection::Database;
+use crate::outbox::sqlite::connection::error::Failure;
+use rusqlite::Connection;
+use std::time::Duration;
+
+/// SQL condition: no stream holds event `o`, or held it within the last `ago`.
+pub(crate) fn not_held_within(ago: Duration) -> String {
+    format!(
+        "NOT EXISTS (SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream \
+         AND h.id = o.id
+         WHERE h.state NOT IN ('done', 'discarded') OR h.at > {{now}} - {})",
+        millis(ago)
+    )
+}
+
+fn millis(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2)
+}
+
+/// The cursor of the slowest stream as it was `ago` before the current time.
+pub(crate) fn slowest_cursor(database: &Database, c: &Connection, ago: Duration) -> Result<i64, Failure> {
+    let sql = "SELECT coalesce(min(passed), 0) FROM (SELECT coalesce((
+        SELECT c.last_id FROM \"postbox_cursor\" c WHERE c.stream = l.stream AND c.at <= {now} - ?1
+        ORDER BY c.at DESC, c.last_id DESC LIMIT 1), 0) AS passed FROM \"postbox_lease\" l)";
+    Ok(c.prepare(&database.sql(sql))?.query_row([millis(ago)], |r| r.get(0))?)
+}

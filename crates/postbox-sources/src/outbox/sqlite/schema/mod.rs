@@ -1,0 +1,255 @@
+//! Creates and migrates the tables, and verifies them whenever the outbox is opened.
+//!
+//! Migrations never drop a table, are idempotent, and are safe to run from several processes at once.
+
+use crate::db::ledger::{self, Applied};
+use crate::outbox::sqlite::connection::error::{Failure, failed, refused};
+use crate::outbox::sqlite::connection::{Database, NOW, prefixed};
+use postbox::schema::{Migration, Part, SQLITE};
+use postbox_engine::{SourceError, key_of};
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const OUTBOX: &Part = &SQLITE[0];
+
+/// The newest version of the outbox that this build knows.
+pub const VERSION: i64 = OUTBOX.steps.len() as i64;
+
+pub(super) const CREATE_MIGRATION_TABLE: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
+    part TEXT NOT NULL, version INTEGER NOT NULL, checksum TEXT NOT NULL, at INTEGER NOT NULL, PRIMARY KEY (part, \
+    version)) STRICT;";
+
+/// The trigger that rejects ids which the cursor has passed.
+const APPEND_TRIGGER: &str = "CREATE TRIGGER \"postbox_outbox_append\"";
+
+/// How long a migration waits for the write lock, which a concurrent migration may hold.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Creates the file if needed and migrates its outbox to [`VERSION`] atomically. Returns the previous version.
+///
+/// # Errors
+/// The installed version is newer and incompatible, a table is missing, a checksum differs, or SQLite fails.
+pub fn migrate(path: &Path, schema: &str) -> Result<i64, SourceError> {
+    install(path, schema, OUTBOX)
+}
+
+/// Like [`migrate`], for any one part of the schema.
+///
+/// # Errors
+/// The same as for [`migrate`].
+pub fn install(path: &Path, schema: &str, part: &Part) -> Result<i64, SourceError> {
+    let newest = part.steps.len() as i64;
+    let database = Database::open_unchecked(path, schema, OpenFlags::SQLITE_OPEN_CREATE)?;
+    let current = |c: &Connection| {
+        let journal: String = c.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
+        let found = require_intact(&database, part)?;
+        Ok((found >= newest && journal == "wal").then_some(found))
+    };
+    if let Some(found) = database.run("read the schema version", current)? {
+        return Ok(found); // avoids the write lock, which a writer may hold for a long time
+    }
+    enter_wal(&database)?;
+    // A migration must be durable when it returns.
+    database.run("configure the connection", |c| Ok(c.pragma_update(None, "synchronous", "FULL")?))?;
+    database.with_lock_timeout(LOCK_TIMEOUT, |database| apply(database, schema, part))
+}
+
+fn apply(database: &Database, schema: &str, part: &Part) -> Result<i64, SourceError> {
+    database.transact("migrate", TransactionBehavior::Immediate, |c| {
+        c.execute_batch(&prefixed(CREATE_MIGRATION_TABLE, schema))?;
+        let found = recorded_version(database, part)?;
+        for migration in part.steps.iter().filter(|step| i64::from(step.version) > found) {
+            c.execute_batch(&step(part, migration, schema))?;
+        }
+        Ok(found)
+    })
+}
+
+/// The SQL that [`install`] would run on a file without this part, for use with your own migration tool.
+pub fn script(schema: &str, part: &Part) -> String {
+    upgrade_script(schema, part, 0)
+}
+
+/// Like [`script`], for a file that has version `installed` of the part.
+pub(super) fn upgrade_script(schema: &str, part: &Part, installed: i32) -> String {
+    let mut script =
+        format!("PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n{}\n", prefixed(CREATE_MIGRATION_TABLE, schema));
+    let pending = part.steps.iter().filter(|migration| migration.version > installed);
+    script.extend(pending.map(|migration| step(part, migration, schema)));
+    script.push_str("COMMIT;\n");
+    script
+}
+
+/// The version of the outbox in the file, or 0 if none is installed.
+///
+/// # Errors
+/// The file does not exist, or SQLite cannot read it.
+pub fn version(path: &Path, schema: &str) -> Result<i64, SourceError> {
+    let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
+    database.run("read the schema version", |c| Ok(part_version(c, schema, OUTBOX)?))
+}
+
+/// A warning to show before the first migration of a file that already has an application's tables. SQLite parses the
+/// whole schema, so a library that cannot parse postbox's tables cannot read the application's tables either. Returns
+/// `None` for any other file, including one that cannot be opened.
+pub fn install_warning(path: &Path, schema: &str) -> Option<String> {
+    let database = Database::open_unchecked(path, schema, OpenFlags::empty()).ok()?;
+    let sql = "SELECT count(*) > 0 AND NOT max(name = ?1) FROM sqlite_schema";
+    let is_first: bool = database.connection.query_row(sql, [format!("{schema}_migration")], |row| row.get(0)).ok()?;
+    is_first.then(|| {
+        format!(
+            "{} already contains tables. After this migration, every program that opens the file needs SQLite 3.38 or later, \
+             or 3.42 or later with trusted_schema=off; older versions may be unable to read any table in it",
+            path.display()
+        )
+    })
+}
+
+fn part_version(c: &Connection, schema: &str, part: &Part) -> rusqlite::Result<i64> {
+    let table = c
+        .query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [format!("{schema}_migration")], |_| Ok(()))
+        .optional()?;
+    if table.is_none() {
+        return Ok(0);
+    }
+    let newest = "SELECT coalesce(max(version), 0) FROM \"postbox_migration\" WHERE part = ?1";
+    c.query_row(&prefixed(newest, schema), [part.name], |r| r.get(0))
+}
+
+/// Opens an existing file and checks that this build can work with its outbox.
+pub(super) fn open_outbox(path: &Path, schema: &str) -> Result<Database, SourceError> {
+    let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
+    match database.run("read the schema version", |_| require_intact(&database, OUTBOX))? {
+        0 => Err(refused(format!(
+            "{}: the outbox with table prefix {schema:?} does not exist; hint: run `postbox migrate`",
+            path.display()
+        ))),
+        _ => Ok(database),
+    }
+}
+
+/// Runs `work` with a new connection on a blocking thread. Dropping the future does not stop the work.
+pub(super) async fn with_outbox<T: Send + 'static>(
+    path: &Path,
+    schema: &str,
+    action: &'static str,
+    work: impl FnOnce(&Database, &Connection) -> Result<T, Failure> + Send + 'static,
+) -> Result<T, SourceError> {
+    let path = path.to_owned();
+    let schema = schema.to_owned();
+    let task = tokio::task::spawn_blocking(move || {
+        let database = open_outbox(&path, &schema)?;
+        database.run(action, |c| work(&database, c))
+    });
+    task.await.expect("the SQLite admin task panicked")
+}
+
+/// Returns the recorded version of a part.
+///
+/// # Errors
+/// This build cannot work with that version, or a table, a view or [`APPEND_TRIGGER`] is missing.
+pub(super) fn require_intact(database: &Database, part: &Part) -> Result<i64, Failure> {
+    let version = recorded_version(database, part)?;
+    let missing = missing(database, part, version)?;
+    if !missing.is_empty() {
+        return Err(refused(format!("{}: {}", database.path.display(), ledger::damaged(&missing))).into());
+    }
+    Ok(version)
+}
+
+/// The names of the required objects up to `version` that do not exist.
+pub(super) fn missing(database: &Database, part: &Part, version: i64) -> rusqlite::Result<Vec<String>> {
+    let lines = part.steps.iter().take(version as usize).flat_map(|step| step.template.lines());
+    let required =
+        |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
+    // The trigger follows a renamed table, and then protects nothing.
+    let sql = "SELECT 1 FROM sqlite_schema WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
+    let mut present = database.connection.prepare(sql)?;
+    let mut missing = Vec::new();
+    for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
+        let name = name.replacen("postbox", &database.schema, 1);
+        if !present.exists([&name, &database.schema])? {
+            missing.push(name);
+        }
+    }
+    Ok(missing)
+}
+
+/// The recorded version of a part, if this build can work with it; 0 when the part is not installed.
+pub(super) fn recorded_version(database: &Database, part: &Part) -> Result<i64, Failure> {
+    if part_version(&database.connection, &database.schema, part)? == 0 {
+        return Ok(0);
+    }
+    let sql = database.sql("SELECT * FROM \"postbox_migration\" WHERE part = ?1 ORDER BY version");
+    let mut rows = database.connection.prepare(&sql)?;
+    let applied = rows.query_map([part.name], |row| {
+        Ok(Applied {
+            version: row.get("version")?,
+            checksum: row.get("checksum")?,
+            compatible_from: row.get("compatible_from").ok(),
+        })
+    })?;
+    let version = ledger::verify(&applied.collect::<Result<Vec<_>, _>>()?, part, checksum);
+    Ok(version.map_err(|why| refused(format!("{}: {why}", database.path.display())))?.into())
+}
+
+/// One version's script, followed by the statement that records it in the migration table.
+fn step(part: &Part, step: &Migration, schema: &str) -> String {
+    prefixed(&(step.template.to_owned() + &record_version_sql(part, step)), schema).into_owned()
+}
+
+/// The migration table of a version 1 file has no column for compatibility. Only the outbox has a version 2, so only
+/// its step adds the column.
+pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
+    let name = part.name;
+    let version = step.version;
+    let checksum = checksum(step);
+    let extend = match (name, version) {
+        ("outbox", 2) => "\nALTER TABLE \"postbox_migration\" ADD COLUMN compatible_from INTEGER;",
+        _ => "",
+    };
+    let (column, value) = match version {
+        1 => ("", String::new()),
+        _ => (", compatible_from", format!(", {}", step.compatible_from())),
+    };
+    format!(
+        "{extend}\nINSERT INTO \"postbox_migration\" (part, version, checksum, at{column}) VALUES ('{name}', {version}, '{checksum}', {NOW}{value});\n"
+    )
+}
+
+/// Whether the outbox has the table `pause` and the column `history`.
+pub(super) fn has_operations(database: &Database) -> rusqlite::Result<bool> {
+    Ok(part_version(&database.connection, &database.schema, OUTBOX)? >= 2)
+}
+
+fn checksum(step: &Migration) -> String {
+    format!("{:016x}", key_of("sqlite", step.template))
+}
+
+/// Switches the file to WAL mode, which persists. Readers then run concurrently with the writer, and a commit costs one
+/// fsync. SQLite does not wait for the lock on this pragma, so this function retries.
+fn enter_wal(database: &Database) -> Result<(), SourceError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut warned = false;
+    loop {
+        let mode = database.connection.pragma_update_and_check(None, "journal_mode", "WAL", |r| r.get::<_, String>(0));
+        match mode {
+            Ok(mode) if mode == "wal" => return Ok(()),
+            Ok(mode) => {
+                return Err(refused(format!(
+                    "{}: could not change journal_mode from {mode} to WAL; hint: move the file to a local disk",
+                    database.path.display()
+                )));
+            }
+            Err(e) if e.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) && Instant::now() < deadline => {
+                if !std::mem::replace(&mut warned, true) {
+                    let file = database.path.display();
+                    tracing::warn!("{file}: waiting for the write lock, which another connection holds");
+                }
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            Err(e) => return Err(failed(&database.path, "set journal_mode WAL", e)),
+        }
+    }
+}

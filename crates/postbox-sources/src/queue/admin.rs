@@ -1,0 +1,192 @@
+//! Implements [`Admin`] for the queue, so that event commands and the dashboard treat a consumer like a stream. An event's
+//! time of writing is its time of arrival, and its time of publishing is when a worker applied it.
+
+use super::Queue;
+use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
+use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
+use crate::db::sql::{Dialect, Row, error_filter, header_filter, name_filter};
+use crate::error::refused;
+use async_trait::async_trait;
+use postbox_engine::SourceError;
+use uuid::Uuid;
+
+fn time(row: &Row, column: usize) -> Option<String> {
+    row.micros(column).map(rfc3339)
+}
+
+impl Queue {
+    /// The rows of `queue_event` that match, in any state.
+    pub(super) async fn selected(&self, selection: &Selection, filter: &Filter) -> Result<String, SourceError> {
+        let dialect = self.dialect;
+        let names = ["event_type", "aggregate_type", "aggregate_id"].map(|column| dialect.exact(column));
+        let mut all = name_filter(dialect, selection, names);
+        all.push(self.consumers_sql(selection.stream.as_deref()));
+        if !selection.events.is_empty() {
+            let ids = Vec::from_iter(selection.events.iter().map(|id| self.uuid_sql(*id)));
+            all.push(format!("event_id IN ({})", ids.join(", ")));
+        }
+        for (moment, operator) in [(selection.since, ">="), (selection.until, "<")] {
+            let Some(moment) = moment else { continue };
+            let now = self.query("read the clock", format!("SELECT {}", dialect.now())).await?[0].int(0);
+            all.push(format!("received_at {operator} {}", dialect.timestamp(moment.micros(now))));
+        }
+        all.extend(header_filter(dialect, &dialect.text("headers", crate::db::sql::ColumnKind::Json), filter));
+        all.extend(error_filter(dialect, "error", filter));
+        Ok(format!("{}.queue_event WHERE {}", self.schema, all.join(" AND ")))
+    }
+
+    /// The event's UUID as a value.
+    fn event_sql(&self, event_id: &str) -> Result<String, SourceError> {
+        let id: Uuid = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
+        Ok(self.uuid_sql(id))
+    }
+}
+
+#[async_trait]
+impl Admin for Queue {
+    fn name(&self) -> &'static str {
+        "a consumer's queue"
+    }
+
+    /// A queue has no streams. See [`Queue::consumers`].
+    async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    async fn check(&self) -> Vec<Finding> {
+        let failed = |error: SourceError| vec![Finding { ok: false, what: error.message, remedy: None }];
+        Box::pin(self.findings()).await.unwrap_or_else(failed)
+    }
+
+    /// The inbox knows every event that has arrived. One that has left the queue was applied.
+    async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
+        let (schema, dialect, id) = (&self.schema, self.dialect, self.event_sql(event_id)?);
+        let has_event = if dialect == Dialect::Postgres {
+            format!("{id} = ANY (a.event_ids)")
+        } else {
+            format!("a.event_id = {id}")
+        };
+        let applied_at = format!(
+            "(SELECT a.applied_at FROM {schema}.queue_applied a
+              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at AND {has_event} ORDER BY a.applied_at LIMIT 1)"
+        );
+        // The queue is read last, because an event that arrives between the two statements must not look applied.
+        let sql = format!(
+            "SELECT consumer, 'applied', {}, {}, 0, NULL FROM {schema}.inbox i WHERE {ours} AND event_id = {id};
+             SELECT consumer, state, {}, {}, attempts, error FROM {schema}.queue_event WHERE {ours} AND event_id = {id}",
+            dialect.micros("accepted_at"),
+            dialect.micros(&applied_at),
+            dialect.micros("received_at"),
+            dialect.micros("applied_at"),
+            ours = self.consumers_sql(None),
+        );
+        let rows = self.query("trace the event", sql).await?;
+        let trace = |row: &Row| Trace {
+            stream: row.text(0),
+            state: row.text(1),
+            written_at: time(row, 2).unwrap_or_default(),
+            sent_at: None,
+            published_at: time(row, 3),
+            relay: None,
+            attempts: row.int(4) as u32,
+            error: row.optional_string(5),
+            operator: None,
+        };
+        let last_of = |name: &String| rows.iter().rfind(|row| row.text(0) == *name).map(trace);
+        Ok(self.consumers.iter().filter_map(last_of).collect())
+    }
+
+    async fn list_where(
+        &self,
+        selection: &Selection,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Listed>, SourceError> {
+        let states = match &selection.states[..] {
+            [] => "<> 'applied'".into(),
+            states => format!("IN {}", self.dialect.literals(states)),
+        };
+        let sql = format!(
+            "SELECT consumer, {}, event_type, aggregate_type, aggregate_id, state, attempts, {}, error
+             FROM {} AND state {states} ORDER BY received_at DESC, id DESC LIMIT {}",
+            self.uuid_text_sql("event_id"),
+            self.dialect.micros("received_at"),
+            self.selected(selection, filter).await?,
+            limit.min(i64::MAX as usize),
+        );
+        let listed = |row: &Row| Listed {
+            stream: row.text(0),
+            event_id: row.text(1),
+            event_type: row.text(2),
+            aggregate_type: row.text(3),
+            aggregate_id: row.text(4),
+            state: row.text(5),
+            attempts: row.int(6) as u32,
+            written_at: time(row, 7).unwrap_or_default(),
+            error: row.optional_string(8),
+        };
+        Ok(self.query("list the events", sql).await?.iter().map(listed).collect())
+    }
+
+    async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        let sql = format!(
+            "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic, {}, {}
+             FROM {}.queue WHERE {} AND event_id = {} LIMIT 1",
+            self.dialect.micros("received_at"),
+            self.payload_sql(),
+            self.schema,
+            self.consumers_sql(None),
+            self.event_sql(event_id)?,
+        );
+        let payload = |bytes: Vec<u8>| match String::from_utf8(bytes) {
+            Ok(text) if serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok() => Payload::Json(text),
+            other => Payload::Binary(other.map_or_else(std::string::FromUtf8Error::into_bytes, String::into_bytes)),
+        };
+        Ok(self.query("read the event", sql).await?.first().map(|row| Shown {
+            event_id: event_id.into(),
+            event_type: row.text(0),
+            aggregate_type: row.text(1),
+            aggregate_id: row.text(2),
+            aggregate_seq: row.optional_int(3),
+            schema_version: row.int(4) as i32,
+            content_type: row.text(5),
+            headers: row.text(6),
+            destination: Some(row.text(7)),
+            written_at: time(row, 8).unwrap_or_default(),
+            payload: self.payload(row, 9).map(payload),
+        }))
+    }
+
+    async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
+        Box::pin(self.erase_aggregate(erasure)).await
+    }
+
+    async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
+        self.read_records("true", limit).await
+    }
+
+    async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        let newest = format!(
+            "id IN (SELECT max(id) FROM {}.queue_operation WHERE verb IN ('pause', 'resume') GROUP BY consumer)",
+            self.schema
+        );
+        Ok(self.read_records(&newest, usize::MAX).await?.into_iter().filter_map(Pause::after).collect())
+    }
+
+    async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+        self.change_pause(change).await
+    }
+
+    async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
+        super::operations::require_supported(act)?;
+        let sql =
+            format!("SELECT state, count(*) FROM {} GROUP BY state", self.selected(&act.selection, filter).await?);
+        let rows = self.query("count the events", sql).await?;
+        Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
+    }
+
+    async fn apply_where(&self, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
+        Box::pin(self.resolve(act, filter, progress)).await
+    }
+}

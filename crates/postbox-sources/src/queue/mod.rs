@@ -1,0 +1,173 @@
+//! The receive queue in a consumer's database, on PostgreSQL and MySQL. Its rules are in the SQL of the schema part
+//! `queue`. An [`Inlet`] adds events for a receiver or a stream, and [`Queue`] serves commands and monitoring.
+
+mod admin;
+mod erase;
+mod event;
+mod inlet;
+#[cfg(feature = "mysql")]
+mod mysql;
+mod operations;
+mod pieces;
+mod postgres;
+mod recognition;
+mod status;
+mod topics;
+mod workers;
+
+pub use event::{Fate, QueueEvent};
+pub use inlet::{Inlet, Policy, Report, Reread};
+pub use recognition::Recognition;
+pub use status::ConsumerStatus;
+pub use topics::{Checkpoint, Seek, TopicProgress};
+pub use workers::{Running, Work, WorkerStatus};
+
+use crate::admin::find_part;
+use crate::db::ledger;
+use crate::db::location::Location;
+use crate::db::sql::{Connection, Dialect, Purpose, Row, Server};
+use crate::error::refused;
+use postbox::schema;
+use postbox_engine::SourceError;
+use std::sync::{Mutex, PoisonError};
+
+const MIGRATE_HINT: &str = "run `postbox migrate queue`";
+
+/// The queue in one database, as far as it concerns the configured consumers.
+pub struct Queue {
+    server: Server,
+    dialect: Dialect,
+    /// Unquoted.
+    name: String,
+    /// Quoted.
+    schema: String,
+    consumers: Vec<String>,
+    /// A connection between two admin calls.
+    idle: Mutex<Option<Connection>>,
+}
+
+impl Queue {
+    /// Does not connect. `consumers` is not empty.
+    pub fn new(location: &Location, consumers: Vec<String>) -> Result<Queue, SourceError> {
+        if location.sqlite_path().is_some() || location.url.starts_with("memory:") {
+            return Err(refused(
+                "a receive queue needs PostgreSQL, MySQL or MariaDB; hint: set url to the consumer's database, as in \
+                 postgres://USER@HOST/DATABASE",
+            ));
+        }
+        let server = Server::new(location)?;
+        let dialect = server.dialect();
+        let schema = dialect.identifier(&location.schema);
+        Ok(Queue { server, dialect, name: location.schema.clone(), schema, consumers, idle: Mutex::default() })
+    }
+
+    /// Connects, and checks that this build can work with the installed queue.
+    async fn connect(&self) -> Result<Connection, SourceError> {
+        let connection = Connection::open(&self.server, Purpose::Admin, Some("UTC")).await?;
+        let problem = |text: &str| refused(format!("schema {}: {text}", self.schema));
+        let parts = if self.dialect == Dialect::Postgres { schema::POSTGRES } else { schema::MYSQL };
+        let part = find_part(parts, "queue")?;
+        let has_ledger = connection.tables(&self.name).await?.iter().any(|table| table == "migration");
+        let applied = match has_ledger {
+            true => connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?,
+            false => Vec::new(),
+        };
+        if ledger::verify(&applied, part, self.dialect.checksum()).map_err(|why| problem(&why))? == 0 {
+            return Err(problem(&format!("the queue does not exist; hint: {MIGRATE_HINT}")));
+        }
+        Ok(connection)
+    }
+
+    /// Runs admin statements, and returns the rows of all of them.
+    async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let connection = match idle.filter(|connection| !connection.is_closed()) {
+            Some(connection) => connection,
+            None => Box::pin(self.connect()).await?,
+        };
+        let rows = connection.query(action, sql).await.map_err(with_queue_hint)?;
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
+        Ok(rows)
+    }
+
+    /// Selects a row if the queue has its second version. A running process sees a migration, so this is not cached.
+    fn has_workers_sql(&self) -> String {
+        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 2", self.schema)
+    }
+
+    async fn has_workers(&self) -> Result<bool, SourceError> {
+        Ok(!self.query("read the queue's version", self.has_workers_sql()).await?.is_empty())
+    }
+
+    /// The same for the third version.
+    fn has_topics_sql(&self) -> String {
+        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 3", self.schema)
+    }
+
+    pub async fn has_topics(&self) -> Result<bool, SourceError> {
+        Ok(!self.query("read the queue's version", self.has_topics_sql()).await?.is_empty())
+    }
+
+    /// Ends an `INSERT` that leaves an existing row as it is.
+    fn or_keep_sql(&self) -> &'static str {
+        match self.dialect {
+            Dialect::Postgres => "ON CONFLICT DO NOTHING",
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE consumer = consumer",
+        }
+    }
+
+    /// The statement that closes a consumer's ended leases. `name` is a literal.
+    async fn settle_sql(&self, name: &str) -> Result<String, SourceError> {
+        let schema = &self.schema;
+        Ok(match self.dialect {
+            Dialect::Postgres => format!("SELECT {schema}.queue_settle({name})"),
+            Dialect::MySql if self.has_workers().await? => format!("CALL {schema}.queue_sweep({name}, NULL, '{{}}')"),
+            Dialect::MySql => format!("CALL {schema}.queue_settle({name})"),
+        })
+    }
+
+    /// `consumer IN (..)` for the configured consumers, or for only one of them.
+    fn consumers_sql(&self, only: Option<&str>) -> String {
+        let names = only.map_or_else(|| self.dialect.literals(&self.consumers), |name| self.dialect.literals([name]));
+        format!("consumer IN {names}")
+    }
+
+    /// The current time, for a timestamp column.
+    fn now_sql(&self) -> &'static str {
+        if self.dialect == Dialect::Postgres { "now()" } else { "utc_timestamp(6)" }
+    }
+
+    /// A UUID as a value of the columns `lane` and `event_id`.
+    fn uuid_sql(&self, uuid: uuid::Uuid) -> String {
+        let prefix = if self.dialect == Dialect::Postgres { "" } else { "X" };
+        format!("{prefix}'{}'", uuid.simple())
+    }
+
+    fn uuid_text_sql(&self, column: &str) -> String {
+        self.dialect.text(column, crate::db::sql::ColumnKind::BinaryUuid)
+    }
+
+    /// The payload, in a form that the text protocol carries intact.
+    fn payload_sql(&self) -> &'static str {
+        if self.dialect == Dialect::Postgres { "encode(payload, 'base64')" } else { "payload" }
+    }
+
+    fn payload(&self, row: &Row, column: usize) -> Option<Vec<u8>> {
+        use base64::prelude::{BASE64_STANDARD, Engine};
+        let cell = row.cell(column).ok()??;
+        if self.dialect == Dialect::MySql {
+            return Some(cell.to_vec());
+        }
+        let digits = Vec::from_iter(cell.iter().copied().filter(|byte| *byte != b'\n'));
+        Some(BASE64_STANDARD.decode(digits).expect("the server's base64 is valid"))
+    }
+}
+
+/// The usual hint for a missing privilege prints the grants of an outbox, and a sequence that is behind has none.
+fn with_queue_hint(mut error: SourceError) -> SourceError {
+    if error.message.contains("queue_operation_pkey") {
+        error.message = format!("{}; hint: after logical replication, run `postbox rebase`", error.problem());
+    }
+    error.message = error.message.replace("migrate --print --roles RELAY", "migrate queue --print --roles ROLE");
+    error
+}

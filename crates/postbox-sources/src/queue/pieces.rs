@@ -1,0 +1,101 @@
+//! On MySQL, a large event's headers and payload are uploaded in pieces, which the server joins. While `max_allowed_packet`
+//! forbids that, the event is dead.
+
+use super::Queue;
+use crate::db::sql::{Dialect, join};
+use crate::error::refused;
+use postbox_engine::SourceError;
+use uuid::Uuid;
+
+const ACTION: &str = "join a large event";
+pub(super) const PIECE_BYTES: usize = 512 << 10;
+/// What a packet needs for a row's other columns.
+const RESERVE_BYTES: usize = 512 << 10;
+
+pub(super) struct Pieces {
+    pub(super) consumer: String,
+    pub(super) event_id: Uuid,
+    pub(super) bytes: usize,
+}
+
+impl Pieces {
+    pub(super) fn key_sql(&self, queue: &Queue) -> String {
+        format!("{} AND event_id = {}", queue.consumers_sql(Some(&self.consumer)), queue.uuid_sql(self.event_id))
+    }
+
+    pub(super) fn delete_sql(&self, queue: &Queue) -> String {
+        format!("DELETE FROM {}.queue_piece WHERE {}", queue.schema, self.key_sql(queue))
+    }
+
+    /// Moves the pieces into the event's row. The error says why the server cannot.
+    pub(super) fn join_sql(&self, queue: &Queue, packet_bytes: usize) -> Result<String, String> {
+        let needed = self.bytes + RESERVE_BYTES;
+        if needed > packet_bytes {
+            return Err(format!(
+                "event {} has {} bytes, which the server cannot send to a worker; hint: raise max_allowed_packet to {}M, \
+                 restart the workers, and retry the event",
+                self.event_id,
+                self.bytes,
+                needed.div_ceil(1 << 20)
+            ));
+        }
+
+        // Unlike group_concat(), this cannot cut its result.
+        let schema = &queue.schema;
+        let key = self.key_sql(queue);
+        let joined = |part: &str| {
+            let piece = |n| {
+                format!("(SELECT bytes FROM {schema}.queue_piece WHERE {key} AND part = '{part}' AND number = {n})")
+            };
+            format!("concat_ws(_binary '', {})", join((0..=self.bytes / PIECE_BYTES).map(piece), ", "))
+        };
+
+        Ok(format!(
+            "UPDATE {schema}.queue
+             SET headers = {}, payload = IF(payload IS NULL, NULL, {}), is_in_pieces = FALSE
+             WHERE {key} AND EXISTS (SELECT 1 FROM {schema}.queue_piece WHERE {key});
+             {}",
+            joined("headers"),
+            joined("payload"),
+            self.delete_sql(queue),
+        ))
+    }
+}
+
+impl Queue {
+    pub(super) async fn has_pieces(&self) -> Result<bool, SourceError> {
+        Ok(self.dialect == Dialect::MySql && self.has_topics().await?)
+    }
+
+    /// Completes the events among `rows` before their retry.
+    pub(super) async fn join_pieces(&self, rows: &str) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        let sql = format!(
+            "SELECT consumer, hex(event_id), sum(length(bytes)), @@max_allowed_packet
+             FROM {schema}.queue_piece
+             WHERE (consumer, event_id) IN (SELECT consumer, event_id FROM {rows} AND state <> 'early')
+             GROUP BY consumer, event_id"
+        );
+
+        for row in self.query(ACTION, sql).await? {
+            let event_id = row.text(1).parse().expect("the column holds a UUID");
+            let pieces = Pieces { consumer: row.text(0), event_id, bytes: row.int(2) as usize };
+
+            let join = pieces.join_sql(self, row.int(3) as usize).map_err(refused)?;
+            let name = self.dialect.literal(&pieces.consumer);
+            self.query(ACTION, format!("BEGIN; CALL {schema}.queue_lock({name}); {join}; COMMIT")).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the pieces of events that have expired or were erased.
+    pub(super) fn delete_orphans_sql(&self, consumer: &str) -> String {
+        format!(
+            "DELETE FROM {schema}.queue_piece
+             WHERE {ours}
+               AND NOT EXISTS (SELECT 1 FROM {schema}.queue e WHERE e.{ours} AND e.event_id = queue_piece.event_id)",
+            schema = self.schema,
+            ours = self.consumers_sql(Some(consumer)),
+        )
+    }
+}

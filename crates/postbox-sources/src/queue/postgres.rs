@@ -1,0 +1,185 @@
+//! Stores a batch on PostgreSQL, with one unnamed statement, which also works through a pooler.
+
+use super::inlet::{Part, distinct};
+use super::{Inlet, QueueEvent};
+use crate::db::sql::join;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::session::{Session, connect_admin};
+use std::collections::HashSet;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tokio_postgres::Error;
+use tokio_postgres::types::{ToSql, Type};
+use uuid::Uuid;
+
+/// The driver copies a parameter several times, so a larger payload is uploaded in pieces.
+const PARAMETER_BYTES_MAX: usize = 16 << 20;
+const PIECE_BYTES: usize = 1 << 20;
+/// Half of the time that the search for old events looks ahead.
+const OLD_EVENTS_INTERVAL: Duration = Duration::from_secs(1_800);
+
+/// An inlet's second connection, which uses the binary protocol.
+pub(super) struct Bulk {
+    session: Session,
+    old_events: Mutex<OldEvents>,
+}
+
+/// The queued events whose rows in the inbox may expire. An index on the id would slow every batch.
+struct OldEvents {
+    ids: HashSet<Uuid>,
+    valid_until: Instant,
+}
+
+impl Bulk {
+    pub(super) async fn connect(url: &str) -> Result<Bulk, SourceError> {
+        let old_events = Mutex::new(OldEvents { ids: HashSet::new(), valid_until: Instant::now() });
+        Ok(Bulk { session: connect_admin(url).await?, old_events })
+    }
+
+    pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<bool, SourceError> {
+        self.restore_inbox(inlet, part.events).await?;
+
+        let stored = match part.events {
+            [QueueEvent { payload: Some(payload), .. }] if payload.len() > PARAMETER_BYTES_MAX => {
+                self.store_large(inlet, part, payload).await
+            }
+            _ => enqueue(&self.session, inlet, part, None).await,
+        };
+        stored.map_err(|error| super::with_queue_hint(crate::db::sql::postgres_failed("store events", error)))
+    }
+
+    /// Makes the inbox drop those events that are still queued from before its retention.
+    async fn restore_inbox(&self, inlet: &Inlet, events: &[QueueEvent]) -> Result<(), SourceError> {
+        let schema = &inlet.queue.schema;
+        let name = inlet.name();
+
+        let mut old = self.old_events.lock().await;
+        if !events.is_empty() && Instant::now() >= old.valid_until {
+            let sql = format!(
+                "SELECT string_agg(event_id::text, ',')
+                 FROM {schema}.queue
+                 WHERE consumer = {name}
+                   AND received_at < (SELECT now() - {schema}.inbox_retention() + interval '1 hour')"
+            );
+            let found = inlet.query("look for old events", sql).await?[0].optional_string(0).unwrap_or_default();
+            old.ids = found.split(',').filter_map(|id| id.parse().ok()).collect();
+            old.valid_until = Instant::now() + OLD_EVENTS_INTERVAL;
+        }
+
+        let ids = join(events.iter().map(|event| event.event_id).filter(|id| old.ids.contains(id)), ",");
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        // The queue is read again, because a restore may have removed the events since the lookup.
+        let sql = format!(
+            "INSERT INTO {schema}.inbox (event_id, consumer)
+             SELECT event_id, consumer
+             FROM {schema}.queue
+             WHERE consumer = {name}
+               AND event_id = ANY ('{{{ids}}}'::uuid[])
+             ON CONFLICT DO NOTHING"
+        );
+        inlet.query("record old events", sql).await.map(drop)
+    }
+
+    /// The lock keeps a standby from taking over, and starting the same upload, while the lease cannot be renewed.
+    async fn store_large(&self, inlet: &Inlet, part: Part<'_>, payload: &[u8]) -> Result<bool, Error> {
+        let session = &self.session;
+        let begin = format!(
+            "BEGIN;
+             SET LOCAL idle_in_transaction_session_timeout = '30s';
+             SELECT FROM {}.queue_receiver WHERE consumer = {} FOR UPDATE",
+            inlet.queue.schema,
+            inlet.name()
+        );
+        session.batch_execute(&begin).await?;
+
+        let object: u32 = session.client.query_typed_one("SELECT lo_create(0)", &[]).await?.get(0);
+        for (piece, offset) in payload.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
+            let sql = format!("SELECT lo_put({object}, {offset}, $1)");
+            session.client.query_typed(&sql, &[(&piece, Type::BYTEA)]).await?;
+        }
+
+        let is_stored = enqueue(session, inlet, part, Some(object)).await?;
+        session.batch_execute(&format!("SELECT lo_unlink({object}); COMMIT")).await?;
+        Ok(is_stored)
+    }
+}
+
+/// `uploaded` is the large object with the payload of the only event.
+async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Option<u32>) -> Result<bool, Error> {
+    fn column<'a, T>(events: &[&'a QueueEvent], value: impl Fn(&'a QueueEvent) -> T) -> Vec<T> {
+        events.iter().map(|event| value(event)).collect()
+    }
+
+    let events = distinct(part.events);
+    let payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]"));
+    let sql = format!(
+        "WITH admitted AS ({}),
+         batch AS MATERIALIZED (
+           SELECT {}.queue_enqueue($1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[],
+             {payloads}) AS stored
+           FROM admitted)
+         SELECT stored, {}
+         FROM batch",
+        admission_sql(inlet, part),
+        inlet.queue.schema,
+        count_unlisted_sql(inlet, &events),
+    );
+
+    let parameters: [(&(dyn ToSql + Sync), Type); 16] = [
+        (&inlet.consumer, Type::TEXT),
+        (&part.term.map(|term| term.to_string()), Type::TEXT),
+        (&(part.events.len() as i32), Type::INT4),
+        (&column(&events, |event| event.event_id.simple().to_string()), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.lane().simple().to_string()), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.state(&inlet.policy).0), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.state(&inlet.policy).1), Type::TEXT_ARRAY),
+        (&column(&events, |event| &*event.topic), Type::TEXT_ARRAY),
+        (&column(&events, |event| &*event.event_type), Type::TEXT_ARRAY),
+        (&column(&events, |event| &*event.aggregate_type), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.aggregate_id.as_deref().unwrap_or_default()), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.aggregate_seq), Type::INT8_ARRAY),
+        (&column(&events, |event| event.schema_version), Type::INT4_ARRAY),
+        (&column(&events, |event| &*event.content_type), Type::TEXT_ARRAY),
+        (&column(&events, |event| &*event.headers), Type::TEXT_ARRAY),
+        (&column(&events, |event| event.payload.as_deref().filter(|_| uploaded.is_none())), Type::BYTEA_ARRAY),
+    ];
+    let rows = session.scoped(&sql, session.client.query_typed(&sql, &parameters)).await?;
+    Ok(rows.first().is_some_and(|row| row.get::<_, Option<i32>>(0).is_some()))
+}
+
+/// Stores the checkpoint, and returns a row if the events may be stored too.
+fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
+    let Some(checkpoint) = part.checkpoint else { return "SELECT".into() };
+    let schema = &inlet.queue.schema;
+
+    format!(
+        "UPDATE {schema}.queue_topic
+         SET {}
+         WHERE {}
+           AND EXISTS (SELECT FROM {schema}.queue_receiver r WHERE r.consumer = $1 AND r.term = $2 FOR UPDATE)
+         RETURNING true",
+        if part.is_last { &checkpoint.assignments } else { "revision = revision" },
+        checkpoint.condition,
+    )
+}
+
+/// Counts the unlisted events that are no duplicates. The statement's snapshot shows the inbox from before the batch.
+fn count_unlisted_sql(inlet: &Inlet, events: &[&QueueEvent]) -> String {
+    let schema = &inlet.queue.schema;
+    let ids = join(events.iter().filter(|event| event.is_unlisted(&inlet.policy)).map(|event| event.event_id), ",");
+    if ids.is_empty() {
+        return "NULL".into();
+    }
+
+    format!(
+        "{schema}.queue_count($1, 0, (
+           SELECT count(*)
+           FROM unnest('{{{ids}}}'::uuid[]) unlisted (id)
+           WHERE stored IS NOT NULL
+             AND NOT EXISTS (SELECT FROM {schema}.inbox i WHERE i.consumer = $1 AND i.event_id = unlisted.id)))"
+    )
+}

@@ -1,0 +1,208 @@
+//! What a consumer's workers are doing, from their heartbeats and leases. It needs the queue's second version.
+
+use super::Queue;
+use crate::db::sql::{Dialect, Row};
+use postbox_engine::SourceError;
+use std::collections::HashMap;
+use std::time::Duration;
+
+const ACTION: &str = "read the workers' status";
+/// Heartbeats come every second. A worker is silent after this long without one.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The rate is the average over this many seconds.
+const RATE_WINDOW_S: u32 = 10;
+
+/// One consumer's workers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Work {
+    /// The live workers, and the silent ones that still have a lease. Those that call `take` send no heartbeats.
+    pub workers: Vec<WorkerStatus>,
+    /// The longest first.
+    pub running: Vec<Running>,
+    /// Applied events per second.
+    pub rate: f64,
+    /// The events of a listed type that wait for a worker with a handler.
+    pub unhandled: u64,
+    pub failures: u64,
+    pub ignored: u64,
+    /// Whether an event has been due for `SILENCE_MAX`, or has a lease.
+    pub(super) needs_worker: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct WorkerStatus {
+    pub name: String,
+    pub concurrency: u64,
+    pub uptime: Duration,
+    /// The time since the last heartbeat.
+    pub last_seen: Duration,
+    /// The leases of that heartbeat, each with the milliseconds that it had run, if it had started.
+    held: HashMap<String, Option<u64>>,
+    id: String,
+}
+
+impl WorkerStatus {
+    pub fn is_alive(&self) -> bool {
+        self.last_seen < SILENCE_MAX
+    }
+}
+
+/// A lease that has no outcome yet, and one of its events.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Running {
+    /// `None` for a lease from `take`.
+    pub worker: Option<String>,
+    pub event_id: String,
+    pub event_type: String,
+    pub duration: Duration,
+    worker_id: Option<String>,
+}
+
+impl Running {
+    /// Names need not be unique: a restarted container keeps its host name and its process id.
+    pub fn is_on(&self, worker: &WorkerStatus) -> bool {
+        self.worker_id.as_ref() == Some(&worker.id)
+    }
+}
+
+impl Queue {
+    pub(super) async fn work(&self, consumer: &str) -> Result<Work, SourceError> {
+        let name = self.dialect.literal(consumer);
+        let mut work = self.totals(&name).await?;
+        let leases = self.query(ACTION, self.open_leases_sql(&name)).await?;
+        let leases = Vec::from_iter(leases.iter().map(OpenLease::read));
+
+        work.workers = self.query(ACTION, self.workers_sql(&name)).await?.iter().map(read_worker).collect();
+        work.workers.retain(|worker| worker.is_alive() || leases.iter().any(|lease| lease.is_of(worker)));
+        work.needs_worker |= !leases.is_empty();
+
+        work.running = leases.into_iter().filter_map(|lease| lease.running(&work.workers)).collect();
+        work.running.sort_by_key(|running| std::cmp::Reverse(running.duration));
+        Ok(work)
+    }
+
+    async fn totals(&self, name: &str) -> Result<Work, SourceError> {
+        let schema = &self.schema;
+        let now = self.now_sql();
+        let silence = SILENCE_MAX.as_secs();
+        let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };
+        let sql = format!(
+            "SELECT
+               (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}),
+               (SELECT ignored FROM {schema}.queue_counter WHERE consumer = {name}),
+               (SELECT {applied}
+                FROM {schema}.queue_applied
+                WHERE consumer = {name} AND applied_at > {now} - INTERVAL '{RATE_WINDOW_S}' SECOND),
+               (SELECT count(*)
+                FROM {schema}.queue
+                WHERE consumer = {name} AND state = 'suspect' AND last_outcome = 'unhandled'),
+               (SELECT 1
+                FROM {schema}.queue_lane
+                WHERE consumer = {name} AND due_at < {now} - INTERVAL '{silence}' SECOND
+                LIMIT 1)"
+        );
+
+        let row = &self.query(ACTION, sql).await?[0];
+        Ok(Work {
+            failures: row.int(0).unsigned_abs(),
+            ignored: row.int(1).unsigned_abs(),
+            rate: row.int(2) as f64 / f64::from(RATE_WINDOW_S),
+            unhandled: row.int(3).unsigned_abs(),
+            needs_worker: row.flag(4),
+            ..Work::default()
+        })
+    }
+
+    fn workers_sql(&self, name: &str) -> String {
+        let schema = &self.schema;
+        let id = self.uuid_text_sql("id");
+        let uptime = self.age_sql("started_at");
+        let last_seen = self.age_sql("seen_at");
+        format!(
+            "SELECT {id}, name, concurrency, {uptime}, {last_seen}, held
+             FROM {schema}.queue_worker
+             WHERE consumer = {name}
+             ORDER BY name"
+        )
+    }
+
+    fn open_leases_sql(&self, name: &str) -> String {
+        let schema = &self.schema;
+        let ids = ["s.id", "s.worker", "e.event_id"].map(|column| self.uuid_text_sql(column)).join(", ");
+        match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT {ids}, e.event_type, {}
+                 FROM {schema}.queue_lease s
+                 JOIN {schema}.queue e ON e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1]
+                 WHERE s.consumer = {name} AND s.state IN ('open', 'started')",
+                self.age_sql("s.taken_at")
+            ),
+            Dialect::MySql => format!(
+                "SELECT {ids}, e.event_type, {}
+                 FROM {schema}.queue_lease s
+                 STRAIGHT_JOIN {schema}.queue_consumer c ON c.consumer = s.consumer
+                 STRAIGHT_JOIN {schema}.queue_lane l ON l.consumer = s.consumer
+                   AND l.lane = (SELECT min(o.lane) FROM {schema}.queue_lane o WHERE o.lease = s.id)
+                 STRAIGHT_JOIN {schema}.queue e ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+                 WHERE s.consumer = {name} AND s.state = 'open' AND s.outcome IS NULL",
+                self.age_sql("coalesce(s.taken_at, s.expires_at - INTERVAL c.lease_ms * 1000 MICROSECOND)")
+            ),
+        }
+    }
+
+    /// Selects what [`age`] reads.
+    fn age_sql(&self, timestamp: &str) -> String {
+        format!("{} - {}", self.dialect.now(), self.dialect.micros(timestamp))
+    }
+}
+
+fn age(row: &Row, column: usize) -> Duration {
+    Duration::from_micros(row.micros(column).unwrap_or_default().unsigned_abs())
+}
+
+fn read_worker(row: &Row) -> WorkerStatus {
+    WorkerStatus {
+        id: row.text(0),
+        name: row.text(1),
+        concurrency: row.int(2).unsigned_abs(),
+        uptime: age(row, 3),
+        last_seen: age(row, 4),
+        held: serde_json::from_str(&row.text(5)).unwrap_or_default(), // one worker's mistake must not hide the others
+    }
+}
+
+struct OpenLease {
+    id: String,
+    worker: Option<String>,
+    event_id: String,
+    event_type: String,
+    age: Duration,
+}
+
+impl OpenLease {
+    fn read(row: &Row) -> OpenLease {
+        OpenLease {
+            id: row.text(0),
+            worker: row.optional_string(1).filter(|id| !id.is_empty()),
+            event_id: row.text(2),
+            event_type: row.text(3),
+            age: age(row, 4),
+        }
+    }
+
+    fn is_of(&self, worker: &WorkerStatus) -> bool {
+        self.worker.as_ref() == Some(&worker.id)
+    }
+
+    /// A live worker says which of its leases have started. Any other lease counts from the time that it was taken.
+    fn running(self, workers: &[WorkerStatus]) -> Option<Running> {
+        let worker = workers.iter().find(|worker| self.is_of(worker));
+        let duration = match worker.filter(|worker| worker.is_alive()) {
+            Some(worker) => Duration::from_millis((*worker.held.get(&self.id)?)?) + worker.last_seen,
+            None => self.age,
+        };
+
+        let worker = worker.map(|worker| worker.name.clone());
+        Some(Running { worker, event_id: self.event_id, event_type: self.event_type, duration, worker_id: self.worker })
+    }
+}

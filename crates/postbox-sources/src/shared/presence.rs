@@ -1,0 +1,124 @@
+//! Tells whether a relay is still connected, for early takeover.
+//!
+//! A relay holds a shared advisory lock on its name, which the server releases when the relay's connections close. A free
+//! lock is only a hint that the relay has crashed. The send window on the lease keeps a wrong hint from doing harm.
+
+use crate::admin::leases::Takeover;
+use crate::shared::crashes::blames_no_event_sql;
+use postbox_engine::SourceError;
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
+use postbox_postgres::internal::session::Session;
+use postbox_postgres::internal::values::literal;
+
+/// 'pbrl' in ASCII: the namespace of the advisory locks.
+const LOCK_CLASS: i32 = 0x7062_726c;
+
+/// The value for the column `server_started`, which says that the row's relay holds its lock on this server.
+pub(crate) const SERVER_STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
+
+/// The action of the two statements below, for error messages.
+pub(crate) const ANNOUNCING: &str = "take the relay's advisory lock";
+
+/// The columns that early takeover needs in a table of leases, and in the table of relays.
+pub(crate) const LEASE_COLUMNS: &[&str] = &["server_started", "window_epoch", "window_until"];
+pub(crate) const RELAY_COLUMNS: &[&str] = &["server_started"];
+
+/// Selects no row if `table` lacks one of the columns, or if the role may not call the functions. `table` is quoted.
+pub(crate) fn is_supported_sql(table: &str, columns: &[&str]) -> String {
+    format!(
+        "SELECT 1 FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass({}) AND attname IN ('{}') \
+         HAVING count(*) = {} AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE') \
+         AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE') \
+         AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')",
+        literal(table),
+        columns.join("', '"),
+        columns.len()
+    )
+}
+
+/// Takes the relay's lock for as long as the session lasts.
+pub(crate) fn lock_sql(relay: &str) -> String {
+    format!("SELECT pg_catalog.pg_advisory_lock_shared({LOCK_CLASS}, hashtext({}))", literal(relay))
+}
+
+/// Takes the relay's lock if early takeover is supported, and returns whether it is.
+pub(crate) async fn announce(
+    session: &Session,
+    table: &str,
+    columns: &[&str],
+    relay: &str,
+) -> Result<bool, SourceError> {
+    let announced = async {
+        if session.query_typed(&is_supported_sql(table, columns), &[]).await?.is_empty() {
+            return Ok(false);
+        }
+        session.batch_execute(&lock_sql(relay)).await.map(|()| true)
+    };
+    with_timeout(STATEMENT_TIMEOUT, ANNOUNCING, announced).await
+}
+
+/// The SQL condition that a row meets `condition`, and that the relay named in its column `relay` has disconnected.
+///
+/// Locks survive neither a restart nor a failover, so a row that was written on another server never meets it.
+pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
+    format!(
+        "CASE WHEN {condition} AND server_started = {SERVER_STARTED} \
+         THEN pg_catalog.pg_try_advisory_xact_lock({LOCK_CLASS}, hashtext({relay})) ELSE false END"
+    )
+}
+
+/// The SQL for the parts of a lease row that differ between the outbox and the table source.
+pub(crate) struct LeaseRow<'a> {
+    pub(crate) holder: &'a str,
+    pub(crate) expiry: &'a str,
+    /// The only event in flight during poison isolation.
+    pub(crate) in_flight: &'a str,
+    /// The current time, in the unit of `expiry`.
+    pub(crate) now: &'a str,
+}
+
+/// The SQL condition that the relay `standby` may make a lease expire with its send window.
+///
+/// A lease with an event in flight never meets it. The crash would be blamed on that event, which needs stronger evidence
+/// than a closed connection.
+pub(crate) fn may_shorten_sql(row: &LeaseRow<'_>, standby: &str) -> String {
+    let LeaseRow { holder, expiry, in_flight, now } = row;
+    let condition = format!(
+        "{holder} <> {standby} AND window_epoch = epoch AND {} AND {expiry} > greatest(window_until, {now})",
+        blames_no_event_sql(in_flight)
+    );
+    is_gone_sql(&condition, holder)
+}
+
+/// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. It reads the columns of early takeover through
+/// JSON, because an older table lacks them. A holder that has its lock but no send window is about to store one.
+pub(crate) fn takeover_sql(row: &LeaseRow<'_>) -> String {
+    format!(
+        "(SELECT CASE WHEN NOT jsonb_exists_all(j, '{{{}}}') THEN 'old_schema' \
+         WHEN (j->>'window_epoch')::bigint IS DISTINCT FROM l.epoch THEN CASE WHEN is_locked THEN 'connected' END \
+         WHEN (j->>'server_started')::timestamptz <> {SERVER_STARTED} THEN 'other_server' WHEN NOT {} THEN 'isolating' \
+         WHEN is_locked THEN 'connected' ELSE 'disconnected' END \
+         FROM (SELECT to_jsonb(l) AS j, EXISTS (SELECT FROM pg_catalog.pg_locks WHERE locktype = 'advisory' \
+         AND classid = {LOCK_CLASS} AND objid = hashtext(l.{})::oid AND mode = 'ShareLock') AS is_locked) facts)",
+        LEASE_COLUMNS.join(","),
+        blames_no_event_sql(row.in_flight),
+        row.holder,
+    )
+}
+
+/// Decodes the result of [`takeover_sql`].
+pub(crate) fn takeover(text: Option<&str>) -> Takeover {
+    match text {
+        Some("connected") => Takeover::Connected,
+        Some("disconnected") => Takeover::Disconnected,
+        Some("old_schema") => Takeover::OldSchema,
+        Some("other_server") => Takeover::OtherServer,
+        Some("isolating") => Takeover::Isolating,
+        _ => Takeover::Unannounced,
+    }
+}
+
+/// The `SET` assignments, each after a comma, that extend the send window to `until`.
+pub(crate) fn extend_window_sql(until: &str) -> String {
+    format!(", window_epoch = epoch, window_until = greatest(window_until, {until}), server_started = {SERVER_STARTED}")
+}

@@ -1,0 +1,117 @@
+//! Looks for unsent rows in the table that `RENAME TABLE` has replaced, on MySQL. Only its creation time tells which one
+//! that is: MySQL keeps it, and MariaDB sets it at each renaming.
+
+use super::left_behind::unsent_rows;
+use super::{ACTION, accept_sql};
+use crate::db::sql::{Connection, Dialect, join};
+use crate::error::refused;
+use crate::table::mapping::Mapping;
+use postbox_engine::SourceError;
+use std::collections::{BTreeMap, BTreeSet};
+
+const SQL: Dialect = Dialect::MySql;
+/// Keeps the stored baseline small.
+const LOOK_ALIKES_MAX: usize = 200;
+
+/// The other tables that have the mapped columns, such as archives, with their creation times.
+pub(super) type LookAlikes = BTreeMap<String, i64>;
+
+/// Only those that were created `since` the table can later be mistaken for it.
+pub(super) async fn look_alikes(
+    connection: &Connection,
+    mapping: &Mapping,
+    since: i64,
+) -> Result<LookAlikes, SourceError> {
+    let marker = mapping.marker().and_then(|marker| marker.field.as_ref());
+    let fields = mapping.fields.all().into_iter().filter_map(|(_, field)| field).chain([&mapping.key]).chain(marker);
+    let columns =
+        BTreeSet::from_iter(fields.filter_map(|field| field.column.as_ref()).map(|column| SQL.literal(&column.name)));
+
+    let schema = SQL.literal(&mapping.description.schema);
+    let count = columns.len();
+    let columns = join(columns, ", ");
+    let sql = format!(
+        "SELECT table_name, unix_timestamp(create_time)
+         FROM information_schema.tables
+         WHERE table_schema = {schema}
+           AND table_type = 'BASE TABLE'
+           AND unix_timestamp(create_time) >= {since}
+           AND table_name IN (SELECT table_name
+                              FROM information_schema.columns
+                              WHERE table_schema = {schema}
+                                AND column_name IN ({columns})
+                              GROUP BY table_name
+                              HAVING count(*) = {count})
+         ORDER BY create_time
+         LIMIT {LOOK_ALIKES_MAX}"
+    );
+
+    let rows = connection.query(ACTION, sql).await?;
+    Ok(rows.iter().map(|row| (row.text(0), row.int(1))).filter(|(name, _)| *name != mapping.description.name).collect())
+}
+
+/// `before` and `now` are the creation times of the table under its name. What is `known` and unchanged was not swapped.
+pub(super) async fn require_sent(
+    connection: &Connection,
+    mapping: &Mapping,
+    stream: &str,
+    known: &LookAlikes,
+    before: i64,
+    now: i64,
+) -> Result<(), SourceError> {
+    let table = &mapping.description;
+    let schema = SQL.literal(&table.schema);
+    let is_mariadb = connection.query_one(ACTION, "SELECT version()".to_owned()).await?.text(0).contains("MariaDB");
+    let latest = if is_mariadb { now + 1 } else { before };
+
+    let mut candidates = look_alikes(connection, mapping, before).await?;
+    candidates.retain(|name, created| *created <= latest && known.get(name) != Some(created));
+    let sources =
+        connection.query(ACTION, format!("SELECT source_table FROM {}", mapping.table.side_table("lease"))).await?;
+
+    for name in candidates.into_keys() {
+        let former = format!("{}.{}", SQL.identifier(&table.schema), SQL.identifier(&name));
+        if sources.iter().any(|source| source.text(0).starts_with(&format!("{}.{name} (", table.schema))) {
+            continue;
+        }
+
+        let sql = format!(
+            "SELECT column_name
+             FROM information_schema.columns
+             WHERE table_schema = {schema}
+               AND table_name = {}
+             ORDER BY ordinal_position",
+            SQL.literal(&name)
+        );
+        let columns = Vec::from_iter(connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)));
+
+        let rows = unsent_rows(mapping, stream, &former, None).replace('\n', "");
+        let count = match connection.query_one(ACTION, format!("SELECT count(*) FROM {rows}")).await {
+            Ok(count) if count.int(0) == 0 => continue,
+            Ok(count) => count.text(0),
+            Err(error) if connection.is_closed() => return Err(error),
+            Err(_) => "possibly some".into(),
+        };
+        return Err(refused(format!(
+            "table {} seems to have been replaced: {count} unsent rows are left in {former}; hint: run {}; if no row there is \
+             still to be sent, run {}",
+            table.label(),
+            move_sql(mapping, &columns, &rows),
+            accept_sql(mapping, stream)
+        )));
+    }
+    Ok(())
+}
+
+fn move_sql(mapping: &Mapping, columns: &[String], rows: &str) -> String {
+    let table = &mapping.description;
+    let is_copied = |name: &&String| table.column(name).is_some_and(|column| column.sequence.is_none());
+    let columns = join(columns.iter().filter(is_copied).map(|name| SQL.identifier(name)), ", ");
+
+    format!(
+        "BEGIN; INSERT INTO {} ({columns}) SELECT {columns} FROM {rows} ORDER BY {}; DELETE {} FROM {rows}; COMMIT",
+        mapping.name,
+        mapping.key.sql,
+        SQL.identifier(&table.name)
+    )
+}

@@ -1,0 +1,122 @@
+//! An event store's checkpoint: the highest position read, and the gaps below it. A gap is a range of positions that were
+//! drawn by transactions that may still commit. This module has no I/O.
+
+use crate::db::sql::join;
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Below every position. It is also a valid SQL literal, which `i64::MIN` is not.
+pub(crate) const START: i64 = -i64::MAX;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    pub(crate) highest: i64,
+    /// The last position of each gap, by its first.
+    pub(crate) gaps: BTreeMap<i64, i64>,
+}
+
+impl Checkpoint {
+    /// Reads the stored form, such as `900 17:17 850:860`. `None` is the start.
+    pub(crate) fn parse(stored: Option<&str>) -> Result<Checkpoint, SourceError> {
+        let Some(text) = stored else { return Ok(Checkpoint { highest: START, gaps: BTreeMap::new() }) };
+        let mut words = text.split(' ');
+        let gap =
+            |word: &str| word.split_once(':').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
+        match (words.next().and_then(|word| word.parse().ok()), words.map(gap).collect()) {
+            (Some(highest), Some(gaps)) => Ok(Checkpoint { highest, gaps }),
+            _ => {
+                Err(refused("the stream's checkpoint in table_lease is damaged; hint: restore it, or use a new stream"))
+            }
+        }
+    }
+
+    /// Records that the event at `position` was read.
+    pub(super) fn pass(&mut self, position: i64) {
+        if position > self.highest {
+            self.add_gap(self.highest + 1, position - 1);
+            self.highest = position;
+        } else if let Some((&first, &last)) = self.gaps.range(..=position).next_back().filter(|gap| position <= *gap.1)
+        {
+            self.gaps.remove(&first);
+            self.add_gap(first, position - 1);
+            self.add_gap(position + 1, last);
+        }
+    }
+
+    pub(super) fn is_unread(&self, position: i64) -> bool {
+        position > self.highest || self.gaps.range(..=position).next_back().is_some_and(|gap| position <= *gap.1)
+    }
+
+    /// Makes positions below the highest one unread. No gap may have any of them.
+    pub(super) fn add_gap(&mut self, first: i64, last: i64) {
+        if first <= last {
+            self.gaps.insert(first, last);
+        }
+    }
+
+    /// Gives up all positions through `through`, which can no longer commit. Returns those ranges.
+    pub(super) fn close_gaps(&mut self, through: i64) -> Vec<(i64, i64)> {
+        let mut closed = Vec::new();
+        while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() <= through) {
+            let (first, last) = gap.remove_entry();
+            self.add_gap(through.saturating_add(1), last);
+            closed.push((first, last.min(through)));
+        }
+        closed
+    }
+
+    /// The SQL condition for the positions that are not read yet.
+    pub(crate) fn unread_sql(&self, position: &str) -> String {
+        let lowest = self.gaps.keys().next().map_or(self.highest, |first| first - 1);
+        let gaps = join(self.gaps.iter().map(|(first, last)| format!("[{first},{last}]")), ",");
+        format!(
+            "({position} > {lowest} AND ({position} > {} OR {position}::bigint <@ '{{{gaps}}}'::int8multirange))",
+            self.highest
+        )
+    }
+}
+
+impl fmt::Display for Checkpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.highest)?;
+        self.gaps.iter().try_for_each(|(first, last)| write!(f, " {first}:{last}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Checkpoint;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let mut checkpoint = Checkpoint::parse(Some("10")).unwrap();
+        [20, 15, 11].into_iter().for_each(|position| checkpoint.pass(position));
+        assert_eq!(checkpoint.to_string(), "20 12:14 16:19");
+        assert!(Checkpoint::parse(Some("20 12")).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn the_gaps_are_the_positions_neither_read_nor_closed(steps in prop::collection::vec((any::<bool>(), 1..60i64), 0..40)) {
+            let mut checkpoint = Checkpoint::parse(Some("0")).unwrap();
+            let mut open: BTreeSet<i64> = (1..60).collect();
+            for (is_read, position) in steps {
+                if is_read {
+                    checkpoint.pass(position);
+                    open.remove(&position);
+                } else {
+                    let through = position.min(checkpoint.highest);
+                    checkpoint.close_gaps(through);
+                    open.retain(|position| *position > through);
+                }
+                let unread = checkpoint.gaps.iter().flat_map(|(first, last)| *first..=*last).chain(checkpoint.highest + 1..60);
+                prop_assert!(unread.eq(open.iter().copied()), "{checkpoint}");
+                prop_assert_eq!(&Checkpoint::parse(Some(&checkpoint.to_string())).unwrap(), &checkpoint);
+            }
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Remembers the rows of the pages that were read and whose results are not persisted yet. Those rows are still pending
+//! in the table, so the reader must leave them out, and the writer must know their keys.
+
+use super::baseline::Witness;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+pub(crate) struct ReadRow {
+    pub(crate) id: i64,
+    pub(crate) key: String,
+    pub(crate) delayed_until: Option<i64>,
+    /// Only a few rows of each page have one.
+    pub(super) digest: Option<String>,
+}
+
+impl ReadRow {
+    pub(crate) fn witness(&self) -> Option<Witness> {
+        Some((self.digest.as_ref().and_then(|_| self.key.parse().ok())?, self.digest.clone()?))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Unrecorded(Mutex<Pages>);
+
+#[derive(Default)]
+struct Pages {
+    /// The number of the first page in `pages`.
+    first: u64,
+    pages: VecDeque<Arc<[ReadRow]>>,
+    /// The key of a row that the last write marked as published.
+    last_marked: Option<String>,
+}
+
+impl Unrecorded {
+    fn pages(&self) -> MutexGuard<'_, Pages> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the page's number.
+    pub(super) fn push(&self, rows: Vec<ReadRow>) -> u64 {
+        let mut state = self.pages();
+        state.pages.push_back(rows.into());
+        state.first + state.pages.len() as u64 - 1
+    }
+
+    /// The pages up to and including `last`.
+    pub(crate) fn through(&self, last: u64) -> Vec<Arc<[ReadRow]>> {
+        let state = self.pages();
+        (state.first..=last).zip(&state.pages).map(|(_, page)| page.clone()).collect()
+    }
+
+    /// Forgets the pages up to and including `last`, once their write has committed.
+    pub(crate) fn recorded(&self, last: Option<u64>, marked: Option<&str>) {
+        let mut state = self.pages();
+        while last.is_some_and(|last| state.first <= last) && state.pages.pop_front().is_some() {
+            state.first += 1;
+        }
+        if let Some(marked) = marked {
+            state.last_marked = Some(marked.into());
+        }
+    }
+
+    /// A key that should no longer be pending.
+    pub(super) fn take_last_marked(&self) -> Option<String> {
+        self.pages().last_marked.take()
+    }
+
+    pub(crate) fn key_of(&self, id: i64) -> Option<String> {
+        self.pages().pages.iter().flat_map(|page| page.iter()).find(|row| row.id == id).map(|row| row.key.clone())
+    }
+}
