@@ -12,6 +12,12 @@ use crate::keyed::dynamodb::{self, DynamodbOptions};
 use crate::keyed::mongodb::Mongodb;
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]
 use crate::keyed::{self, KeyedAdmin};
+use crate::outbox::memory::{self, MemoryGroup};
+#[cfg(feature = "postgres")]
+use crate::outbox::postgres::{PostgresAdmin, PostgresGroup, ShardedGroup, SharedResources};
+#[cfg(feature = "sqlite")]
+use crate::outbox::sqlite::{SqliteAdmin, SqliteGroup};
+use crate::outbox::stream::{ReadOptions, Stream, require_one_shard};
 use crate::shared::boxed::BoxGroup;
 #[cfg(feature = "postgres")]
 use crate::table::{self, Table, TableAdmin};
@@ -47,11 +53,22 @@ pub struct OwnOutbox {
 
 impl SourceOptions for OwnOutbox {
     fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
-        #[cfg(feature = "postgres")]
-        if self.location.is_mysql() {
-            return Table::own(&self.location, self.retention)?.admin();
+        let location = &self.location;
+
+        match location.database()? {
+            Database::Memory { .. } => Err(memory::no_admin()),
+            #[cfg(feature = "postgres")]
+            Database::Postgres(url) => {
+                let listen_url = location.listen_url_with_password();
+                Ok(Arc::new(PostgresAdmin::new(&url, listen_url, &location.schema, self.retention)))
+            }
+            #[cfg(feature = "postgres")]
+            Database::MySql => Table::own(location, self.retention)?.admin(),
+            #[cfg(feature = "sqlite")]
+            Database::Sqlite(path) => Ok(Arc::new(SqliteAdmin { path, schema: location.schema.clone() })),
+            #[allow(unreachable_patterns, reason = "a build may lack a database")]
+            database => Err(database.not_built_error()),
         }
-        Ok(crate::released::admin::admin(&self.location, self.retention)?.open())
     }
 
     fn group(
@@ -60,16 +77,33 @@ impl SourceOptions for OwnOutbox {
         config: &SourceConfig,
         event_bytes_max: usize,
     ) -> Result<BoxGroup, SourceError> {
-        #[cfg(feature = "postgres")]
-        if self.location.is_mysql() {
-            let mut table = Table::own(&self.location, self.retention)?;
-            table.options.poll_interval = self.poll_interval;
-            return table.group(shared, config, event_bytes_max);
-        }
+        let reading = ReadOptions::new(event_bytes_max, self.poll_interval);
+        let stream = Stream { config: config.clone(), reading, in_flight: shared.in_flight.clone() };
 
-        let mut group = shared.stream(config)?.with_event_bytes_max(event_bytes_max);
-        group.poll_interval = self.poll_interval;
-        Ok(BoxGroup::new(group))
+        match self.location.database()? {
+            Database::Memory { events } => {
+                require_one_shard(config)?;
+                Ok(BoxGroup::new(MemoryGroup { events, policy: stream.config.policy }))
+            }
+            #[cfg(feature = "postgres")]
+            Database::Postgres(url) => {
+                let group = PostgresGroup::join(&mut shared.shared, url, config);
+                Ok(BoxGroup::new(ShardedGroup { group, stream }))
+            }
+            #[cfg(feature = "postgres")]
+            Database::MySql => {
+                let mut table = Table::own(&self.location, self.retention)?;
+                table.options.poll_interval = self.poll_interval;
+                table.group(shared, config, event_bytes_max)
+            }
+            #[cfg(feature = "sqlite")]
+            Database::Sqlite(path) => {
+                require_one_shard(config)?;
+                Ok(BoxGroup::new(SqliteGroup { path, stream }))
+            }
+            #[allow(unreachable_patterns, reason = "a build may lack a database")]
+            database => Err(database.not_built_error()),
+        }
     }
 }
 
@@ -140,7 +174,7 @@ impl MongodbOptions {
 #[derive(Default)]
 pub struct Databases {
     #[cfg(feature = "postgres")]
-    pub(crate) shared: Vec<Arc<crate::outbox::postgres::SharedResources>>,
+    pub(crate) shared: Vec<Arc<SharedResources>>,
     /// The in-flight accounting that all streams share.
     pub(crate) in_flight: Arc<Hands>,
 }

@@ -3,7 +3,7 @@
 
 use crate::db::location::{Database, Location};
 use crate::error::refused;
-use crate::open_admin;
+use crate::registry::{OwnOutbox, SourceOptions};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::failed;
 use postbox_postgres::internal::session::connect_admin;
@@ -123,7 +123,7 @@ impl Sandbox {
     /// # Errors
     /// The database is unavailable, or the role may not create a schema.
     pub async fn create(&self) -> Result<(), SourceError> {
-        open_admin(&self.location, self.retention)?.migrate("outbox").await?;
+        self.install("outbox").await?;
         let create =
             |name| format!("CREATE TABLE {} (event_id char(36) NOT NULL, n char(36) PRIMARY KEY)", self.table(name));
         self.run(["data", "effect"].map(create).into()).await.map(drop)
@@ -134,7 +134,12 @@ impl Sandbox {
     /// # Errors
     /// See [`Sandbox::create`].
     pub async fn create_inbox(&self) -> Result<(), SourceError> {
-        open_admin(&self.location, self.retention)?.migrate("inbox").await.map(drop)
+        self.install("inbox").await
+    }
+
+    async fn install(&self, part: &str) -> Result<(), SourceError> {
+        let outbox = OwnOutbox { location: self.location.clone(), retention: self.retention, poll_interval: None };
+        outbox.admin()?.migrate(part).await.map(drop)
     }
 
     /// Writes each event and a row of data for it, in one transaction that commits or rolls back.

@@ -112,8 +112,13 @@ impl Location {
         Ok(Database::Postgres(url))
     }
 
+    #[cfg(feature = "postgres")]
+    pub(crate) fn listen_url_with_password(&self) -> Option<String> {
+        self.listen_url.as_deref().map(|url| self.with_password(url))
+    }
+
     /// Appends the separately configured password, or the path of its file, to `url`.
-    pub(crate) fn with_password(&self, url: &str) -> String {
+    fn with_password(&self, url: &str) -> String {
         let url = scheme::unquoted(url);
         let keywords = scheme::split(url).is_none();
         let encoded = |bytes: &[u8]| bytes.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();

@@ -1,8 +1,10 @@
 //! A source that generates events in memory, to measure the engine and a sink without a database. It records no
 //! progress, so a restart begins with the first event again.
 
+use crate::error::refused;
 use postbox_engine::{
-    Changes, ClaimLimit, EventParts, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, PageBuilder, SourceError,
+    Changes, ClaimLimit, DeadPolicy, EventParts, Group, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, LogSource,
+    PageBuilder, SourceError, View,
 };
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -86,6 +88,31 @@ impl Log for MemoryLog {
     async fn record(&self, _: &Changes<u64>) -> Result<(), SourceError> {
         Ok(())
     }
+}
+
+/// The group of a stream in memory, which this relay serves alone.
+pub(crate) struct MemoryGroup {
+    pub(crate) events: u64,
+    pub(crate) policy: DeadPolicy,
+}
+
+impl Group for MemoryGroup {
+    type Source = LogSource<MemoryLog>;
+
+    async fn look(&self) -> Result<View, SourceError> {
+        Ok(View::alone())
+    }
+
+    fn source(&self, _shard: u16, _shards: u16, window: ClaimLimit) -> Self::Source {
+        LogSource::new(MemoryLog::new(self.events), self.policy).for_hand(window)
+    }
+
+    async fn leave(&self) {}
+}
+
+/// The error for an admin command.
+pub(crate) fn no_admin() -> SourceError {
+    refused("the memory source stores nothing, so it does not support admin commands")
 }
 
 #[cfg(test)]

@@ -9,3 +9,5 @@ pub(crate) mod objects;
 pub mod postgres;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
+#[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "no log reads a database"))]
+pub(crate) mod stream;

@@ -3,7 +3,6 @@
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{Admin, Finding, Migrated, Progress, Roles, StreamStatus, Trace, progress};
 use crate::db::location::{Database, Location};
-use crate::error::refused;
 use postbox_engine::SourceError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,25 +49,23 @@ impl std::fmt::Debug for Hidden {
 /// The same as for [`open_admin`](crate::open_admin).
 pub fn admin(location: &Location, retention: Duration) -> Result<AnyAdmin, SourceError> {
     match location.database()? {
-        Database::Memory { .. } => {
-            Err(refused("the memory source stores nothing, so it does not support admin commands"))
-        }
+        Database::Memory { .. } => Err(crate::outbox::memory::no_admin()),
         #[cfg(feature = "postgres")]
         Database::Postgres(url) => {
-            let listen_url = location.listen_url.as_deref().map(|url| Hidden(location.with_password(url)));
+            let listen_url = location.listen_url_with_password().map(Hidden);
             Ok(AnyAdmin::Postgres { url: Hidden(url), listen_url, schema: location.schema.clone(), retention })
         }
         #[cfg(feature = "sqlite")]
         Database::Sqlite(path) => Ok(AnyAdmin::Sqlite { path, schema: location.schema.clone() }),
         #[cfg(feature = "mysql")]
-        Database::MySql => Err(refused("`AnyAdmin` does not support MySQL; hint: use `open_admin`")),
+        Database::MySql => Err(crate::error::refused("`AnyAdmin` does not support MySQL; hint: use `open_admin`")),
         #[allow(unreachable_patterns)] // reachable only when a database feature is disabled
         database => Err(database.not_built_error()),
     }
 }
 
 impl AnyAdmin {
-    pub(crate) fn open(&self) -> Arc<dyn Admin> {
+    fn open(&self) -> Arc<dyn Admin> {
         match self.clone() {
             #[cfg(feature = "postgres")]
             AnyAdmin::Postgres { url, listen_url, schema, retention } => Arc::new(

@@ -8,6 +8,7 @@ use crate::error::refused;
 use crate::keyed::dynamodb::DynamodbOptions;
 #[cfg(feature = "postgres")]
 use crate::outbox::postgres;
+use crate::outbox::stream::require_one_shard;
 use crate::registry::{Databases, OwnOutbox, SourceOptions};
 use crate::released::source::AnyGroup;
 use crate::shared::boxed::BoxGroup;
@@ -87,22 +88,7 @@ impl Databases {
         match config.location.database()? {
             #[cfg(feature = "postgres")]
             Database::Postgres(url) => {
-                let options = postgres::PostgresOptions {
-                    listen_url: config.location.listen_url.as_deref().map(|url| config.location.with_password(url)),
-                    schema: config.location.schema.clone(),
-                    stream: config.stream.as_str().into(),
-                    relay: config.relay.as_str().into(),
-                    ttl: config.lease,
-                    retention: config.retention,
-                    archive: config.archive.clone(),
-                    dead_retention: config.dead_retention,
-                    begin: config.begin,
-                    dead: config.policy,
-                    told: config.told,
-                    ..postgres::PostgresOptions::new(url)
-                };
-                let group = postgres::PostgresGroup::beside(&mut self.shared, options, config.shards);
-                let group = group.halting(config.halts);
+                let group = postgres::PostgresGroup::join(&mut self.shared, url, config);
                 Ok(AnyGroup::Postgres(Box::new(group), config.clone(), self.in_flight.clone()))
             }
             #[cfg(not(feature = "postgres"))]
@@ -110,12 +96,10 @@ impl Databases {
             #[cfg(not(feature = "sqlite"))]
             database @ Database::Sqlite(_) => Err(database.not_built_error()),
             Database::MySql => Err(refused("`AnyGroup` does not support MySQL; hint: use `Databases::open`")),
-            _ if config.shards.is_some_and(|shards| shards != 1) => Err(refused(format!(
-                "stream.{}.shards: SQLite has one writer and supports only one shard; hint: remove the key, or \
-                 use PostgreSQL",
-                config.stream
-            ))),
-            _ => Ok(AnyGroup::Undivided(config.clone(), self.in_flight.clone())),
+            _ => {
+                require_one_shard(config)?;
+                Ok(AnyGroup::Undivided(config.clone(), self.in_flight.clone()))
+            }
         }
     }
 }

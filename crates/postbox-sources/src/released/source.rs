@@ -2,7 +2,10 @@
 
 use crate::config::SourceConfig;
 use crate::db::location::Database;
-use crate::shared::size_limit::{self, UNLIMITED};
+use crate::outbox::memory::MemoryGroup;
+#[cfg(feature = "sqlite")]
+use crate::outbox::sqlite::SqliteGroup;
+use crate::outbox::stream::{ReadOptions, Stream};
 use postbox_engine::{Claim, ClaimLimit, Group, Hands, LogSource, Settlement, Source, SourceError, SourceMeter, View};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +22,6 @@ pub enum AnySource {
     #[cfg(feature = "sqlite")]
     Sqlite(LogSource<crate::outbox::sqlite::SqliteLog>),
 }
-
-/// How often a trickle of events moves the cursor.
-#[cfg(any(feature = "postgres", feature = "sqlite"))]
-const WRITE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Evaluates an expression with the inner source.
 macro_rules! inner {
@@ -87,29 +86,47 @@ pub enum AnyGroup {
 }
 
 impl AnyGroup {
-    pub(crate) fn limited_source(
-        &self,
-        shard: u16,
-        shards: u16,
-        in_flight_limit: ClaimLimit,
-        event_bytes_max: i64,
-        poll_interval: Option<Duration>,
-    ) -> AnySource {
-        match self {
-            AnyGroup::Undivided(config, in_flight) => {
-                unsharded_source(config, in_flight_limit, in_flight.clone(), event_bytes_max, poll_interval)
-            }
-            #[cfg(feature = "postgres")]
-            AnyGroup::Postgres(group, config, in_flight) => {
-                let mut log = group.log(shard, shards, in_flight_limit.events_max).limited(event_bytes_max);
-                log.poll_interval = poll_interval;
+    /// Sets a size limit. An event becomes dead if its payload, headers and names together exceed `bytes`.
+    pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
+        SizeLimited { group: self, reading: ReadOptions::new(bytes, None) }
+    }
 
-                let source = LogSource::new(log, config.policy)
-                    .with_letters(config.letters)
-                    .for_hand(in_flight_limit)
-                    .beside(in_flight.clone());
-                AnySource::Postgres(Box::new(postbox_engine::internal::with_write_pause(source, WRITE_PAUSE)))
+    fn source_reading(&self, reading: ReadOptions, shard: u16, shards: u16, window: ClaimLimit) -> AnySource {
+        match self {
+            AnyGroup::Undivided(config, _) => match config.location.database() {
+                Ok(Database::Memory { events }) => {
+                    AnySource::Memory(MemoryGroup { events, policy: config.policy }.source(shard, shards, window))
+                }
+                #[cfg(feature = "sqlite")]
+                Ok(Database::Sqlite(path)) => {
+                    AnySource::Sqlite(SqliteGroup { path, stream: self.stream(reading) }.source(shard, shards, window))
+                }
+                _ => unreachable!("an unsharded stream has a validated memory or SQLite URL"),
+            },
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(group, ..) => {
+                AnySource::Postgres(Box::new(group.source(&self.stream(reading), shard, shards, window)))
             }
+        }
+    }
+
+    fn stream(&self, reading: ReadOptions) -> Stream {
+        let (config, in_flight) = match self {
+            AnyGroup::Undivided(config, in_flight) => (config, in_flight),
+            #[cfg(feature = "postgres")]
+            AnyGroup::Postgres(_, config, in_flight) => (config, in_flight),
+        };
+        Stream { config: config.clone(), reading, in_flight: in_flight.clone() }
+    }
+
+    /// Only a stream that halts has state outside its source.
+    #[cfg(feature = "sqlite")]
+    fn halting_on_sqlite(&self) -> Option<SqliteGroup> {
+        match self {
+            AnyGroup::Undivided(config, _) if config.halts => {
+                Some(SqliteGroup { path: config.location.sqlite_path()?, stream: self.stream(ReadOptions::DEFAULT) })
+            }
+            _ => None,
         }
     }
 }
@@ -118,14 +135,12 @@ impl Group for AnyGroup {
     type Source = AnySource;
 
     async fn look(&self) -> Result<View, SourceError> {
+        #[cfg(feature = "sqlite")]
+        if let Some(group) = self.halting_on_sqlite() {
+            return group.look().await;
+        }
+
         match self {
-            #[cfg(feature = "sqlite")]
-            AnyGroup::Undivided(config, _) if config.halts => match config.location.sqlite_path() {
-                Some(path) => {
-                    crate::outbox::sqlite::admin::poll_halted(&path, &config.location.schema, &config.stream).await
-                }
-                None => Ok(View::alone()),
-            },
             AnyGroup::Undivided(..) => Ok(View::alone()),
             #[cfg(feature = "postgres")]
             AnyGroup::Postgres(group, ..) => Box::pin(group.look()).await,
@@ -133,78 +148,26 @@ impl Group for AnyGroup {
     }
 
     fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
-        self.limited_source(shard, shards, in_flight_limit, UNLIMITED, None)
+        self.source_reading(ReadOptions::DEFAULT, shard, shards, in_flight_limit)
     }
 
     async fn leave(&self) {
-        match self {
-            #[cfg(feature = "sqlite")]
-            AnyGroup::Undivided(config, _) if config.halts => {
-                if let Some(path) = config.location.sqlite_path() {
-                    // If this fails, the heartbeat expires on its own.
-                    let _ =
-                        crate::outbox::sqlite::admin::clear_heartbeat(&path, &config.location.schema, &config.stream)
-                            .await;
-                }
-            }
-            AnyGroup::Undivided(..) => {}
-            #[cfg(feature = "postgres")]
-            AnyGroup::Postgres(group, ..) => group.leave().await,
-        }
-    }
-}
-
-/// Creates the source of a memory or SQLite stream.
-fn unsharded_source(
-    config: &SourceConfig,
-    in_flight_limit: ClaimLimit,
-    in_flight: Arc<Hands>,
-    event_bytes_max: i64,
-    poll_interval: Option<Duration>,
-) -> AnySource {
-    match config.location.database() {
         #[cfg(feature = "sqlite")]
-        Ok(Database::Sqlite(path)) => {
-            let options = crate::outbox::sqlite::Options {
-                path,
-                schema: config.location.schema.clone(),
-                stream: config.stream.clone(),
-                relay: config.relay.clone(),
-                lease: config.lease,
-                retention: Some(config.retention),
-                archive: config.archive.clone(),
-                dead_retention: config.dead_retention,
-                begin: config.begin,
-                policy: config.policy,
-                halts: config.halts,
-                told: config.told,
-            };
-            let log = crate::outbox::sqlite::SqliteLog::limited(options, event_bytes_max, poll_interval);
-            let source = LogSource::new(log, config.policy)
-                .with_letters(config.letters)
-                .for_hand(in_flight_limit)
-                .beside(in_flight);
-            AnySource::Sqlite(postbox_engine::internal::with_write_pause(source, WRITE_PAUSE))
+        if let Some(group) = self.halting_on_sqlite() {
+            group.leave().await;
         }
-        Ok(Database::Memory { events }) => AnySource::Memory(
-            LogSource::new(crate::outbox::memory::MemoryLog::new(events), config.policy).for_hand(in_flight_limit),
-        ),
-        _ => unreachable!("an unsharded stream has a validated memory or SQLite URL"),
+
+        #[cfg(feature = "postgres")]
+        if let AnyGroup::Postgres(group, ..) = self {
+            group.leave().await;
+        }
     }
 }
 
 /// A stream whose sources do not fetch oversized events. Created by [`AnyGroup::with_event_bytes_max`].
 pub struct SizeLimited {
     group: AnyGroup,
-    bytes_max: i64,
-    pub(crate) poll_interval: Option<Duration>,
-}
-
-impl AnyGroup {
-    /// Sets a size limit. An event becomes dead if its payload, headers and names together exceed `bytes`.
-    pub fn with_event_bytes_max(self, bytes: usize) -> SizeLimited {
-        SizeLimited { group: self, bytes_max: size_limit::clamp(bytes), poll_interval: None }
-    }
+    reading: ReadOptions,
 }
 
 impl Group for SizeLimited {
@@ -215,7 +178,7 @@ impl Group for SizeLimited {
     }
 
     fn source(&self, shard: u16, shards: u16, in_flight_limit: ClaimLimit) -> AnySource {
-        self.group.limited_source(shard, shards, in_flight_limit, self.bytes_max, self.poll_interval)
+        self.group.source_reading(self.reading, shard, shards, in_flight_limit)
     }
 
     async fn leave(&self) {

@@ -19,3 +19,4 @@ pub(crate) mod orphans;
 #[cfg(feature = "postgres")]
 pub(crate) mod presence;
 pub(crate) mod size_limit;
+pub(crate) mod source;

@@ -16,8 +16,8 @@ mod state;
 pub use crate::db::postgres::address::{Address, Connection};
 pub use crate::db::postgres::{migrate, roles};
 pub(crate) use admin::PostgresAdmin;
-pub(crate) use log::SharedResources;
 pub use log::{PostgresGroup, PostgresLog};
+pub(crate) use log::{ShardedGroup, SharedResources};
 pub use options::PostgresOptions;
 pub use state::cursor::Mark;
 

@@ -1,6 +1,6 @@
 //! The settings of one stream.
 
-use crate::config::Told;
+use crate::config::{SourceConfig, Told};
 use postbox_engine::DeadPolicy;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -67,6 +67,24 @@ impl PostgresOptions {
             page_events_max: 2000,
             page_bytes_max: 1 << 20,
             poll_events_max: 1000,
+        }
+    }
+
+    /// `url` is the location's URL with its password.
+    pub(super) fn of_stream(url: String, config: &SourceConfig) -> PostgresOptions {
+        PostgresOptions {
+            listen_url: config.location.listen_url_with_password(),
+            schema: config.location.schema.clone(),
+            stream: config.stream.as_str().into(),
+            relay: config.relay.as_str().into(),
+            ttl: config.lease,
+            retention: config.retention,
+            archive: config.archive.clone(),
+            dead_retention: config.dead_retention,
+            begin: config.begin,
+            dead: config.policy,
+            told: config.told,
+            ..PostgresOptions::new(url)
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod acts;
 pub mod admin;
 mod connection;
 pub mod events;
+mod group;
 mod log;
 mod options;
 mod retention;
@@ -17,6 +18,7 @@ mod state;
 
 pub(crate) use admin::interface::SqliteAdmin;
 pub(crate) use admin::scan::SqliteInbox;
+pub(crate) use group::SqliteGroup;
 pub use log::SqliteLog;
 pub use options::Options;
 pub use schema::{VERSION, install, install_warning, migrate, script, version};

@@ -3,7 +3,7 @@
 use super::{LeaseStore, LeasedLog, Term};
 use crate::config::SourceConfig;
 use crate::error::refused;
-use postbox_engine::internal::with_write_pause;
+use crate::shared::source::log_source;
 use postbox_engine::{ClaimLimit, Closed, Group, Hands, LogSource, SourceError, View};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,10 +63,7 @@ impl<T: Term> Group for LeasedGroup<T> {
 
     fn source(&self, _shard: u16, _shards: u16, window: ClaimLimit) -> Self::Source {
         let log = LeasedLog::new((self.new_store)(), self.config.clone(), self.event_bytes_max, window);
-        with_write_pause(LogSource::new(log, self.config.policy), WRITE_PAUSE)
-            .with_letters(self.config.letters)
-            .for_hand(window)
-            .beside(self.in_flight.clone())
+        log_source(log, &self.config, window, self.in_flight.clone(), WRITE_PAUSE)
     }
 
     async fn leave(&self) {}

@@ -2,9 +2,11 @@
 
 use super::resources::SharedResources;
 use super::shard::PostgresLog;
+use crate::config::SourceConfig;
 use crate::outbox::postgres::options::PostgresOptions;
 use crate::outbox::postgres::state::membership::Membership;
-use postbox_engine::{SourceError, View};
+use crate::outbox::stream::{ReadOptions, Stream};
+use postbox_engine::{ClaimLimit, Group, LogSource, SourceError, View};
 use std::sync::Arc;
 
 /// This process's membership in the group of relays that serve one stream.
@@ -27,18 +29,18 @@ impl PostgresGroup {
         self
     }
 
-    /// Creates a group that shares its entry in `shared` with this process's other streams on the same outbox.
-    pub(crate) fn beside(
-        shared: &mut Vec<Arc<SharedResources>>,
-        options: PostgresOptions,
-        shards: Option<u16>,
-    ) -> PostgresGroup {
+    /// Creates a stream's group. It shares its entry in `shared` with this process's other streams on the same outbox.
+    pub(crate) fn join(shared: &mut Vec<Arc<SharedResources>>, url: String, config: &SourceConfig) -> PostgresGroup {
+        let options = PostgresOptions::of_stream(url, config);
+
         let known = shared.iter().find(|resources| resources.connections.matches(&options)).cloned();
         let resources = known.unwrap_or_else(|| {
-            shared.push(SharedResources::new(&options));
-            shared[shared.len() - 1].clone()
+            let resources = SharedResources::new(&options);
+            shared.push(resources.clone());
+            resources
         });
-        PostgresGroup::with_resources(resources, options, shards)
+
+        PostgresGroup::with_resources(resources, options, config.shards).halting(config.halts)
     }
 
     fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions, shards: Option<u16>) -> PostgresGroup {
@@ -47,6 +49,21 @@ impl PostgresGroup {
 
     /// The log of one shard out of `shards`. A page has at most `page_events_max` events.
     pub fn log(&self, shard: u16, shards: u16, page_events_max: usize) -> PostgresLog {
+        self.shard_log(shard, shards, page_events_max, ReadOptions::DEFAULT)
+    }
+
+    /// The source of one shard out of `shards`.
+    pub(crate) fn source(
+        &self,
+        stream: &Stream,
+        shard: u16,
+        shards: u16,
+        window: ClaimLimit,
+    ) -> LogSource<PostgresLog> {
+        stream.source(self.shard_log(shard, shards, window.events_max, stream.reading), window)
+    }
+
+    fn shard_log(&self, shard: u16, shards: u16, page_events_max: usize, reading: ReadOptions) -> PostgresLog {
         let to_i16 = |n: u16| i16::try_from(n).expect("a stream has at most 256 shards");
         let page_events_max = self.membership.options.page_events_max.min(page_events_max);
         let options = PostgresOptions {
@@ -55,7 +72,8 @@ impl PostgresGroup {
             page_events_max,
             ..self.membership.options.clone()
         };
-        PostgresLog::with_resources(self.resources.clone(), options)
+
+        PostgresLog::with_resources(self.resources.clone(), options, reading)
     }
 
     /// Sends a heartbeat and returns the state of the group. See [`postbox_engine::Group::look`].
@@ -70,5 +88,27 @@ impl PostgresGroup {
     /// See [`postbox_engine::Group::leave`].
     pub async fn leave(&self) {
         self.membership.leave().await;
+    }
+}
+
+/// A [`PostgresGroup`] with the stream from which it builds its sources.
+pub(crate) struct ShardedGroup {
+    pub(crate) group: PostgresGroup,
+    pub(crate) stream: Stream,
+}
+
+impl Group for ShardedGroup {
+    type Source = LogSource<PostgresLog>;
+
+    async fn look(&self) -> Result<View, SourceError> {
+        self.group.look().await
+    }
+
+    fn source(&self, shard: u16, shards: u16, window: ClaimLimit) -> Self::Source {
+        self.group.source(&self.stream, shard, shards, window)
+    }
+
+    async fn leave(&self) {
+        self.group.leave().await;
     }
 }

@@ -13,5 +13,6 @@ mod shard;
 mod shared_reader;
 
 pub use group::PostgresGroup;
+pub(crate) use group::ShardedGroup;
 pub(crate) use resources::SharedResources;
 pub use shard::PostgresLog;

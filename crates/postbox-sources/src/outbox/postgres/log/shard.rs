@@ -19,9 +19,9 @@ use crate::outbox::postgres::state::identity::{Identity, verify_identity};
 use crate::outbox::postgres::state::lease::{self, LeaseSql};
 use crate::outbox::postgres::state::orphans;
 use crate::outbox::postgres::state::settle::{self, LeaseTerm, SettleSql};
+use crate::outbox::stream::ReadOptions;
 use crate::shared::crashes::{self, LeaseError};
 use crate::shared::presence;
-use crate::shared::size_limit::UNLIMITED;
 use postbox::schema::quote;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, DeadPolicy, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError,
@@ -45,8 +45,7 @@ pub struct PostgresLog {
     resources: Arc<SharedResources>,
     lease_sql: Box<LeaseSql>,
     held_sql: Box<HeldSql>,
-    event_bytes_max: i64,
-    pub(crate) poll_interval: Option<Duration>,
+    reading: ReadOptions,
     term: Mutex<Option<Arc<ActiveTerm>>>,
     /// The epoch of the last acquired lease, unless it was released or another relay is known to hold it.
     acquired_epoch: Mutex<Option<i64>>,
@@ -88,16 +87,19 @@ impl PostgresLog {
     /// Creates the log without connecting to the database.
     pub fn new(options: PostgresOptions) -> PostgresLog {
         let resources = SharedResources::new(&options);
-        PostgresLog::with_resources(resources, options)
+        PostgresLog::with_resources(resources, options, ReadOptions::DEFAULT)
     }
 
     /// Creates a log that shares `resources` with other shards of this process.
-    pub(crate) fn with_resources(resources: Arc<SharedResources>, options: PostgresOptions) -> PostgresLog {
+    pub(crate) fn with_resources(
+        resources: Arc<SharedResources>,
+        options: PostgresOptions,
+        reading: ReadOptions,
+    ) -> PostgresLog {
         PostgresLog {
             lease_sql: Box::new(LeaseSql::new(&options.schema)),
-            held_sql: Box::new(HeldSql::new(&options.schema, UNLIMITED)),
-            event_bytes_max: UNLIMITED,
-            poll_interval: None,
+            held_sql: Box::new(HeldSql::new(&options.schema, reading.event_bytes_max)),
+            reading,
             options: Arc::new(options),
             resources,
             term: Mutex::default(),
@@ -108,11 +110,6 @@ impl PostgresLog {
             settle_failed: AtomicBool::new(false),
             meter: Arc::default(),
         }
-    }
-
-    /// Sets the maximum size of an event. See `size_limit`.
-    pub(crate) fn limited(self, event_bytes_max: i64) -> PostgresLog {
-        PostgresLog { held_sql: Box::new(HeldSql::new(&self.options.schema, event_bytes_max)), event_bytes_max, ..self }
     }
 
     fn current_term(&self) -> Result<Arc<ActiveTerm>, SourceError> {
@@ -223,7 +220,7 @@ impl PostgresLog {
             Some(position) => position,
             None => (settle::write_first_cursor(&settler, &settle_sql, o, identity, epoch).await?, 0),
         };
-        let reads = ReadSql::new(o, &layout, self.event_bytes_max);
+        let reads = ReadSql::new(o, &layout, self.reading.event_bytes_max);
         if self.settle_failed.load(Relaxed) {
             self.require_writable(&settler, &reads.barrier, epoch, mark.sequence_value).await?;
         }
@@ -235,7 +232,7 @@ impl PostgresLog {
             epoch,
             settler: settler.backend_pid,
             reads,
-            poll_interval: self.poll_interval.unwrap_or(pacing::INTERVAL),
+            poll_interval: self.reading.poll_interval.unwrap_or(pacing::INTERVAL),
             page_max: page_max_too,
         };
         let state_session = self.resources.connections.verified_session(Role::State, settler.backend_pid, o, epoch);

@@ -6,6 +6,7 @@ pub(super) mod page;
 mod worker;
 
 use super::Options;
+use crate::outbox::stream::ReadOptions;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };
@@ -32,14 +33,14 @@ pub struct SqliteLog {
 impl SqliteLog {
     /// Starts the thread that owns the connection. The file is opened by `acquire`.
     pub fn new(options: Options) -> SqliteLog {
-        SqliteLog::limited(options, crate::shared::size_limit::UNLIMITED, None)
+        SqliteLog::reading(options, ReadOptions::DEFAULT)
     }
 
-    /// Like `new`, with a limit on the [size of an event](crate::common::size_limit), and `source.poll_interval`.
-    pub(crate) fn limited(options: Options, event_bytes_max: i64, poll_interval: Option<Duration>) -> SqliteLog {
+    /// Like `new`, with a size limit and a poll interval.
+    pub(crate) fn reading(options: Options, reading: ReadOptions) -> SqliteLog {
         let (requests, inbox) = std::sync::mpsc::channel();
         let meter = Arc::<SourceMeter>::default();
-        let worker = Worker::new(Arc::new(options), meter.clone(), event_bytes_max, poll_interval);
+        let worker = Worker::new(Arc::new(options), meter.clone(), reading);
         std::thread::Builder::new()
             .name("postbox-sqlite".into())
             .spawn(move || worker.run(&inbox))

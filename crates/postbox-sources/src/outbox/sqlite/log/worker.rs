@@ -4,6 +4,7 @@
 use crate::outbox::sqlite::log::lease::LeaseTerm;
 use crate::outbox::sqlite::options::Options;
 use crate::outbox::sqlite::state::orphans::Orphans;
+use crate::outbox::stream::ReadOptions;
 use postbox_engine::{ClaimLimit, Crashes, HeldPage, HeldQuery, LogPage, SourceError, SourceMeter};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -38,12 +39,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(
-        options: Arc<Options>,
-        meter: Arc<SourceMeter>,
-        event_bytes_max: i64,
-        poll_interval: Option<Duration>,
-    ) -> Worker {
+    pub(crate) fn new(options: Arc<Options>, meter: Arc<SourceMeter>, reading: ReadOptions) -> Worker {
         Worker {
             options,
             meter,
@@ -51,8 +47,8 @@ impl Worker {
             epoch: None,
             reading: None,
             poll_at: Instant::now(),
-            poll_interval: poll_interval.unwrap_or(POLL_INTERVAL),
-            event_bytes_max,
+            poll_interval: reading.poll_interval.unwrap_or(POLL_INTERVAL),
+            event_bytes_max: reading.event_bytes_max,
             orphans: Orphans::new(),
         }
     }
