@@ -48,7 +48,7 @@ impl std::fmt::Display for Rows {
 }
 
 /// For a table whose rows have no marks: what a new stream starts with.
-pub(super) async fn of_new_stream(connection: &Connection, mapping: &Mapping) -> Result<Finding, SourceError> {
+pub(crate) async fn of_new_stream(connection: &Connection, mapping: &Mapping) -> Result<Finding, SourceError> {
     let rows = Rows::find(connection, mapping, mapping.send_condition().unwrap_or("true")).await?;
     Ok(passed(format!(
         "backlog: a new stream would send {rows} of {}, unless begin is set",

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
     let mut findings = Vec::new();
     let checked = match &table.wal {
-        Some(wal) => Box::pin(super::wal::check::run(table, wal, &mut findings)).await,
+        Some(wal) => Box::pin(crate::table::wal::admin::check::run(table, wal, &mut findings)).await,
         None => run(table, &mut findings).await,
     };
     if let Err(error) = checked {
@@ -94,7 +94,7 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
 }
 
 /// Maps a table, or reports each of its problems.
-pub(super) async fn examine(
+pub(crate) async fn examine(
     connection: &Connection,
     table: &Arc<Table>,
     known: &Known,
@@ -143,7 +143,7 @@ fn position_warnings(mapping: &Mapping) -> Vec<Finding> {
 }
 
 /// Connects as a relay would. Through a pooler that a relay would refuse, reports that and continues as a command.
-pub(super) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Result<Connection, SourceError> {
+pub(crate) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Result<Connection, SourceError> {
     let command = table.connect(Purpose::Admin).await?;
     let connection = if command.is_pooled { command } else { table.connect(Purpose::Relay).await? };
     findings.push(server(&connection, table.dialect()).await?);
@@ -152,22 +152,22 @@ pub(super) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Resul
     Ok(connection)
 }
 
-pub(super) fn passed(what: String) -> Finding {
+pub(crate) fn passed(what: String) -> Finding {
     Finding { ok: true, what, remedy: None }
 }
 
-pub(super) fn warning(what: &str, remedy: String) -> Finding {
+pub(crate) fn warning(what: &str, remedy: String) -> Finding {
     Finding { ok: true, what: format!("warning: {what}"), remedy: Some(remedy) }
 }
 
-pub(super) fn without_baseline() -> Finding {
+pub(crate) fn without_baseline() -> Finding {
     warning(
         "the side tables are out of date: relays notice changes to the table only while they run, and may lack early takeover",
         "run `postbox migrate`, then restart the relays".into(),
     )
 }
 
-pub(super) fn failed(error: &SourceError) -> Finding {
+pub(crate) fn failed(error: &SourceError) -> Finding {
     Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) }
 }
 
@@ -196,7 +196,7 @@ async fn server(connection: &Connection, dialect: Dialect) -> Result<Finding, So
 }
 
 /// One line for each event field, and one for the columns that are not used.
-pub(super) fn describe_columns(mapping: &Mapping) -> Vec<String> {
+pub(crate) fn describe_columns(mapping: &Mapping) -> Vec<String> {
     let (fields, options, name) = (&mapping.fields, &mapping.table.options, &mapping.description.name);
     let (id, mut lines) = (mapping.id_field(), Vec::new());
     let header = options.id_header.as_deref().unwrap_or(DEFAULT_ID_HEADER);
@@ -397,7 +397,7 @@ async fn storage(connection: &Connection, mapping: &Mapping) -> Result<Vec<Findi
 }
 
 /// Runs each kind of write on no rows.
-pub(super) async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
+pub(crate) async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
     let mut statements = Vec::new();
     for name in &schema::TABLES[1..] {
         let table = mapping.table.side_table(name);

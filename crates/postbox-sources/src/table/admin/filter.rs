@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 impl Session {
     /// The named stream, or else all streams.
-    pub(super) fn stream_names(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
+    pub(crate) fn stream_names(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
         select_streams(self.streams.iter().map(|stored| stored.stream.clone()).collect(), name).map_err(refused)
     }
 
@@ -79,14 +79,14 @@ impl Session {
 }
 
 /// Selects the rows of a mapped table.
-pub(super) struct RowFilter<'a> {
-    pub(super) mapping: &'a Mapping,
-    pub(super) known_ids: &'a HashMap<Uuid, String>,
-    pub(super) filter: &'a Filter,
+pub(crate) struct RowFilter<'a> {
+    pub(crate) mapping: &'a Mapping,
+    pub(crate) known_ids: &'a HashMap<Uuid, String>,
+    pub(crate) filter: &'a Filter,
 }
 
 impl RowFilter<'_> {
-    pub(super) fn condition(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
+    pub(crate) fn condition(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
         let (mapping, fields, dialect) = (self.mapping, &self.mapping.fields, self.mapping.dialect);
         let exact = |field: &Field| dialect.exact(&mapping.text(Some(field)));
         let table = dialect.literal(&mapping.description.name);

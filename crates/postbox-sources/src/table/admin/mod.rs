@@ -1,16 +1,15 @@
 //! Implements [`Admin`] for a table. Each call maps the table again, so it sees the same schema as a relay would.
 
-mod backlog;
-mod check;
+pub(super) mod backlog;
+pub(super) mod check;
 mod erase;
 mod events;
-mod filter;
+pub(super) mod filter;
 mod operations;
 mod pause;
 mod scan;
 mod status;
 mod streams;
-mod wal;
 
 use super::definition::Table;
 use super::mapping::Mapping;
@@ -45,13 +44,13 @@ pub(crate) struct TableAdmin {
 }
 
 /// What one call works with.
-struct Session {
-    connection: Connection,
-    mapping: Arc<Mapping>,
+pub(super) struct Session {
+    pub(super) connection: Connection,
+    pub(super) mapping: Arc<Mapping>,
     /// The streams that read the table.
-    streams: Vec<Stored>,
-    known_ids: HashMap<Uuid, String>,
-    filter: Filter,
+    pub(super) streams: Vec<Stored>,
+    pub(super) known_ids: HashMap<Uuid, String>,
+    pub(super) filter: Filter,
 }
 
 impl TableAdmin {

@@ -66,7 +66,7 @@ impl Session {
         Ok(total)
     }
 
-    pub(super) fn operation<'a>(&'a self, stream: &'a str, act: &'a Act) -> Operation<'a> {
+    pub(crate) fn operation<'a>(&'a self, stream: &'a str, act: &'a Act) -> Operation<'a> {
         Operation { connection: &self.connection, mapping: &self.mapping, stream, act, done: Done::default() }
     }
 

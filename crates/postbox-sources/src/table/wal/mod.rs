@@ -8,6 +8,7 @@
 //! `keys`, `tracker`, `plan` (what a stream's start would do), `replaced`, `store` (checkpoints), `receiver`, `reread`, `start` and
 //! `pump` (the reader). Only commands use `unsent`.
 
+pub(super) mod admin;
 pub(super) mod baseline;
 pub(super) mod copies;
 pub mod debezium;

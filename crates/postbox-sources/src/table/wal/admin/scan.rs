@@ -1,10 +1,10 @@
 //! Lists the rows whose events a WAL stream should have sent, for `postbox reconcile`.
 
-use super::super::Session;
-use super::super::filter::RowFilter;
 use crate::admin::acts::Selection;
 use crate::admin::scan::{Scanned, Visit};
 use crate::db::sql::join;
+use crate::table::admin::Session;
+use crate::table::admin::filter::RowFilter;
 use crate::table::wal::publication::Publication;
 use crate::table::wal::scan::Scan;
 use crate::table::wal::unsent;

@@ -1,11 +1,11 @@
 //! `postbox check` for a WAL source: the server's settings, the mapping, and what each stream's slot does.
 
-use super::super::check::{
-    check_privileges, connect, describe_columns, examine, failed, passed, warning, without_baseline,
-};
-use super::super::{Session, backlog};
 use crate::admin::Finding;
 use crate::shared::size_limit::UNLIMITED;
+use crate::table::admin::check::{
+    check_privileges, connect, describe_columns, examine, failed, passed, warning, without_baseline,
+};
+use crate::table::admin::{Session, backlog};
 use crate::table::definition::{Table, Wal};
 use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::state::schema;

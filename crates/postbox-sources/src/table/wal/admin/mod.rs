@@ -1,15 +1,15 @@
 //! What the admin interface adds for a WAL source. Held and spooled events are rows of `wal_event`, so listing, retrying
 //! and discarding them needs nothing here.
 
-pub(super) mod check;
+pub(crate) mod check;
 mod rebase;
 mod recovery;
 mod rows;
 mod scan;
 
-use super::Session;
 use crate::admin::{SlotStatus, StreamStatus};
 use crate::shared::size_limit::UNLIMITED;
+use crate::table::admin::Session;
 use crate::table::state::held::duration;
 use crate::table::wal::copies::Copies;
 use crate::table::wal::decode::Decoder;
@@ -19,7 +19,7 @@ use crate::table::wal::standbys;
 use postbox_engine::SourceError;
 
 impl Session {
-    pub(super) fn is_wal(&self) -> bool {
+    pub(crate) fn is_wal(&self) -> bool {
         self.mapping.table.wal.is_some()
     }
 
@@ -36,7 +36,7 @@ impl Session {
     }
 
     /// Adds the events that are still in the WAL, as far as a relay has reported them.
-    pub(super) async fn add_slot_status(&self, status: &mut StreamStatus, now: i64) -> Result<(), SourceError> {
+    pub(crate) async fn add_slot_status(&self, status: &mut StreamStatus, now: i64) -> Result<(), SourceError> {
         let Some(slot) = self.slot(&status.stream).await? else { return Ok(()) };
         let (waiting, since) =
             slot.stored.as_ref().map(|stored| (stored.waiting, stored.waiting_since)).unwrap_or_default();
@@ -52,14 +52,14 @@ impl Session {
     }
 
     /// A stream that has no slot yet, or is still copying the existing rows, is at position 0.
-    pub(super) async fn log_positions(&self, stream: &str) -> Result<(u64, u64), SourceError> {
+    pub(crate) async fn log_positions(&self, stream: &str) -> Result<(u64, u64), SourceError> {
         let slot = Slot::read(&self.connection, &self.mapping, stream).await?;
         let stored = slot.stored.as_ref().filter(|stored| stored.existing.is_none());
         Ok((stored.map_or(0, |stored| stored.position.lsn.0), slot.server.current.0))
     }
 
     /// A standby has other slots than its primary, so nothing is reported there.
-    pub(super) async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
+    pub(crate) async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
         let mut all = Vec::new();
         for stored in &self.streams {
             let Some(slot) = self.slot(&stored.stream).await?.filter(|slot| !slot.server.is_standby) else { continue };
@@ -85,7 +85,7 @@ impl Session {
     }
 
     /// The statements that remove a retired stream's copies and, if postbox created it, its slot.
-    pub(super) async fn retire_slot(&self, stream: &str) -> Result<Vec<String>, SourceError> {
+    pub(crate) async fn retire_slot(&self, stream: &str) -> Result<Vec<String>, SourceError> {
         let Some(slot) = self.slot(stream).await? else { return Ok(Vec::new()) };
         let (table, stream) = (&self.mapping.table, self.mapping.dialect.literal(stream));
         let mut statements = Vec::from(
@@ -99,7 +99,7 @@ impl Session {
     }
 
     /// Creates the publication while the table's owner is connected. A slot that is to be taken over has one already.
-    pub(super) async fn create_publication(&self) -> Result<(), SourceError> {
+    pub(crate) async fn create_publication(&self) -> Result<(), SourceError> {
         // The table may not exist yet. `postbox check` and the relay report that, and the relay creates the publication.
         let Ok(decoder) = self.decoder().await else { return Ok(()) };
         let slot = Slot::read(&self.connection, &self.mapping, "").await?;

@@ -1,10 +1,10 @@
 //! Tasks that read the rows that remain in the user's table: the preview, and replays.
 
-use super::super::Session;
-use super::super::filter::RowFilter;
 use crate::admin::acts::{self, Act, Counts, Done};
 use crate::admin::{Preview, Progress};
 use crate::error::refused;
+use crate::table::admin::Session;
+use crate::table::admin::filter::RowFilter;
 use crate::table::ids::Ids;
 use crate::table::wal::copies::{Copies, Reason};
 use crate::table::wal::decode::{Decoder, Outbox};

@@ -1,11 +1,11 @@
 //! `postbox recover` for a stream that may have missed events. It repairs the publication, and tells the next relay to send
 //! the chosen rows. That relay first saves what the slot still has, and replaces it only if it cannot be read.
 
-use super::super::Session;
 use crate::admin::Resend;
 use crate::db::sql::Dialect;
 use crate::error::refused;
 use crate::shared::size_limit::UNLIMITED;
+use crate::table::admin::Session;
 use crate::table::wal::plan::Plan;
 use crate::table::wal::{scan, slot};
 use postbox_engine::SourceError;

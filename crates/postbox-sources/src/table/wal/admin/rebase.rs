@@ -1,7 +1,7 @@
 //! `postbox rebase` for a table whose keys have started over.
 
-use super::super::Session;
 use crate::db::sql::{Dialect, join};
+use crate::table::admin::Session;
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::keys;
 use postbox_engine::SourceError;
