@@ -57,7 +57,7 @@ pub(super) fn links(tree: &Tree) -> Vec<String> {
 }
 
 /// The relative targets of `](target)` outside code, with their lines.
-pub(crate) fn targets(text: &str) -> Vec<(usize, &str)> {
+pub(super) fn targets(text: &str) -> Vec<(usize, &str)> {
     let (mut code, mut found) = (false, Vec::new());
     for (n, line) in text.lines().enumerate() {
         if line.trim_start().starts_with("```") {
@@ -71,7 +71,7 @@ pub(crate) fn targets(text: &str) -> Vec<(usize, &str)> {
 }
 
 /// Resolves `target` relative to the file `from`, removing `.` and `..`.
-pub(crate) fn join(from: &str, target: &str) -> String {
+pub(super) fn join(from: &str, target: &str) -> String {
     let mut parts: Vec<&str> = from.split('/').collect();
     parts.pop();
     for part in target.trim_end_matches('/').split('/') {

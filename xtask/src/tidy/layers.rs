@@ -1,69 +1,178 @@
 //! Checks that imports point one way between the layers that ARCHITECTURE.md describes.
 
 use super::Tree;
+use super::rust::{self, ModulePath};
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// A folder, the path that imports from it start with, and its modules from the lowest layer up.
-const STACKS: &[(&str, &str, &[&str])] = &[
-    (
-        "crates/postbox-relay/src/",
-        "crate::",
-        &[
-            "config",
-            "telemetry",
-            "receive",
-            "streams",
-            "service",
-            "monitor",
-            "http",
-            "dashboard",
-            "run",
-            "verify",
-            "commands",
-            "cli",
+/// The modules of one folder, in rows from the lowest layer up. A module may use only itself and lower rows.
+struct Stack {
+    folder: &'static str,
+    rows: &'static [&'static [&'static str]],
+    /// Whether the rows name all that a path may name. This rules out a detour through a re-export.
+    is_complete: bool,
+}
+
+const STACKS: &[Stack] = &[
+    Stack {
+        folder: "crates/postbox-relay/src/",
+        rows: &[
+            &["config"],
+            &["telemetry"],
+            &["receive"],
+            &["streams"],
+            &["service"],
+            &["monitor"],
+            &["http"],
+            &["dashboard"],
+            &["run"],
+            &["verify"],
+            &["commands"],
+            &["cli"],
         ],
-    ),
-    (
-        "crates/postbox-sources/src/postgres/",
-        "postgres::",
-        &["connection", "schema", "state", "admin", "retention", "log"],
-    ),
+        is_complete: false,
+    },
+    Stack {
+        folder: "crates/postbox-sources/src/",
+        rows: &[
+            &["error", "seeded"],
+            &["admin"],
+            &["db"],
+            &["config"],
+            &["shared"],
+            &["outbox", "table", "keyed", "queue"],
+            &["registry"],
+            &["sandbox", "released", "internal"],
+        ],
+        is_complete: true,
+    },
+    Stack {
+        folder: "crates/postbox-sources/src/outbox/postgres/",
+        rows: &[&["schema"], &["options"], &["state"], &["admin"], &["retention"], &["log"]],
+        is_complete: true,
+    },
 ];
 
-/// No module names a higher layer by its absolute path.
+/// No module names a higher layer, or another module of its own row.
 pub(super) fn check(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
-    for (path, text) in tree.ending(".rs") {
-        let Some((folder, prefix, layers)) = STACKS.iter().find(|(folder, ..)| path.starts_with(folder)) else {
-            continue;
-        };
-        let module = path[folder.len()..].split(['/', '.']).next().unwrap_or_default();
-        let higher: Vec<&str> = layers.iter().copied().skip_while(|layer| *layer != module).skip(1).collect();
-        for (n, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
-            for layer in line.split(prefix).skip(1).flat_map(first_segments).filter(|name| higher.contains(name)) {
-                problems.push(format!(
-                    "{path}:{}: `{module}` must not use `{layer}`; hint: move the shared item down",
-                    n + 1
-                ));
-            }
+
+    for stack in STACKS {
+        for (file, text) in tree.ending(".rs").filter(|(file, _)| file.starts_with(stack.folder)) {
+            problems.extend(stack.problems(file, text));
         }
     }
     problems
 }
 
-/// `a` for `a::b`, and `a` and `c` for `{a::b, c}`.
-fn first_segments(path: &str) -> impl Iterator<Item = &str> {
-    let paths = path.strip_prefix('{').map_or(vec![path], |group| group.split(", ").collect());
-    paths.into_iter().filter_map(|path| path.split(|c: char| !c.is_alphanumeric() && c != '_').next())
+impl Stack {
+    fn row(&self, module: &str) -> Option<usize> {
+        self.rows.iter().position(|row| row.contains(&module))
+    }
+
+    fn problems(&self, file: &str, text: &str) -> Vec<String> {
+        let parent = rust::module_of(&format!("{}mod.rs", self.folder));
+        let module = rust::module_of(file);
+        let Some(layer) = module.get(parent.len()) else { return Vec::new() }; // the folder's own file joins the layers
+
+        let Some(row) = self.row(layer) else {
+            let problem = format!("{file}:1: `{layer}` is in no layer; hint: add it to {}", file!());
+            return Vec::from_iter(self.is_complete.then_some(problem));
+        };
+
+        let mut named = Vec::new();
+        find_paths(text.parse().unwrap_or_default(), &module, &mut named); // the compiler reports invalid tokens
+
+        let mut problems = Vec::new();
+        for (line, path) in named {
+            let Some(used) = path.strip_prefix(&parent[..]).and_then(<[_]>::first) else { continue };
+            let hint = match self.row(used) {
+                Some(used_row) if used_row >= row && used != layer => "move the shared item down",
+                None if self.is_complete => "import it from the module that defines it",
+                _ => continue,
+            };
+            problems.push(format!("{file}:{line}: `{layer}` must not use `{used}`; hint: {hint}"));
+        }
+        problems
+    }
+}
+
+/// Collects the line and the absolute form of each path that starts with `crate` or `super`. It reads tokens, so it also
+/// finds the paths in a macro's arguments.
+fn find_paths(tokens: TokenStream, module: &ModulePath, found: &mut Vec<(usize, ModulePath)>) {
+    let tokens = Vec::from_iter(tokens);
+
+    for (index, token) in tokens.iter().enumerate() {
+        match (&tokens[..index], token) {
+            ([.., TokenTree::Ident(keyword), TokenTree::Ident(name)], TokenTree::Group(body)) if keyword == "mod" => {
+                find_paths(body.stream(), &rust::child(module, name), found);
+            }
+            (_, TokenTree::Group(group)) => find_paths(group.stream(), module, found),
+            ([.., TokenTree::Ident(keyword)], _) if keyword == "in" && index == 1 => {} // as in `pub(in crate::table)`
+            ([.., TokenTree::Ident(_), TokenTree::Punct(a), TokenTree::Punct(b)], _)
+                if a.as_char() == ':' && b.as_char() == ':' => {} // the middle of a path
+            (_, TokenTree::Ident(start)) if start == "crate" || start == "super" => {
+                let paths = expand(&tokens[index..]).into_iter().filter(|path| path.len() > 1);
+                found.extend(paths.map(|path| (start.span().start().line, rust::absolute(module, &path))));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The paths at the start of `tokens`: `a::b` and `a::c` for `a::{b, c}`.
+fn expand(tokens: &[TokenTree]) -> Vec<ModulePath> {
+    match tokens {
+        [TokenTree::Ident(name), TokenTree::Punct(a), TokenTree::Punct(b), rest @ ..]
+            if a.as_char() == ':' && b.as_char() == ':' =>
+        {
+            expand(rest).into_iter().map(|path| [vec![name.to_string()], path].concat()).collect()
+        }
+        [TokenTree::Ident(name), ..] => vec![vec![name.to_string()]],
+        [TokenTree::Group(list), ..] if list.delimiter() == Delimiter::Brace => {
+            let list = Vec::from_iter(list.stream());
+            let is_comma = |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if punct.as_char() == ',');
+            list.split(is_comma).flat_map(expand).collect()
+        }
+        _ => vec![Vec::new()],
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::tree;
 
+    fn problems(file: &str, text: &str) -> usize {
+        super::check(&tree(&[(&format!("crates/{file}"), text)])).len()
+    }
+
     #[test]
     fn an_upward_import_is_found() {
-        let problems = |line| super::check(&tree(&[("crates/postbox-relay/src/service/a.rs", line)])).len();
+        let problems = |line| problems("postbox-relay/src/service/a.rs", line);
         assert_eq!(["use crate::config::run;", "use crate::{client, streams};"].map(problems), [0, 0]);
         assert_eq!(["use crate::cli::Cli;", "use crate::{escape, http};"].map(problems), [1, 1]);
+    }
+
+    #[test]
+    fn an_upward_path_is_found_in_any_spelling() {
+        let problems = |text| problems("postbox-sources/src/db/a.rs", text);
+        for text in [
+            "use super::super::table::Table;",
+            "use crate::{\n    admin::Finding,\n    table::Table,\n};",
+            "fn a() { format!(\"{}\", crate::table::NAME); }",
+            "mod tests { use super::super::super::table; }",
+        ] {
+            assert_eq!(problems(text), 1, "{text}");
+        }
+        for text in ["// crate::table", "mod tests { use super::super::location; }", "pub(crate) fn a() {}"] {
+            assert_eq!(problems(text), 0, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_peer_a_re_export_and_an_unlisted_module_are_found() {
+        assert_eq!(problems("postbox-sources/src/keyed/a.rs", "use crate::table::Table;"), 1);
+        assert_eq!(problems("postbox-sources/src/keyed/a.rs", "use crate::SourceConfig;"), 1);
+        assert_eq!(problems("postbox-sources/src/sandbox.rs", "use crate::released::open;"), 1);
+        assert_eq!(problems("postbox-sources/src/new.rs", ""), 1);
     }
 }

@@ -3,10 +3,12 @@
 
 mod crates;
 mod documents;
+mod exports;
 mod layers;
 mod mutations;
 mod public_api;
 mod requirements;
+mod rust;
 mod text;
 
 use crate::{Reported, shell};
@@ -15,7 +17,6 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 pub(crate) use crates::names as crate_names;
-pub(crate) use documents::{join, targets};
 
 /// The repository's text files by path.
 #[derive(Default)]
@@ -80,7 +81,8 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         text::sleeps,
         crates::dependencies,
         layers::check,
-        public_api::check,
+        public_api::listed,
+        public_api::internal,
         documents::changelog,
         documents::decisions,
         documents::links,

@@ -1,46 +1,56 @@
 //! Keeps the public API of the internal crates from growing by accident, because each public item is promised forever.
 
-use super::Tree;
+use super::{Tree, exports};
+use std::collections::BTreeSet;
+use syn::Item;
 
-/// The number of `pub` declarations in each internal crate. Change one only for an item that users need.
-const PUBLIC_ITEMS: &[(&str, usize)] = &[
-    ("postbox-auth", 28),
-    ("postbox-engine", 216),
-    ("postbox-input", 23),
-    ("postbox-postgres", 0),
-    ("postbox-sinks", 126),
-    ("postbox-sources", 193),
-];
+/// The crates whose exported paths are listed in `xtask/api/`.
+const CRATES: &[&str] =
+    &["postbox-auth", "postbox-engine", "postbox-input", "postbox-postgres", "postbox-sinks", "postbox-sources"];
 
-const KEYWORDS: &[&str] = &["async", "const", "enum", "fn", "mod", "static", "struct", "trait", "type", "unsafe"];
-
-pub(super) fn check(tree: &Tree) -> Vec<String> {
-    PUBLIC_ITEMS.iter().filter_map(|&(name, expected)| problem(tree, name, expected)).collect()
+/// Each crate exports exactly the paths in its list.
+pub(super) fn listed(tree: &Tree) -> Vec<String> {
+    CRATES.iter().flat_map(|name| differences(tree, name)).collect()
 }
 
-fn problem(tree: &Tree, name: &str, expected: usize) -> Option<String> {
-    let source = format!("crates/{name}/src/");
-    let is_promised = |path: &str| path.strip_prefix(&source).is_some_and(|file| !file.starts_with("internal"));
-    let found: usize = tree.ending(".rs").filter(|(path, _)| is_promised(path)).map(|(_, text)| count(text)).sum();
-    (found != expected).then(|| {
+fn differences(tree: &Tree, name: &str) -> Vec<String> {
+    let list = format!("xtask/api/{name}.txt");
+    let promised = BTreeSet::from_iter(tree.get(&list).unwrap_or_default().lines().map(String::from));
+    let exported = match exports::list(tree, &format!("crates/{name}/src/")) {
+        Ok(exported) => exported,
+        Err(problem) => return vec![problem],
+    };
+
+    let added = exported.difference(&promised).map(|path| {
         format!(
-            "{source}lib.rs:1: {found} public items, expected {expected}; hint: keep released items, and put what only \
-             sibling crates need into `internal`, or mark it #[doc(hidden)]; for an item that users need, update {}",
-            file!()
+            "{list}:1: `{path}` is public, but not listed; hint: list it if users need it; export what only sibling \
+             crates need from `internal`, or mark it #[doc(hidden)]"
         )
-    })
+    });
+    let removed = promised
+        .difference(&exported)
+        .map(|path| format!("{list}:1: `{path}` is no longer public; hint: a released path keeps a re-export"));
+    added.chain(removed).collect()
 }
 
-/// Counts the `pub` declarations without `#[doc(hidden)]`. The lint `unreachable_pub` ensures that users can reach them.
-fn count(text: &str) -> usize {
-    let mut is_hidden = false;
-    let mut items = 0;
-    for line in text.lines().map(str::trim) {
-        let keyword = line.strip_prefix("pub ").and_then(|rest| rest.split(' ').next());
-        items += usize::from(!is_hidden && keyword.is_some_and(|keyword| KEYWORDS.contains(&keyword)));
-        is_hidden = line == "#[doc(hidden)]" || is_hidden && (line.starts_with("#[") || line.starts_with("///"));
+/// A crate's `internal` is one file that only re-exports. The code belongs in a module that names its job.
+pub(super) fn internal(tree: &Tree) -> Vec<String> {
+    let has_code = |(file, text): &(&str, &str)| {
+        let only_re_exports = || syn::parse_file(text).is_ok_and(|parsed| parsed.items.iter().all(is_re_export));
+        file.contains("/src/internal/") || file.ends_with("/src/internal.rs") && !only_re_exports()
+    };
+
+    let problem =
+        |(file, _)| format!("{file}:1: `internal` may only re-export; hint: move the code to a private module");
+    tree.ending(".rs").filter(has_code).map(problem).collect()
+}
+
+fn is_re_export(item: &Item) -> bool {
+    match item {
+        Item::Use(_) => true,
+        Item::Mod(module) => module.content.as_ref().is_some_and(|(_, items)| items.iter().all(is_re_export)),
+        _ => false,
     }
-    items
 }
 
 #[cfg(test)]
@@ -49,12 +59,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_new_promised_item_is_found() {
-        let found = |path, text| problem(&tree(&[("crates/a/src/lib.rs", "pub fn old() {}\n"), (path, text)]), "a", 1);
-        assert!(found("crates/a/src/new.rs", "impl A {\n    pub async fn new() {}\n}\n").is_some());
-        assert!(found("crates/a/src/new.rs", "#[doc(hidden)]\npub fn hidden() {}\npub struct New;\n").is_some());
-        assert_eq!(found("crates/a/src/new.rs", "#[doc(hidden)]\n#[derive(Debug)]\npub struct New;\n"), None);
-        assert_eq!(found("crates/a/src/new.rs", "pub(crate) fn new() {}\n"), None);
-        assert_eq!(found("crates/a/src/internal.rs", "pub fn new() {}\n"), None);
+    fn a_new_and_a_removed_path_are_found() {
+        let found = |lib| differences(&tree(&[("crates/a/src/lib.rs", lib), ("xtask/api/a.txt", "old\n")]), "a").len();
+        assert_eq!(found("pub fn old() {}"), 0);
+        assert_eq!(found("pub fn old() {} pub fn new() {}"), 1);
+        assert_eq!(found("pub fn renamed() {}"), 2);
+    }
+
+    #[test]
+    fn code_in_internal_is_found() {
+        let found = |file, text| internal(&tree(&[(file, text)])).len();
+        assert_eq!(found("crates/a/src/internal.rs", "pub use crate::b::C; pub mod d { pub use crate::d::*; }"), 0);
+        assert_eq!(found("crates/a/src/internal.rs", "pub mod d { pub fn e() {} }"), 1);
+        assert_eq!(found("crates/a/src/internal/queue.rs", ""), 1);
     }
 }
