@@ -1,7 +1,7 @@
 //! The command line of `cargo x`.
 
 use crate::tools::{self, Level};
-use crate::{builds, dist, guide, mutate, semver, shell, tidy, tiers};
+use crate::{builds, dist, mutate, semver, shell, tidy, tiers};
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use serde_json::json;
@@ -32,13 +32,11 @@ const EXAMPLES: &str = "Examples:
   cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
   cargo x mutate                            Remove each safety mechanism in turn and check that its test fails
   cargo x mutate case_r1                    Run only the mutations that match `case_r1`
-  cargo x soak --minutes 30                 Track memory, backlog and recovery through a 10-minute broker outage
   cargo x bench peers                       Compare postbox with Debezium and the textbook polling loop
   cargo x bench peers --part drain          Take only one of these measurements
   cargo x bench cost idle --small           Smoke-test two benchmarks
   cargo x dist                              Build a tarball and a Debian package in target/dist
   cargo x installation package deploy       Test the Debian package and the files in deploy/
-  cargo x guide                             Build the guide as HTML in target/guide
   cargo x services                          Run PostgreSQL and Kafka until Ctrl-C
   cargo x ci                                Run the checks required before a merge";
 
@@ -66,8 +64,6 @@ enum Task {
         #[arg(default_value = "", hide_default_value = true)]
         filter: String,
     },
-    /// Run a long, steady load with a broker outage in the middle, tracking memory and the backlog's size and age
-    Soak(ForHarness),
     /// Run benchmarks (see docs/benchmarks.md). Prints one line of JSON per scenario
     Bench(ForHarness),
     /// Build the relay with all connectors, as a tarball and a Debian package in target/dist
@@ -76,8 +72,6 @@ enum Task {
     Installation(ForHarness),
     /// Check with cargo-semver-checks that programs written for the last release still compile
     Semver,
-    /// Build the guide as HTML with mdBook
-    Guide,
     /// Run PostgreSQL and Kafka on free ports until Ctrl-C
     Services,
     /// Lint the repository: file sizes, forbidden words, crate dependencies, documents and requirements
@@ -97,7 +91,7 @@ struct ForHarness {
 
 pub fn main() -> ExitCode {
     let task = Args::parse().task;
-    let prints_json = !matches!(task, Task::Services | Task::Guide | Task::Ci);
+    let prints_json = !matches!(task, Task::Services | Task::Ci);
     crate::exit_code(prints_json, || run(task))
 }
 
@@ -105,12 +99,11 @@ fn run(task: Task) -> Result<()> {
     match task {
         Task::Test(options) => tiers::run(&options),
         Task::Sim { seeds, seed, debug } => sim(seed, seeds, debug),
-        Task::Crash(_) | Task::Soak(_) | Task::Bench(_) | Task::Services => in_harness(Level::Servers),
+        Task::Crash(_) | Task::Bench(_) | Task::Services => in_harness(Level::Servers),
         Task::Installation(_) => in_harness(Level::Release),
         Task::Mutate { filter } => tools::require(Level::Servers).and_then(|()| mutate::run(&filter)),
         Task::Dist(options) => dist::run(&options),
         Task::Semver => semver::check().map(|()| println!("{}", json!({ "compatible": true }))),
-        Task::Guide => guide::guide(),
         Task::Tidy => tidy::run(),
         Task::Ci => shell::run(shell::command("bash", &[".ci/run"])),
     }

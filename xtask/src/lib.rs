@@ -8,7 +8,6 @@
 pub mod builds;
 mod commands;
 pub mod dist;
-mod guide;
 mod lean;
 mod mutate;
 mod outcome;

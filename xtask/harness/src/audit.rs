@@ -1,4 +1,4 @@
-//! Verifies deliveries for the crash, soak and benchmark runs. [`Audit`] is pure and counts lost, reordered and
+//! Verifies deliveries for the crash and benchmark runs. [`Audit`] is pure and counts lost, reordered and
 //! duplicated events by key and sequence number. [`Listener`] feeds it from all partitions of a Kafka topic.
 
 use crate::world::{PARTITIONS, TOPIC};

@@ -1,4 +1,4 @@
-//! Load generators for benchmarks and soak runs. They write numbered events, one per transaction.
+//! Load generators for the benchmarks. They write numbered events, one per transaction.
 //!
 //! Event `n` has aggregate `n % KEYS` and sequence number `n / KEYS + 1`. Event numbers are dealt round-robin to the
 //! writers, so each aggregate has a single writer. The expected deliveries are therefore known without querying the

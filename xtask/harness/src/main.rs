@@ -12,7 +12,6 @@ mod receive_world;
 mod relay;
 mod servers;
 mod sink_world;
-mod soak;
 mod source_world;
 mod world;
 
@@ -26,8 +25,6 @@ use xtask::{Reported, builds, dist, shell, tools};
 enum Task {
     /// Kill real relays, brokers or databases under load
     Crash(crash::Options),
-    /// Run a long, steady load with a broker outage in the middle
-    Soak(soak::Options),
     /// Run benchmarks (see docs/benchmarks.md). Prints one line of JSON per scenario
     Bench {
         #[arg(required = true)]
@@ -54,14 +51,13 @@ enum Task {
 
 fn main() -> ExitCode {
     let task = Task::parse();
-    let prints_json = matches!(task, Task::Crash(_) | Task::Soak(_) | Task::Bench { .. } | Task::Installation(_));
+    let prints_json = matches!(task, Task::Crash(_) | Task::Bench { .. } | Task::Installation(_));
     xtask::exit_code(prints_json, || run(task))
 }
 
 fn run(task: Task) -> Result<()> {
     match task {
         Task::Crash(options) => crash::run(options),
-        Task::Soak(options) => soak::run(options),
         Task::Bench { scenarios, scale } => bench::run(scenarios, scale),
         Task::Textbook { args } => xtask_textbook::run(&args),
         Task::Worker { url } => crash::worker(&url),

@@ -1,4 +1,4 @@
-//! The temporary environment for crash, soak and benchmark runs: PostgreSQL 15 with a migrated database, Kafka with a
+//! The temporary environment for crash and benchmark runs: PostgreSQL 15 with a migrated database, Kafka with a
 //! topic, and the `postbox` binary. The servers use free local ports.
 //!
 //! The harness uses postbox only as a user would: through its binary, tables and topic.

@@ -50,7 +50,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 }
 
 /// Dead rows and sizes of the outbox's tables.
-pub(crate) async fn tables(client: &Client) -> Result<Map<String, Value>> {
+async fn tables(client: &Client) -> Result<Map<String, Value>> {
     let row = |row: &Row| {
         let (dead, table, index): (i64, i64, i64) = (row.get(1), row.get(2), row.get(3));
         (row.get(0), json!({ "dead_rows": dead, "table_bytes": table, "index_bytes": index }))
@@ -68,11 +68,6 @@ const TABLES: &str =
     "SELECT CASE WHEN relname LIKE 'outbox%' THEN 'outbox' ELSE relname::text END, sum(n_dead_tup)::bigint,
     sum(pg_table_size(relid))::bigint, sum(pg_indexes_size(relid))::bigint
     FROM pg_stat_user_tables WHERE schemaname = 'postbox' GROUP BY 1 ORDER BY 1";
-
-/// Returns the server's cumulative WAL bytes and this database's statement count.
-pub(crate) async fn spent(client: &Client) -> Result<[i64; 2]> {
-    Ok([lsn(client).await?, client.query_one(STATEMENTS, &[]).await?.get(0)])
-}
 
 async fn lsn(client: &Client) -> Result<i64> {
     Ok(client.query_one("SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint", &[]).await?.get(0))

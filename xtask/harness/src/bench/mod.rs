@@ -19,7 +19,6 @@ mod schedule;
 mod sinks;
 mod workers;
 
-pub(crate) use cost::{spent, tables};
 
 use crate::audit::{Audit, Mismatch, Seen};
 use crate::world::World;
