@@ -4,6 +4,7 @@
 pub use crate::admin::inbox::{Inbox, InboxUse};
 pub use crate::admin::leases::{HeldLease, LeaseReport, Takeover};
 pub use crate::admin::scan::{NOT_REPLAYABLE, Scanned, Visit};
+pub use crate::registry::dialect::{Dialect, MigrateRequest, Unsupported};
 pub use crate::registry::{OwnOutbox, SourceOptions, open_inbox};
 
 pub mod capture {

@@ -1,5 +1,7 @@
 //! The list of sources. Each implements [`SourceOptions`] here, and the relay's configuration selects one.
 
+pub(crate) mod dialect;
+
 use crate::admin::Admin;
 use crate::admin::inbox::Inbox;
 use crate::config::SourceConfig;
@@ -20,7 +22,7 @@ use crate::outbox::sqlite::{SqliteAdmin, SqliteGroup};
 use crate::outbox::stream::{ReadOptions, Stream, require_one_shard};
 use crate::shared::boxed::BoxGroup;
 #[cfg(feature = "postgres")]
-use crate::table::{self, Table, TableAdmin};
+use crate::table::{self, Table};
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +113,7 @@ impl SourceOptions for OwnOutbox {
 #[cfg(feature = "postgres")]
 impl SourceOptions for Table {
     fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
-        Ok(Arc::new(TableAdmin::new(self)))
+        Ok(table::open_admin(self))
     }
 
     fn group(

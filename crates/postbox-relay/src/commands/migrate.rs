@@ -8,8 +8,8 @@ use crate::config::{Database, Settings, show_duration};
 use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
-use postbox::schema::MYSQL;
 use postbox_sources::admin::{Migrated, Roles};
+use postbox_sources::internal::{Dialect, MigrateRequest};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -41,7 +41,7 @@ pub(crate) struct Args {
     print: bool,
     /// Print the SQL for this database instead of the configured one
     #[arg(long, requires = "print", ignore_case = true)]
-    dialect: Option<script::Dialect>,
+    dialect: Option<script::DialectArg>,
     /// Omit BEGIN and COMMIT, for a migration tool that runs the SQL in its own transaction
     #[arg(long, requires = "print")]
     no_transaction: bool,
@@ -66,24 +66,26 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return script::run(service, args);
     }
     super::config::note_missing_url(&service.settings);
+
     let mut databases = args.targets(&service.settings);
     let selected = Settings::select(databases.clone(), args.source.as_deref());
-    if let Some(database) = selected.as_ref().ok().filter(|database| database.location().is_mysql()) {
-        check_mysql_args(*database, args, &args.parts_for(&service.settings, *database))?;
+    if let Ok(database) = &selected {
+        // A build without the database's driver cannot start the task below, and this error says what still works.
+        args.request(&service.settings, *database)?;
     }
     if args.source.is_some() || databases.is_empty() {
         let name = selected?.name;
         databases.retain(|database| database.name == name);
     }
+
     for_each_database(service, databases, async |database| {
+        let parts = args.request(&service.settings, database)?.parts;
+
         if let Some(warning) = service.install_warning(database).await? {
             console::notice(&format!("warning: {warning}"));
             confirm_old_sqlite(database, Confirm { yes: args.yes })?;
         }
-        let parts = args.parts_for(&service.settings, database);
-        if parts.contains(&"queue") && database.location().sqlite_path().is_some() {
-            return Err(Failure::usage("there is no queue for SQLite").remedy("use PostgreSQL, MySQL or MariaDB"));
-        }
+
         for part in &parts {
             report(database, part, service.migrate(database, part).await?);
         }
@@ -97,6 +99,23 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 }
 
 impl Args {
+    /// What to do in one database, if its dialect can.
+    fn request<'a>(&'a self, settings: &Settings, database: Database<'a>) -> Result<MigrateRequest<'a>, Failure> {
+        let request = MigrateRequest {
+            schema: &database.section.schema,
+            parts: self.parts_for(settings, database),
+            is_printed: self.print,
+            omits_transaction: self.no_transaction,
+            roles: self.roles.as_ref(),
+            installed: self.from,
+        };
+
+        match Dialect::of(&database.location()).check(&request) {
+            Ok(()) => Ok(request),
+            Err(unsupported) => Err(Failure::usage(unsupported.problem).remedy(unsupported.hint)),
+        }
+    }
+
     /// The outboxes and queues that get at least one part.
     fn targets<'a>(&self, settings: &'a Settings) -> Vec<Database<'a>> {
         settings.stores().into_iter().filter(|database| !self.parts_for(settings, *database).is_empty()).collect()
@@ -163,26 +182,6 @@ fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_cha
         let retention = show_duration(database.section.retention);
         notice(format!("published events are now kept for {retention}; restart any relay that has another retention"));
     }
-}
-
-fn check_mysql_args(database: Database<'_>, args: &Args, parts: &[&str]) -> Result<(), Failure> {
-    if let Some(name) = parts.iter().find(|name| MYSQL.iter().all(|part| part.name != **name)) {
-        let problem = format!("there is no {name} for MySQL and MariaDB");
-        return Err(Failure::usage(problem).remedy("use one of: outbox, inbox, queue, requests"));
-    }
-    if args.roles.is_some() && parts.iter().any(|part| !["outbox", "queue"].contains(part)) {
-        let schema = database.section.schema.replace('`', "``");
-        let grant = format!("one grant is enough: GRANT EXECUTE ON `{schema}`.* TO the service's user");
-        return Err(
-            Failure::usage("on MySQL and MariaDB, --roles applies only to the outbox and the queue").remedy(grant)
-        );
-    }
-    if !cfg!(feature = "mysql") && !args.print && !parts.contains(&"outbox") {
-        let hint =
-            format!("run `postbox migrate {} --print | mysql`, or rebuild with `--features mysql`", parts.join(" "));
-        return Err(Failure::usage("this build lacks MySQL support, and can only print the SQL").remedy(hint));
-    }
-    Ok(())
 }
 
 fn roles(text: &str) -> Result<Roles, String> {

@@ -20,8 +20,9 @@ mod target;
 #[cfg(feature = "server-tests")]
 mod tests;
 
-pub use script::script;
 #[cfg(feature = "postgres")]
-pub(crate) use script::{checksum, quote};
+pub(crate) use script::checksum;
+pub(crate) use script::quote;
+pub use script::script;
 #[cfg(feature = "mysql")]
 pub(crate) use {error::failed, migrate::migrate, publish::publish, target::Target};
