@@ -13,7 +13,7 @@ use crate::registry::{Databases, OwnOutbox, SourceOptions};
 use crate::released::source::AnyGroup;
 use crate::shared::boxed::BoxGroup;
 #[cfg(feature = "postgres")]
-use crate::table::{Table, TableAdmin};
+use crate::table::{self, Table};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Ad
 /// Creates the admin interface of an existing outbox table or event store, without connecting.
 #[cfg(feature = "postgres")]
 pub fn open_table_admin(table: &Table) -> Arc<dyn Admin> {
-    Arc::new(TableAdmin::new(table))
+    table::open_admin(table)
 }
 
 /// Creates the admin interface of a DynamoDB outbox, without connecting.

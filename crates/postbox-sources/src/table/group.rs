@@ -1,9 +1,14 @@
-//! Opens a stream on a table, unless it asks for something that the table cannot do.
+//! Opens a stream or the admin interface of a table. This is where the polled and the WAL implementations are chosen.
 
+use super::admin::TableAdmin;
+use super::admin::backend::Backend;
+use super::admin::polled::PolledBackend;
 use super::definition::{Table, TableKind};
 use super::leases::TableLeases;
 use super::polled::PolledTerm;
 use super::wal::Pump;
+use super::wal::admin::WalBackend;
+use crate::admin::Admin;
 use crate::config::{SourceConfig, Told};
 use crate::error::refused;
 use crate::shared::boxed::BoxGroup;
@@ -12,6 +17,16 @@ use crate::shared::lease::LeasedGroup;
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 
+/// Creates the admin interface without connecting.
+pub(crate) fn open_admin(table: &Table) -> Arc<dyn Admin> {
+    let backend: Arc<dyn Backend> = match &table.wal {
+        Some(wal) => Arc::new(WalBackend::new(wal.clone())),
+        None => Arc::new(PolledBackend),
+    };
+    Arc::new(TableAdmin::new(table, backend))
+}
+
+/// Opens a stream, unless it asks for something that the table cannot do.
 pub(crate) fn open_group(
     table: &Table,
     config: &SourceConfig,

@@ -27,6 +27,5 @@ pub(crate) mod wal;
 pub use definition::{Table, TableKind};
 pub use options::{TableOptions, WalOptions};
 
-pub(crate) use admin::TableAdmin;
-pub(crate) use group::open_group;
+pub(crate) use group::{open_admin, open_group};
 pub(crate) use inbox::SqlInbox;

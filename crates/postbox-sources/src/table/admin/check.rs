@@ -17,19 +17,7 @@ use crate::table::state::{lease, schema};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-pub(super) async fn check(table: &Arc<Table>) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let checked = match &table.wal {
-        Some(wal) => Box::pin(crate::table::wal::admin::check::run(table, wal, &mut findings)).await,
-        None => run(table, &mut findings).await,
-    };
-    if let Err(error) = checked {
-        findings.push(failed(&error));
-    }
-    findings
-}
-
-async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
     // The mapping is worth seeing before anything is installed.
     let installed = match schema::require(&connection, table).await {
@@ -87,7 +75,7 @@ async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), Sour
                 Rehearsals::open(&connection, &mapping, &stored.stream, true).await?;
             }
         }
-        check_privileges(&connection, &mapping).await?;
+        check_privileges(&connection, &mapping, &[]).await?;
         findings.push(passed("privileges: the relay can read events and record their delivery".into()));
     }
     Ok(())
@@ -396,8 +384,12 @@ async fn storage(connection: &Connection, mapping: &Mapping) -> Result<Vec<Findi
         .collect())
 }
 
-/// Runs each kind of write on no rows.
-pub(crate) async fn check_privileges(connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
+/// Runs each kind of write on no rows. The relay also inserts into and updates `other_tables`.
+pub(crate) async fn check_privileges(
+    connection: &Connection,
+    mapping: &Mapping,
+    other_tables: &[String],
+) -> Result<(), SourceError> {
     let mut statements = Vec::new();
     for name in &schema::TABLES[1..] {
         let table = mapping.table.side_table(name);
@@ -406,11 +398,9 @@ pub(crate) async fn check_privileges(connection: &Connection, mapping: &Mapping)
             statements.push(format!("UPDATE {table} SET stream = stream WHERE false; DELETE FROM {table} WHERE false"));
         }
     }
-    if mapping.table.wal.is_some() {
-        for table in ["slot", "event"].map(|name| mapping.table.wal_table(name)) {
-            statements.push(format!("INSERT INTO {table} SELECT * FROM {table} WHERE false"));
-            statements.push(format!("UPDATE {table} SET stream = stream WHERE false"));
-        }
+    for table in other_tables {
+        statements.push(format!("INSERT INTO {table} SELECT * FROM {table} WHERE false"));
+        statements.push(format!("UPDATE {table} SET stream = stream WHERE false"));
     }
     if mapping.table.options.delete_after.is_some() {
         statements.push(format!("DELETE FROM {} WHERE false", mapping.name));

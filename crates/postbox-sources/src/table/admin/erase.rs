@@ -2,6 +2,7 @@
 //! keeps only errors.
 
 use super::Session;
+use super::filter::stream_list;
 use crate::admin::acts::{Act, Selection, Verb};
 use crate::admin::erasure::{Erased, Erasure, FINISHED_SQL};
 use crate::db::sql::join;
@@ -45,16 +46,12 @@ impl Session {
 
     /// The streams as a SQL list, which is never empty.
     fn names(&self, streams: &[String]) -> String {
-        self.mapping.dialect.literals(streams.iter().map(String::as_str).chain([""]))
+        stream_list(self.mapping.dialect, streams)
     }
 
     /// The condition for the aggregate's rows in the mapped table, if that is postbox's own.
     fn owned_rows(&self, erasure: &Erasure, streams: &[String]) -> Option<String> {
-        let condition = erasure.condition_in(self.mapping.dialect);
-        match self.is_wal() {
-            true => Some(format!("{condition} AND stream IN {}", self.names(streams))),
-            false => self.mapping.table.is_own.then_some(condition),
-        }
+        self.backend.owned_rows(&self.mapping, erasure, streams)
     }
 
     /// The condition for the aggregate's held rows. Their names may be cut, so a stored event is found by its key too.
@@ -94,10 +91,7 @@ impl Session {
             }
         };
         let counts = self.connection.query_one(ACTION, sql).await?;
-        let out_of_reach = match &table.wal {
-            Some(wal) => Some(format!("{}, and the events that are still in the WAL", wal.subject())),
-            None => (!table.is_own).then(|| format!("the rows of {}, which can still be sent", table.options.name)),
-        };
+        let out_of_reach = self.backend.out_of_reach(table);
         let (events, unpublished) = (counts.int(0).unsigned_abs(), counts.int(1).unsigned_abs());
         Ok(Erased { events, unpublished, out_of_reach, ..Erased::default() })
     }

@@ -172,17 +172,10 @@ impl Session {
             });
             traces.extend(replays.iter().map(HeldRow::trace));
         }
-        if traces.is_empty() && self.is_wal() {
-            return Err(refused(format!(
-                "event {event_id} is neither held nor in the spool; hint: it was published, is still in the WAL, or was never \
-                 committed, and a WAL source keeps no record of which"
-            )));
-        }
-        if traces.is_empty() && self.mapping.deletes() {
-            return Err(refused(format!(
-                "table {} has no event {event_id}; hint: it was never committed, or it was published and then deleted",
-                self.mapping.description.label()
-            )));
+        if traces.is_empty()
+            && let Some(explanation) = self.backend.explain_missing_event(&self.mapping, event_id)
+        {
+            return Err(refused(explanation));
         }
         Ok(traces)
     }
@@ -254,11 +247,12 @@ impl Session {
 
     pub(super) async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
         lease::find(&self.connection, &self.mapping, stream).await?; // fails if a relay would refuse the stream
+        self.backend.preview(self, stream).await
+    }
+
+    pub(super) async fn preview_table(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
         if self.mapping.table.is_own {
             return Ok(None);
-        }
-        if self.is_wal() {
-            return self.preview_row().await;
         }
         let (keys, is_pending) = self.sample_keys(stream, 1).await?;
         let fetcher = Fetcher::new(self.mapping.clone(), Detail::Full, PREVIEW_BYTES_MAX);

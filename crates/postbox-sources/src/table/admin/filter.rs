@@ -78,6 +78,11 @@ impl Session {
     }
 }
 
+/// The streams as a SQL list, which is never empty.
+pub(crate) fn stream_list(dialect: Dialect, streams: &[String]) -> String {
+    dialect.literals(streams.iter().map(String::as_str).chain([""]))
+}
+
 /// Selects the rows of a mapped table.
 pub(crate) struct RowFilter<'a> {
     pub(crate) mapping: &'a Mapping,

@@ -1,5 +1,6 @@
 //! Implements [`Admin`] for a table. Each call maps the table again, so it sees the same schema as a relay would.
 
+pub(super) mod backend;
 pub(super) mod backlog;
 pub(super) mod check;
 mod erase;
@@ -7,6 +8,7 @@ mod events;
 pub(super) mod filter;
 mod operations;
 mod pause;
+pub(super) mod polled;
 mod scan;
 mod status;
 mod streams;
@@ -26,6 +28,7 @@ use crate::admin::{
 use crate::db::sql::{Connection, Purpose};
 use crate::error::refused;
 use async_trait::async_trait;
+use backend::Backend;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,8 +38,9 @@ use uuid::Uuid;
 /// The most original ids that are remembered.
 const KNOWN_IDS_MAX: usize = 10_000;
 
-pub(crate) struct TableAdmin {
+pub(super) struct TableAdmin {
     table: Arc<Table>,
+    backend: Arc<dyn Backend>,
     /// A call takes the connection, and returns it only after success. A cancelled call thereby ends its transaction.
     idle: Mutex<Option<Connection>>,
     /// The ids that `event_uuid` has converted. Finding a text id by its UUID alone would scan the table.
@@ -45,6 +49,7 @@ pub(crate) struct TableAdmin {
 
 /// What one call works with.
 pub(super) struct Session {
+    backend: Arc<dyn Backend>,
     pub(super) connection: Connection,
     pub(super) mapping: Arc<Mapping>,
     /// The streams that read the table.
@@ -54,11 +59,11 @@ pub(super) struct Session {
 }
 
 impl TableAdmin {
-    pub(crate) fn new(table: &Table) -> TableAdmin {
-        TableAdmin { table: Arc::new(table.clone()), idle: Mutex::default(), known_ids: Mutex::default() }
+    pub(super) fn new(table: &Table, backend: Arc<dyn Backend>) -> TableAdmin {
+        TableAdmin { table: Arc::new(table.clone()), backend, idle: Mutex::default(), known_ids: Mutex::default() }
     }
 
-    async fn open(&self) -> Result<Session, SourceError> {
+    pub(super) async fn open(&self) -> Result<Session, SourceError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         let connection = match idle {
             Some(connection) if connection.now().await.is_ok() => connection,
@@ -67,7 +72,14 @@ impl TableAdmin {
         let mapping = schema::open(&connection, &self.table).await?;
         let streams = lease::streams(&connection, &mapping).await?;
         let known_ids = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Ok(Session { connection, mapping, streams, known_ids, filter: Filter::default() })
+        Ok(Session {
+            backend: self.backend.clone(),
+            connection,
+            mapping,
+            streams,
+            known_ids,
+            filter: Filter::default(),
+        })
     }
 
     /// Like `open`, for a call that applies a filter. A connection with a changed timeout is not reused.
@@ -79,7 +91,7 @@ impl TableAdmin {
         Ok(session)
     }
 
-    fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
+    pub(super) fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
         if result.is_ok() && session.filter.timeout.is_none() {
             *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.connection);
         }
@@ -101,12 +113,7 @@ macro_rules! in_session {
 #[async_trait]
 impl Admin for TableAdmin {
     fn name(&self) -> &'static str {
-        match self.table.kind {
-            _ if self.table.is_own => "MySQL",
-            super::TableKind::Outbox if self.table.wal.is_none() => "type = \"table\"",
-            super::TableKind::EventStore => "type = \"event_store\"",
-            super::TableKind::Outbox | super::TableKind::Wal => "type = \"wal\"",
-        }
+        self.backend.name(&self.table)
     }
 
     async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
@@ -121,7 +128,11 @@ impl Admin for TableAdmin {
     }
 
     async fn check(&self) -> Vec<Finding> {
-        Box::pin(check::check(&self.table)).await
+        let mut findings = Vec::new();
+        if let Err(error) = self.backend.check(&self.table, &mut findings).await {
+            findings.push(check::failed(&error));
+        }
+        findings
     }
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
@@ -147,21 +158,16 @@ impl Admin for TableAdmin {
     }
 
     async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
-        in_session!(self.check_slot(stream))
+        let session = self.open().await?;
+        self.finish(self.backend.check_stream(&session, stream).await, session)
     }
 
     async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
-        if self.table.wal.is_none() {
-            return Ok(Vec::new());
-        }
-        in_session!(self.slots())
+        self.backend.slots(self).await
     }
 
     async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
-        if self.table.wal.is_none() {
-            return Ok(None);
-        }
-        in_session!(self.log_positions(stream)).map(Some)
+        self.backend.log_positions(self, stream).await
     }
 
     async fn preview(&self, stream: &str) -> Result<Option<Preview>, SourceError> {
@@ -177,7 +183,7 @@ impl Admin for TableAdmin {
             return Ok(None);
         }
         let session = self.open().await?;
-        let ids = if session.is_wal() { Box::pin(session.wal_ids()).await? } else { session.mapping.ids.clone() };
+        let ids = self.backend.ids(&session).await?;
         let uuid = ids.uuid(original_id);
         let mut known = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_IDS_MAX {
@@ -241,7 +247,7 @@ impl Admin for TableAdmin {
             }
             _ => Err(refused(format!(
                 "postbox never inserts into your table {}; hint: write the event as your application does",
-                self.table.wal.as_ref().map_or(self.table.options.name.clone(), |wal| wal.subject())
+                self.backend.subject(&self.table)
             ))),
         }
     }
@@ -252,8 +258,8 @@ impl Admin for TableAdmin {
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         let migrated = Box::pin(schema::migrate(&self.table, part)).await?;
-        if self.table.wal.is_some() && part == "outbox" {
-            in_session!(self.create_publication())?;
+        if part == "outbox" {
+            self.backend.finish_migration(self).await?;
         }
         Ok(migrated)
     }
@@ -277,11 +283,13 @@ impl Admin for TableAdmin {
     }
 
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
-        in_session!(self.rebase())
+        let session = self.open().await?;
+        self.finish(self.backend.rebase(&session).await, session)
     }
 
     async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
-        in_session!(self.plan_recovery(stream, resend))
+        let session = self.open().await?;
+        self.finish(self.backend.plan_recovery(&session, stream, resend).await, session)
     }
 
     async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {

@@ -16,22 +16,26 @@ impl Session {
     pub(super) async fn count(&self, act: &Act) -> Result<Counts, SourceError> {
         self.refuse_unsupported(act)?;
         let (mapping, now) = (&*self.mapping, self.connection.now().await?);
-        if act.verb == Verb::Replay && self.is_wal() {
-            return self.count_retained(act, now).await;
+        if act.verb == Verb::Replay {
+            return self.backend.count_replay(self, act, now).await;
         }
-        let states = if act.verb == Verb::Replay {
-            let (state, filter) = (self.replay_state(act)?.0, self.table_filter(&act.selection, now)?);
-            format!("SELECT {state} AS postbox_state FROM {} WHERE {filter}", mapping.name)
-        } else {
-            let (streams, affected) = (self.stream_names(act.selection.stream.as_deref())?, self.affected(act, now));
-            format!(
-                "SELECT {} AS postbox_state FROM {} h WHERE h.stream IN {} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {})",
-                act.counted_state(&affected),
-                mapping.table.side_table("held"),
-                mapping.dialect.literals(streams.iter().map(String::as_str).chain([""])),
-                self.held_filter(&act.selection, now),
-            )
-        };
+        let (streams, affected) = (self.stream_names(act.selection.stream.as_deref())?, self.affected(act, now));
+        let states = format!(
+            "SELECT {} AS postbox_state FROM {} h WHERE h.stream IN {} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} OR {})",
+            act.counted_state(&affected),
+            mapping.table.side_table("held"),
+            mapping.dialect.literals(streams.iter().map(String::as_str).chain([""])),
+            self.held_filter(&act.selection, now),
+        );
+        self.count_states(&states).await
+    }
+
+    pub(super) async fn count_replay(&self, act: &Act, now: i64) -> Result<Counts, SourceError> {
+        let (state, filter) = (self.replay_state(act)?.0, self.table_filter(&act.selection, now)?);
+        self.count_states(&format!("SELECT {state} AS postbox_state FROM {} WHERE {filter}", self.mapping.name)).await
+    }
+
+    async fn count_states(&self, states: &str) -> Result<Counts, SourceError> {
         let sql = format!("SELECT postbox_state, count(*) FROM ({states}) states GROUP BY postbox_state");
         let rows = self.connection.query("count the events", sql).await?;
         Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
@@ -41,11 +45,7 @@ impl Session {
         self.refuse_unsupported(act)?;
         let now = self.connection.now().await?;
         if act.verb == Verb::Replay {
-            return if self.is_wal() {
-                self.replay_retained(act, now, progress).await
-            } else {
-                self.replay(act, now, progress).await
-            };
+            return self.backend.replay(self, act, now, progress).await;
         }
         let mut total = Done::default();
         for stream in self.stream_names(act.selection.stream.as_deref())? {
@@ -119,7 +119,7 @@ impl Session {
         Ok((format!("CASE WHEN {from} IN {finished} AND {to} NOT IN {finished} THEN {to} ELSE {from} END"), target))
     }
 
-    async fn replay(&self, act: &Act, now: i64, progress: Progress<'_>) -> Result<Done, SourceError> {
+    pub(super) async fn replay(&self, act: &Act, now: i64, progress: Progress<'_>) -> Result<Done, SourceError> {
         let (mapping, (state, stream)) = (&*self.mapping, self.replay_state(act)?);
         let sql = format!(
             "SELECT {} AS postbox_key FROM {} WHERE {} AND {state} IN {} ORDER BY {} LIMIT {}",

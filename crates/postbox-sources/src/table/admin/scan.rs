@@ -16,9 +16,15 @@ impl Session {
         visit: Visit<'_>,
     ) -> Result<Scanned, SourceError> {
         self.stream_names(Some(stream))?;
-        if self.is_wal() {
-            return self.scan_retained(stream, selection, visit).await;
-        }
+        self.backend.scan(self, stream, selection, visit).await
+    }
+
+    pub(super) async fn scan_table(
+        &self,
+        stream: &str,
+        selection: &Selection,
+        visit: Visit<'_>,
+    ) -> Result<Scanned, SourceError> {
         let (mapping, key) = (&*self.mapping, &self.mapping.key);
         if mapping.deletes() {
             return Ok(Scanned::blind("with done = \"delete\", the table keeps no published row"));

@@ -68,7 +68,7 @@ impl Session {
             last_error: stored.error.clone().or(summary.optional_string(2)),
             ..StreamStatus::default()
         };
-        self.add_slot_status(&mut status, now).await?;
+        self.backend.complete_status(self, &mut status, now).await?;
         Ok(status)
     }
 

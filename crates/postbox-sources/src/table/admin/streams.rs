@@ -1,6 +1,8 @@
 //! Commands that change a whole stream: `retire`, and `rebase` for a table whose keys have started over.
 
 use super::Session;
+use crate::admin::Resend;
+use crate::db::sql::Dialect;
 use crate::error::refused;
 use crate::table::polled::baseline::{self, Verdict};
 use crate::table::polled::checkpoint::Checkpoint;
@@ -19,7 +21,7 @@ impl Session {
         {
             return Err(refused(format!("stream {stream} is in use by relay {owner}")));
         }
-        let still_pending = if self.mapping.marker().is_some() && !self.is_wal() { " AND marked = 1" } else { "" };
+        let still_pending = if self.backend.hands_over_held_events(&self.mapping) { " AND marked = 1" } else { "" };
         let unsent = format!(
             "SELECT count(*) FROM {held} WHERE {this} AND replay = 0 AND state IN ('retry', 'waiting', 'delayed', 'dead'){still_pending}"
         );
@@ -27,7 +29,7 @@ impl Session {
         let end = match unsent {
             0 => {
                 let delete = format!("DELETE FROM {held} WHERE {this}; DELETE FROM {leases} WHERE {this}");
-                [vec![delete], self.retire_slot(stream).await?, vec!["COMMIT".into()]].concat()
+                [vec![delete], self.backend.retiring_statements(self, stream).await?, vec!["COMMIT".into()]].concat()
             }
             _ => vec!["ROLLBACK".into()],
         };
@@ -35,12 +37,20 @@ impl Session {
         Ok(unsent)
     }
 
+    pub(super) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        let sql = format!("stream = {}", Dialect::Postgres.literal(stream));
+        // A new epoch fences the relay that has the lease. The check comes after it, under the row's lock.
+        let leases = self.mapping.table.side_table("lease");
+        let fence = format!(
+            "BEGIN; UPDATE {leases} SET epoch = epoch + 1, owner = NULL, holder = NULL, expires_at = NULL, error = NULL WHERE {sql}"
+        );
+        self.connection.query("recover the stream", fence).await?;
+        self.backend.recover(self, stream, resend).await
+    }
+
     /// Restarts all streams if the table reuses keys. Those then belong to other events, so the held rows are deleted, and
     /// derived ids get a new namespace. Consumers would drop an event with an old id.
-    pub(super) async fn rebase(&self) -> Result<Option<u64>, SourceError> {
-        if self.is_wal() {
-            return self.rebase_wal().await;
-        }
+    pub(super) async fn rebase_table(&self) -> Result<Option<u64>, SourceError> {
         let (mapping, mut is_needed) = (&*self.mapping, false);
         for stored in &self.streams {
             is_needed |= Checkpoint::parse(stored.checkpoint.as_deref()).is_err()

@@ -16,7 +16,7 @@ use crate::table::wal::{keys, tracker};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-pub(crate) async fn run(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+pub(super) async fn run(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
     if !connection.is_pooled {
         let replication = plan::connect(&connection, table).await;
@@ -44,17 +44,14 @@ pub(crate) async fn run(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Findin
     findings.push(passed("order: exact per aggregate, in commit order".into()));
     let copies = schema::open(&connection, table).await?;
     Decoder::open(&connection, &copies, UNLIMITED).await?;
-    check_privileges(&connection, &copies).await?;
+    check_privileges(&connection, &copies, &["slot", "event"].map(|name| table.wal_table(name))).await?;
     findings.push(passed(format!("schema {}: postbox's tables are installed and writable", table.location.schema)));
     findings.extend((!copies.has_baseline).then(without_baseline));
     Ok(())
 }
 
 impl Session {
-    pub(crate) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
-        if !self.is_wal() {
-            return Ok(Vec::new());
-        }
+    pub(super) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
         let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
         let (slot, publication) = (&plan.slot.name, &plan.publication.name);
         let mut findings = vec![match (plan.verify(&self.connection, &self.mapping).await, plan.start) {

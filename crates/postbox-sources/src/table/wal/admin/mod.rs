@@ -1,111 +1,151 @@
-//! What the admin interface adds for a WAL source. Held and spooled events are rows of `wal_event`, so listing, retrying
-//! and discarding them needs nothing here.
+//! The [`Backend`] of a WAL source: the admin commands that need the replication slot or the user's tables. Held and
+//! spooled events are rows of `wal_event`, so listing, retrying and discarding them needs nothing here.
 
-pub(crate) mod check;
+mod check;
 mod rebase;
 mod recovery;
 mod rows;
 mod scan;
+mod slots;
 
-use crate::admin::{SlotStatus, StreamStatus};
-use crate::shared::size_limit::UNLIMITED;
-use crate::table::admin::Session;
-use crate::table::state::held::duration;
-use crate::table::wal::copies::Copies;
-use crate::table::wal::decode::Decoder;
-use crate::table::wal::publication::Publication;
-use crate::table::wal::slot::Slot;
-use crate::table::wal::standbys;
+use crate::admin::acts::{Act, Counts, Done, Selection};
+use crate::admin::erasure::Erasure;
+use crate::admin::scan::{Scanned, Visit};
+use crate::admin::{Finding, Preview, Progress, Resend, SlotStatus, StreamStatus};
+use crate::table::admin::backend::Backend;
+use crate::table::admin::filter::stream_list;
+use crate::table::admin::{Session, TableAdmin};
+use crate::table::definition::{Table, Wal};
+use crate::table::ids::Ids;
+use crate::table::mapping::Mapping;
+use async_trait::async_trait;
 use postbox_engine::SourceError;
+use std::sync::Arc;
 
-impl Session {
-    pub(crate) fn is_wal(&self) -> bool {
-        self.mapping.table.wal.is_some()
+pub(crate) struct WalBackend {
+    wal: Arc<Wal>,
+}
+
+impl WalBackend {
+    pub(crate) fn new(wal: Arc<Wal>) -> WalBackend {
+        WalBackend { wal }
+    }
+}
+
+#[async_trait]
+impl Backend for WalBackend {
+    fn name(&self, _: &Table) -> &'static str {
+        "type = \"wal\""
     }
 
-    async fn decoder(&self) -> Result<Decoder, SourceError> {
-        Decoder::open(&self.connection, &self.mapping, UNLIMITED).await
+    fn subject(&self, _: &Table) -> String {
+        self.wal.subject()
     }
 
-    /// `None` unless the stream has a slot, or is creating one.
-    async fn slot(&self, stream: &str) -> Result<Option<Slot>, SourceError> {
-        if !self.is_wal() {
-            return Ok(None);
-        }
-        Ok(Some(Slot::read(&self.connection, &self.mapping, stream).await?).filter(|slot| slot.stored.is_some()))
+    async fn check(&self, table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+        Box::pin(check::run(table, &self.wal, findings)).await
     }
 
-    /// Adds the events that are still in the WAL, as far as a relay has reported them.
-    pub(crate) async fn add_slot_status(&self, status: &mut StreamStatus, now: i64) -> Result<(), SourceError> {
-        let Some(slot) = self.slot(&status.stream).await? else { return Ok(()) };
-        let (waiting, since) =
-            slot.stored.as_ref().map(|stored| (stored.waiting, stored.waiting_since)).unwrap_or_default();
-        let age = since.map(|time| duration(now - time));
-        status.pending += waiting;
-        status.pending_is_estimate = waiting > 0 || status.owner.is_none();
-        status.oldest_pending = status.oldest_pending.max(age);
-        status.oldest_unpublished = status.oldest_unpublished.max(age);
-        if let Err(error) = slot.require_intact().and(standbys::require_running(&self.connection, &slot.name).await) {
-            status.last_error = Some(error.message);
-        }
-        Ok(())
+    async fn finish_migration(&self, admin: &TableAdmin) -> Result<(), SourceError> {
+        let session = admin.open().await?;
+        let created = Box::pin(session.create_publication()).await;
+        admin.finish(created, session)
     }
 
-    /// A stream that has no slot yet, or is still copying the existing rows, is at position 0.
-    pub(crate) async fn log_positions(&self, stream: &str) -> Result<(u64, u64), SourceError> {
-        let slot = Slot::read(&self.connection, &self.mapping, stream).await?;
-        let stored = slot.stored.as_ref().filter(|stored| stored.existing.is_none());
-        Ok((stored.map_or(0, |stored| stored.position.lsn.0), slot.server.current.0))
+    async fn ids(&self, session: &Session) -> Result<Ids, SourceError> {
+        Ok(session.decoder().await?.ids())
     }
 
-    /// A standby has other slots than its primary, so nothing is reported there.
-    pub(crate) async fn slots(&self) -> Result<Vec<SlotStatus>, SourceError> {
-        let mut all = Vec::new();
-        for stored in &self.streams {
-            let Some(slot) = self.slot(&stored.stream).await?.filter(|slot| !slot.server.is_standby) else { continue };
-            let live = slot.live.as_ref().filter(|live| live.restart.is_some());
-            all.push(SlotStatus {
-                lost: slot.loss().is_some(),
-                created_by_postbox: slot.stored.as_ref().is_some_and(|stored| stored.is_own),
-                retained_bytes: live
-                    .and_then(|live| live.restart)
-                    .map_or(0, |lsn| slot.server.current.bytes_since(lsn)),
-                unconfirmed_bytes: live.map_or(0, |live| {
-                    slot.server.current.bytes_since(live.confirmed.max(live.restart.unwrap_or_default()))
-                }),
-                safe_bytes: live.and_then(|live| live.safe_bytes),
-                spool_bytes: Copies { mapping: &self.mapping, stream: &slot.stream }
-                    .spool_bytes(&self.connection)
-                    .await?,
-                stream: slot.stream,
-                name: slot.name,
-            });
-        }
-        Ok(all)
+    async fn preview(&self, session: &Session, _: &str) -> Result<Option<Preview>, SourceError> {
+        session.preview_row().await
     }
 
-    /// The statements that remove a retired stream's copies and, if postbox created it, its slot.
-    pub(crate) async fn retire_slot(&self, stream: &str) -> Result<Vec<String>, SourceError> {
-        let Some(slot) = self.slot(stream).await? else { return Ok(Vec::new()) };
-        let (table, stream) = (&self.mapping.table, self.mapping.dialect.literal(stream));
-        let mut statements = Vec::from(
-            ["event", "slot"].map(|name| format!("DELETE FROM {} WHERE stream = {stream}", table.wal_table(name))),
-        );
-        // Last, because a rollback does not restore a slot.
-        if slot.stored.as_ref().is_some_and(|stored| stored.is_own) {
-            statements.extend([slot.terminate_reader(), slot.drop()]);
-        }
-        Ok(statements)
+    async fn scan(
+        &self,
+        session: &Session,
+        stream: &str,
+        selection: &Selection,
+        visit: Visit<'_>,
+    ) -> Result<Scanned, SourceError> {
+        session.scan_retained(stream, selection, visit).await
     }
 
-    /// Creates the publication while the table's owner is connected. A slot that is to be taken over has one already.
-    pub(crate) async fn create_publication(&self) -> Result<(), SourceError> {
-        // The table may not exist yet. `postbox check` and the relay report that, and the relay creates the publication.
-        let Ok(decoder) = self.decoder().await else { return Ok(()) };
-        let slot = Slot::read(&self.connection, &self.mapping, "").await?;
-        if !self.streams.is_empty() || slot.live.is_some() {
-            return Ok(());
-        }
-        Publication::new(&decoder, None, &slot.server).create(&self.connection).await
+    async fn count_replay(&self, session: &Session, act: &Act, now: i64) -> Result<Counts, SourceError> {
+        session.count_retained(act, now).await
+    }
+
+    async fn replay(
+        &self,
+        session: &Session,
+        act: &Act,
+        now: i64,
+        progress: Progress<'_>,
+    ) -> Result<Done, SourceError> {
+        session.replay_retained(act, now, progress).await
+    }
+
+    fn explain_missing_event(&self, _: &Mapping, event_id: &str) -> Option<String> {
+        Some(format!(
+            "event {event_id} is neither held nor in the spool; hint: it was published, is still in the WAL, or was never \
+             committed, and a WAL source keeps no record of which"
+        ))
+    }
+
+    /// Each stream has its own copies in `wal_event`.
+    fn owned_rows(&self, mapping: &Mapping, erasure: &Erasure, streams: &[String]) -> Option<String> {
+        let of_aggregate = erasure.condition_in(mapping.dialect);
+        let streams = stream_list(mapping.dialect, streams);
+        Some(format!("{of_aggregate} AND stream IN {streams}"))
+    }
+
+    fn out_of_reach(&self, _: &Table) -> Option<String> {
+        let subject = self.wal.subject();
+        Some(format!("{subject}, and the events that are still in the WAL"))
+    }
+
+    /// A stream's copies are deleted with it.
+    fn hands_over_held_events(&self, _: &Mapping) -> bool {
+        false
+    }
+
+    async fn retiring_statements(&self, session: &Session, stream: &str) -> Result<Vec<String>, SourceError> {
+        session.retire_slot(stream).await
+    }
+
+    async fn check_stream(&self, session: &Session, stream: &str) -> Result<Vec<Finding>, SourceError> {
+        session.check_slot(stream).await
+    }
+
+    async fn complete_status(&self, session: &Session, status: &mut StreamStatus, now: i64) -> Result<(), SourceError> {
+        session.add_slot_status(status, now).await
+    }
+
+    async fn slots(&self, admin: &TableAdmin) -> Result<Vec<SlotStatus>, SourceError> {
+        let session = admin.open().await?;
+        let slots = Box::pin(session.slots()).await;
+        admin.finish(slots, session)
+    }
+
+    async fn log_positions(&self, admin: &TableAdmin, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
+        let session = admin.open().await?;
+        let positions = Box::pin(session.log_positions(stream)).await;
+        admin.finish(positions, session).map(Some)
+    }
+
+    async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
+        session.rebase_wal().await
+    }
+
+    async fn plan_recovery(
+        &self,
+        session: &Session,
+        stream: &str,
+        resend: Resend,
+    ) -> Result<Option<String>, SourceError> {
+        session.describe_recovery(stream, resend).await
+    }
+
+    async fn recover(&self, session: &Session, stream: &str, resend: Resend) -> Result<(), SourceError> {
+        session.recover_slot(stream, resend).await
     }
 }

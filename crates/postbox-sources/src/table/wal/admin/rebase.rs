@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 impl Session {
     /// Gives derived ids a new namespace. The rows with reused keys are sent again, because a running relay may have sent
     /// some before it noticed. Returns their number.
-    pub(crate) async fn rebase_wal(&self) -> Result<Option<u64>, SourceError> {
+    pub(super) async fn rebase_wal(&self) -> Result<Option<u64>, SourceError> {
         let tables = self.decoder().await?.tables();
         let (table, sql) = (&self.mapping.table, Dialect::Postgres);
         let (mut statements, mut selections) = (Vec::new(), BTreeMap::<&str, Vec<String>>::new());

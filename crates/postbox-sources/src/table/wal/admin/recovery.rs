@@ -23,11 +23,6 @@ struct Recovery {
 
 impl Session {
     async fn recovery(&self, stream: &str, resend: Resend) -> Result<Option<Recovery>, SourceError> {
-        if !self.is_wal() {
-            return Err(refused(
-                "this source has no position that can be lost; hint: `postbox check` finds other problems",
-            ));
-        }
         self.stream_names(Some(stream))?;
         let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
         let unfinished = plan.slot.is_recovering().then(|| "an earlier recovery has not finished".into());
@@ -45,7 +40,7 @@ impl Session {
         Ok(Some(Recovery { plan, loss, existing, fix }))
     }
 
-    pub(crate) async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
+    pub(super) async fn describe_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
         let Some(Recovery { plan, loss, existing, fix }) = self.recovery(stream, resend).await? else {
             return Ok(None);
         };
@@ -79,14 +74,7 @@ impl Session {
         Ok(Some(lines.join("\n")))
     }
 
-    pub(crate) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
-        let sql = format!("stream = {}", Dialect::Postgres.literal(stream));
-        // A new epoch fences the relay that has the lease. The check comes after it, under the row's lock.
-        let leases = self.mapping.table.side_table("lease");
-        let fence = format!(
-            "BEGIN; UPDATE {leases} SET epoch = epoch + 1, owner = NULL, holder = NULL, expires_at = NULL, error = NULL WHERE {sql}"
-        );
-        self.connection.query(ACTION, fence).await?;
+    pub(super) async fn recover_slot(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
         let Some(Recovery { plan, existing, fix, .. }) = self.recovery(stream, resend).await? else {
             return Err(refused(format!("stream {stream} has not lost its position, so nothing was changed")));
         };

@@ -5,20 +5,14 @@ use crate::admin::{Preview, Progress};
 use crate::error::refused;
 use crate::table::admin::Session;
 use crate::table::admin::filter::RowFilter;
-use crate::table::ids::Ids;
 use crate::table::wal::copies::{Copies, Reason};
 use crate::table::wal::decode::{Decoder, Outbox};
 use crate::table::wal::scan::{self, Scan};
 use postbox_engine::SourceError;
 
 impl Session {
-    /// The rules by which the source derives its event ids.
-    pub(crate) async fn wal_ids(&self) -> Result<Ids, SourceError> {
-        Ok(self.decoder().await?.ids())
-    }
-
     /// Any row will do, and finding the newest could sort the whole table.
-    pub(crate) async fn preview_row(&self) -> Result<Option<Preview>, SourceError> {
+    pub(super) async fn preview_row(&self) -> Result<Option<Preview>, SourceError> {
         let mut decoder = self.decoder().await?;
         for outbox in decoder.outboxes.clone() {
             let changes = Scan::open(&outbox, None, "LIMIT 1").await?.next(Default::default).await?;
@@ -44,7 +38,7 @@ impl Session {
     }
 
     /// The table does not show which rows were sent, so every matching row counts.
-    pub(crate) async fn count_retained(&self, act: &Act, now: i64) -> Result<Counts, SourceError> {
+    pub(super) async fn count_retained(&self, act: &Act, now: i64) -> Result<Counts, SourceError> {
         acts::replay_streams(&self.stream_names(None)?, act).map_err(refused)?;
         let mut count = 0;
         for (outbox, condition) in self.replayed(&self.decoder().await?, act, now)? {
@@ -54,7 +48,7 @@ impl Session {
         Ok(act.states().into_iter().take(1).filter(|_| count > 0).map(|state| (state, count)).collect())
     }
 
-    pub(crate) async fn replay_retained(
+    pub(super) async fn replay_retained(
         &self,
         act: &Act,
         now: i64,

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 impl Session {
     /// An event moves from the WAL to a copy, and from there to the destination. Looking in that order misses none.
-    pub(crate) async fn scan_retained(
+    pub(super) async fn scan_retained(
         &self,
         stream: &str,
         selection: &Selection,

@@ -1,0 +1,139 @@
+//! The [`Backend`] of a source that polls: an existing outbox, postbox's own outbox on MySQL, or an event store. The mapped
+//! table has every event, and a stream has no replication slot.
+
+use super::backend::Backend;
+use super::{Session, TableAdmin};
+use crate::admin::acts::{Act, Counts, Done, Selection};
+use crate::admin::erasure::Erasure;
+use crate::admin::scan::{Scanned, Visit};
+use crate::admin::{Finding, Preview, Progress, Resend, SlotStatus, StreamStatus};
+use crate::error::refused;
+use crate::table::definition::{Table, TableKind};
+use crate::table::ids::Ids;
+use crate::table::mapping::Mapping;
+use async_trait::async_trait;
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+pub(crate) struct PolledBackend;
+
+#[async_trait]
+impl Backend for PolledBackend {
+    fn name(&self, table: &Table) -> &'static str {
+        if table.is_own {
+            "MySQL"
+        } else if table.kind == TableKind::EventStore {
+            "type = \"event_store\""
+        } else {
+            "type = \"table\""
+        }
+    }
+
+    fn subject(&self, table: &Table) -> String {
+        table.options.name.clone()
+    }
+
+    async fn check(&self, table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+        super::check::run(table, findings).await
+    }
+
+    async fn finish_migration(&self, _: &TableAdmin) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    async fn ids(&self, session: &Session) -> Result<Ids, SourceError> {
+        Ok(session.mapping.ids.clone())
+    }
+
+    async fn preview(&self, session: &Session, stream: &str) -> Result<Option<Preview>, SourceError> {
+        session.preview_table(stream).await
+    }
+
+    async fn scan(
+        &self,
+        session: &Session,
+        stream: &str,
+        selection: &Selection,
+        visit: Visit<'_>,
+    ) -> Result<Scanned, SourceError> {
+        session.scan_table(stream, selection, visit).await
+    }
+
+    async fn count_replay(&self, session: &Session, act: &Act, now: i64) -> Result<Counts, SourceError> {
+        session.count_replay(act, now).await
+    }
+
+    async fn replay(
+        &self,
+        session: &Session,
+        act: &Act,
+        now: i64,
+        progress: Progress<'_>,
+    ) -> Result<Done, SourceError> {
+        session.replay(act, now, progress).await
+    }
+
+    fn explain_missing_event(&self, mapping: &Mapping, event_id: &str) -> Option<String> {
+        if !mapping.deletes() {
+            return None;
+        }
+        let table = mapping.description.label();
+        Some(format!(
+            "table {table} has no event {event_id}; hint: it was never committed, or it was published and then deleted"
+        ))
+    }
+
+    fn owned_rows(&self, mapping: &Mapping, erasure: &Erasure, _: &[String]) -> Option<String> {
+        mapping.table.is_own.then(|| erasure.condition_in(mapping.dialect))
+    }
+
+    fn out_of_reach(&self, table: &Table) -> Option<String> {
+        if table.is_own {
+            return None;
+        }
+        let name = &table.options.name;
+        Some(format!("the rows of {name}, which can still be sent"))
+    }
+
+    /// In an outbox, the row of a held event stays pending.
+    fn hands_over_held_events(&self, mapping: &Mapping) -> bool {
+        mapping.marker().is_some()
+    }
+
+    async fn retiring_statements(&self, _: &Session, _: &str) -> Result<Vec<String>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    /// `check` has verified every stream already.
+    async fn check_stream(&self, _: &Session, _: &str) -> Result<Vec<Finding>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    async fn complete_status(&self, _: &Session, _: &mut StreamStatus, _: i64) -> Result<(), SourceError> {
+        Ok(())
+    }
+
+    async fn slots(&self, _: &TableAdmin) -> Result<Vec<SlotStatus>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    async fn log_positions(&self, _: &TableAdmin, _: &str) -> Result<Option<(u64, u64)>, SourceError> {
+        Ok(None)
+    }
+
+    async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
+        session.rebase_table().await
+    }
+
+    async fn plan_recovery(&self, _: &Session, _: &str, _: Resend) -> Result<Option<String>, SourceError> {
+        Err(nothing_to_recover())
+    }
+
+    async fn recover(&self, _: &Session, _: &str, _: Resend) -> Result<(), SourceError> {
+        Err(nothing_to_recover())
+    }
+}
+
+fn nothing_to_recover() -> SourceError {
+    refused("this source has no position that can be lost; hint: `postbox check` finds other problems")
+}
