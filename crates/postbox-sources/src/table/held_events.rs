@@ -15,15 +15,19 @@ use tokio::task::JoinSet;
 pub(super) struct HeldEvents {
     lease: Arc<TableLease>,
     fetcher: Fetcher,
+    /// Reports the held rows that have no event to the maintenance, which discards them.
     orphans: mpsc::Sender<Vec<HeldId>>,
+    /// Dropping this aborts the maintenance.
     _maintenance: JoinSet<()>,
 }
 
 impl HeldEvents {
     pub(super) fn start(holder: &Holder, lease: &Arc<TableLease>) -> HeldEvents {
         let (orphans, reported) = mpsc::channel(1);
+        let maintenance = Maintenance::new(lease.mapping.clone(), lease.config.clone());
         let mut task = JoinSet::new();
-        task.spawn(Maintenance::new(lease.mapping.clone(), lease.config.clone()).run(reported, holder.meter.clone()));
+        task.spawn(maintenance.run(reported, holder.meter.clone()));
+
         let fetcher = Fetcher::new(lease.mapping.clone(), Detail::Full, size_limit::clamp(holder.event_bytes_max));
         HeldEvents { lease: lease.clone(), fetcher, orphans, _maintenance: task }
     }
@@ -45,6 +49,8 @@ impl HeldEvents {
             rehearsals.obstacles(&self.lease.reading, doubted).await
         };
         let (mut page, orphans) = Box::pin(self.rows().page(&self.fetcher, query, obstacles)).await?;
+
+        // If the maintenance is busy, a later query finds the orphans again.
         if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
             page.next_due = Some(page.next_due.map_or(orphans::INTERVAL, |due| due.min(orphans::INTERVAL)));
         }

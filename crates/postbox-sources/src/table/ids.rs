@@ -26,27 +26,44 @@ impl Ids {
         if let Ok(uuid) = Uuid::try_parse(id) {
             return uuid;
         }
-        let mut bytes = [0; 16];
-        match id.parse::<i64>().ok().filter(|number| number.to_string() == id) {
-            Some(number) => {
-                // Byte 8 holds the variant, so the number's first byte moves in front of it.
-                let number = number.to_be_bytes();
-                bytes[..8].copy_from_slice(&self.integer_prefix);
-                (bytes[8], bytes[7]) = (bytes[7], number[0]);
-                bytes[9..].copy_from_slice(&number[1..]);
-            }
-            None => bytes.copy_from_slice(&Sha256::new_with_prefix(&self.prefix).chain_update(id).finalize()[..16]),
-        }
-        (bytes[6], bytes[8]) = (bytes[6] & 0x0f | 0x80, bytes[8] & 0x3f | 0x80);
+
+        // "007" and "+7" are other ids than "7", so they count as text.
+        let mut bytes = match id.parse::<i64>() {
+            Ok(number) if number.to_string() == id => self.embed(number),
+            _ => self.hash(id),
+        };
+
+        bytes[6] = bytes[6] & 0x0f | 0x80; // version 8
+        bytes[8] = bytes[8] & 0x3f | 0x80; // the standard variant
         Uuid::from_bytes(bytes)
+    }
+
+    fn embed(&self, number: i64) -> [u8; 16] {
+        let number = number.to_be_bytes();
+
+        // Byte 8 holds the variant, so the number's first byte moves in front of it.
+        let mut bytes = [0; 16];
+        bytes[..7].copy_from_slice(&self.integer_prefix[..7]);
+        bytes[7] = number[0];
+        bytes[8] = self.integer_prefix[7];
+        bytes[9..].copy_from_slice(&number[1..]);
+        bytes
+    }
+
+    fn hash(&self, id: &str) -> [u8; 16] {
+        let digest = Sha256::new_with_prefix(&self.prefix).chain_update(id).finalize();
+        *digest.first_chunk().expect("a digest has 32 bytes")
     }
 
     /// The integer id behind a UUID, if it was derived from one.
     pub(super) fn integer(&self, uuid: Uuid) -> Option<i64> {
         let bytes = uuid.as_bytes();
-        let mut number = [bytes[7]; 8];
-        number[1..].copy_from_slice(&bytes[9..]);
-        Some(i64::from_be_bytes(number)).filter(|number| self.uuid(&number.to_string()) == uuid)
+        let mut embedded = [0; 8];
+        embedded[0] = bytes[7];
+        embedded[1..].copy_from_slice(&bytes[9..]);
+
+        let number = i64::from_be_bytes(embedded);
+        (self.uuid(&number.to_string()) == uuid).then_some(number)
     }
 }
 

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
+/// One relay's access to a stream's lease, across all of its lease terms.
 pub(crate) struct TableLeases {
     table: Arc<Table>,
     /// Whether the connection for the lease holds this relay's advisory lock.
@@ -30,9 +31,11 @@ pub(crate) struct TableLeases {
     watch: Mutex<Option<(Connection, Maintenance)>>,
 }
 
+/// An acquired lease, with the connections and the mapping of its term.
 pub(crate) struct TableLease {
     pub(super) mapping: Arc<Mapping>,
     pub(super) config: Arc<SourceConfig>,
+    /// Every write goes through this, so that it fails once the lease is lost.
     pub(super) fence: Arc<lease::Lease>,
     /// The lease's row when the term began.
     pub(super) stored: Stored,
@@ -56,16 +59,20 @@ impl TableLeases {
         Candidate { connection, mapping, config: &holder.config, holder: &holder.id, remembered: &self.remembered }
     }
 
+    /// Takes the connection that a standby has kept, or opens one.
     async fn connect(&self, holder: &Holder) -> Result<(Connection, Arc<Mapping>), SourceError> {
         if let Some(kept) = self.standby.lock().await.take() {
             return Ok(kept);
         }
+
         let connection = self.table.connect(Purpose::Relay).await?;
         let mapping = schema::open(&connection, &self.table).await?;
-        self.early_takeover.store(lease::announce(&connection, &self.table, &holder.id).await?, Relaxed);
+        let is_announced = lease::announce(&connection, &self.table, &holder.id).await?;
+        self.early_takeover.store(is_announced, Relaxed);
         Ok((connection, mapping))
     }
 
+    /// Ends an attempt without the lease, and keeps the connection for the next one.
     async fn stand_by(
         &self,
         kept: (Connection, Arc<Mapping>),
@@ -80,9 +87,12 @@ impl TableLeases {
         if let Some(stored) = reported(candidate, candidate.find().await).await? {
             return Ok(Some(stored));
         }
-        let start = match candidate.config.begin.filter(|_| self.table.kind == TableKind::EventStore) {
-            Some(age) => positions::start_position(candidate.connection, candidate.mapping, age).await?,
-            None => None,
+
+        let start = match candidate.config.begin {
+            Some(age) if self.table.kind == TableKind::EventStore => {
+                positions::start_position(candidate.connection, candidate.mapping, age).await?
+            }
+            _ => None,
         };
         candidate.register(start).await?;
         candidate.find().await
@@ -99,14 +109,17 @@ impl LeaseStore for TableLeases {
         previous: Option<Arc<TableLease>>,
     ) -> Result<Attempt<TableLease>, SourceError> {
         let config = &holder.config;
+
         // Until the new connection has the advisory lock, the old one keeps this relay from looking as if it had crashed.
         let previous = previous.map(|lease| lease.writing.clone());
         let (connection, mapping) = self.connect(holder).await?;
         drop(previous);
+
         let candidate = self.candidate(holder, &connection, &mapping);
         if self.allows_early_takeover() {
             candidate.shorten().await?;
         }
+
         let Some(stored) = self.find_or_register(&candidate).await? else {
             return self.stand_by((connection, mapping), RETRY_PAUSE).await;
         };
@@ -114,19 +127,23 @@ impl LeaseStore for TableLeases {
             holder.set_may_hold_lease(false);
             return self.stand_by((connection, mapping), remaining).await;
         }
+
         // A standby can get here before it has noticed that the stream halted.
         if config.halts && has_dead_event(&connection, &self.table, &config.stream).await? {
             return self.stand_by((connection, mapping), RETRY_PAUSE).await;
         }
+
         // Read after the lease row. A rebase then either shows in the mapping's ids, or makes taking the lease fail.
         let mapping = schema::open(&connection, &self.table).await?;
         let candidate = self.candidate(holder, &connection, &mapping);
         reported(&candidate, verify(&connection, &mapping, &stored).await).await?;
+
         let reading = self.table.connect(Purpose::Relay).await?;
         holder.set_may_hold_lease(true);
         let Some((fence, stored)) = candidate.take(&stored).await? else {
             return self.stand_by((connection, mapping), RETRY_PAUSE).await;
         };
+
         Ok(Attempt::Acquired(TableLease {
             mapping,
             config: config.clone(),
@@ -147,7 +164,11 @@ impl LeaseStore for TableLeases {
             Some(TableLease { writing, mapping, .. }) => {
                 lease::release(writing, &self.table, &holder.id, &mapping.stored_optional(error)).await
             }
-            None => lease::release(&self.table.connect(Purpose::Relay).await?, &self.table, &holder.id, "error").await,
+            None => {
+                // `error = error` keeps the stored error.
+                let connection = self.table.connect(Purpose::Relay).await?;
+                lease::release(&connection, &self.table, &holder.id, "error").await
+            }
         }
     }
 
@@ -161,10 +182,12 @@ impl LeaseStore for TableLeases {
                 (connection, Maintenance::new(mapping, config.clone()))
             }
         };
+
         let is_halted = has_dead_event(&connection, &self.table, &config.stream).await?;
         if is_halted {
             maintenance.discard_orphans(None).await?; // no relay holds the lease, and would do this
         }
+
         *watch = Some((connection, maintenance));
         Ok(is_halted)
     }
@@ -194,7 +217,9 @@ impl Lease for TableLease {
             None => "in_flight = NULL, crashes = 0, suspect = NULL, suspect_crashes = 0".into(),
             Some(name) => format!("in_flight = {}", self.mapping.dialect.literal(name)),
         };
-        let assignments = format!("{suspect}, error = {}", self.mapping.stored_optional(error));
+
+        let error = self.mapping.stored_optional(error);
+        let assignments = format!("{suspect}, error = {error}");
         self.fence.write(&self.writing, "record the in-flight event", &assignments, Vec::new()).await
     }
 
@@ -209,6 +234,7 @@ async fn verify(connection: &Connection, mapping: &Arc<Mapping>, stored: &Stored
     if let Some((problem, hint)) = mapping.unused_id_warning() {
         tracing::warn!(stream = %stored.stream, "{problem}; hint: {hint}");
     }
+
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(connection).await?;
     marking::rehearse(connection, mapping, &[]).await.map(drop)
 }
@@ -222,10 +248,13 @@ async fn reported<T>(candidate: &Candidate<'_>, result: Result<T, SourceError>) 
 }
 
 async fn has_dead_event(connection: &Connection, table: &Table, stream: &str) -> Result<bool, SourceError> {
-    let sql = format!(
-        "SELECT 1 FROM {} WHERE state = 'dead' AND replay = 0 AND stream = {} LIMIT 1",
-        table.side_table("held"),
-        table.dialect().literal(stream)
+    let find_dead = format!(
+        "SELECT 1
+         FROM {held}
+         WHERE state = 'dead' AND replay = 0 AND stream = {stream}
+         LIMIT 1",
+        held = table.side_table("held"),
+        stream = table.dialect().literal(stream),
     );
-    Ok(!connection.query("check for dead events", sql).await?.is_empty())
+    Ok(!connection.query("check for dead events", find_dead).await?.is_empty())
 }

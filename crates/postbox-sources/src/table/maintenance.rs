@@ -38,10 +38,7 @@ impl Maintenance {
 
     /// Runs until it is aborted. `suspects` receives the held rows for which the relay found no event.
     pub(super) async fn run(mut self, mut suspects: mpsc::Receiver<Vec<HeldId>>, meter: Arc<SourceMeter>) {
-        let periods =
-            [self.mapping.table.options.delete_after, self.config.dead_retention, Some(self.config.retention)];
-        let retention_interval =
-            periods.into_iter().flatten().fold(RETENTION_INTERVAL_MAX, |least, period| least.min(period / 2));
+        let retention_interval = self.retention_interval();
 
         // The other streams already keep a third connection, for replication or to watch for dead events.
         let keeps_connection = self.mapping.table.wal.is_none() && !self.config.halts;
@@ -55,25 +52,42 @@ impl Maintenance {
                 Ok(reported) => reported,
                 Err(_) => None,
             };
+
             if reported.is_some() || search_at <= Instant::now() {
                 search_at = Instant::now() + search_interval;
                 if let Err(error) = self.discard_orphans(reported).await {
                     tracing::warn!(stream = %self.config.stream, %error, "could not check the held events");
                 }
             }
+
             if retention_at <= Instant::now() {
                 let result = self.delete_expired().await;
-                retention_at =
-                    Instant::now() + if matches!(result, Ok(true)) { Duration::ZERO } else { retention_interval };
-                let error = result.err().map(|error| error.to_string());
-                if let (None, Some(error)) = (meter.retention_is(error.clone()), error) {
-                    tracing::warn!(stream = %self.config.stream, %error, "retention failed; delivery continues");
-                }
+                let has_more = matches!(result, Ok(true));
+                let pause = if has_more { Duration::ZERO } else { retention_interval };
+                retention_at = Instant::now() + pause;
+                self.report_retention(&meter, result.err());
             }
 
             if !keeps_connection {
                 self.connection = None;
             }
+        }
+    }
+
+    /// Half of the shortest retention period, so that no row stays much longer than it should.
+    fn retention_interval(&self) -> Duration {
+        let periods =
+            [self.mapping.table.options.delete_after, self.config.dead_retention, Some(self.config.retention)];
+        periods.into_iter().flatten().fold(RETENTION_INTERVAL_MAX, |least, period| least.min(period / 2))
+    }
+
+    /// Passes the outcome of retention to the meter, and logs only the first of consecutive failures.
+    fn report_retention(&self, meter: &SourceMeter, error: Option<SourceError>) {
+        let error = error.map(|error| error.to_string());
+        let previous_error = meter.retention_is(error.clone());
+
+        if let (None, Some(error)) = (previous_error, error) {
+            tracing::warn!(stream = %self.config.stream, %error, "retention failed; delivery continues");
         }
     }
 
@@ -99,16 +113,25 @@ impl Maintenance {
             ..Act::discard_expired_dead(&self.config.stream, &self.config.relay, Duration::ZERO)
         };
         let mut operation = self.operation(&connection, &act);
+
         let condition = match &reported {
             Some(ids) => with_ids(ids.iter().copied()),
             None => format!(
-                "h.state IN ('retry', 'dead') AND id > {} ORDER BY id LIMIT {}",
-                self.searched_through,
-                orphans::ROWS_MAX
+                "h.state IN ('retry', 'dead') AND id > {searched_through}
+                 ORDER BY id
+                 LIMIT {limit}",
+                searched_through = self.searched_through,
+                limit = orphans::ROWS_MAX,
             ),
         };
         let candidates = operation.select(&condition).await?;
-        let last = candidates.last().filter(|_| candidates.len() as i64 == orphans::ROWS_MAX).map(|target| target.id.0);
+
+        // After the last rows, the search starts over.
+        let continue_after = match candidates.last() {
+            Some(last) if candidates.len() as i64 == orphans::ROWS_MAX => last.id.0,
+            _ => 0,
+        };
+
         let keys = operation.discard_orphans(candidates).await?;
         if let Some(first_key) = keys.first() {
             tracing::warn!(
@@ -116,8 +139,9 @@ impl Maintenance {
                 "another process deleted or marked the rows of held events; their aggregates continue"
             );
         }
+
         if reported.is_none() {
-            self.searched_through = last.unwrap_or_default();
+            self.searched_through = continue_after;
         }
         self.connection = Some(connection);
         Ok(())
@@ -128,32 +152,53 @@ impl Maintenance {
         let connection = self.take_connection().await?;
         let now = connection.now().await?;
         let before = |age| Moment::Ago(age).micros(now);
-        let mut more = false;
+
+        let mut has_more = false;
         if let Some(age) = self.config.dead_retention {
-            let act = Act::discard_expired_dead(&self.config.stream, &self.config.relay, age);
-            let (mut operation, condition) =
-                (self.operation(&connection, &act), format!("h.state = 'dead' AND h.changed_at <= {}", before(age)));
-            let expired = operation.select(&format!("{condition} LIMIT {BATCH}")).await?;
-            if !expired.is_empty() {
-                operation.apply(&expired, &condition).await?;
-                act.log_discarded(operation.done);
-            }
-            more |= expired.len() == BATCH;
+            has_more |= self.discard_dead_events(&connection, age, before(age)).await?;
         }
-        more |= self.delete_finished_held_rows(&connection, before(self.config.retention)).await?;
+        has_more |= self.delete_finished_held_rows(&connection, before(self.config.retention)).await?;
         if let Some(condition) = self.mapping.expired_condition(now)? {
-            more |= self.delete_published_rows(&connection, &condition).await?;
+            has_more |= self.delete_published_rows(&connection, &condition).await?;
         }
+
         self.connection = Some(connection);
-        Ok(more)
+        Ok(has_more)
+    }
+
+    /// Discards a batch of the events that have been dead for `age`, which is since the time `before`.
+    async fn discard_dead_events(
+        &self,
+        connection: &Connection,
+        age: Duration,
+        before: i64,
+    ) -> Result<bool, SourceError> {
+        let act = Act::discard_expired_dead(&self.config.stream, &self.config.relay, age);
+        let mut operation = self.operation(connection, &act);
+
+        let condition = format!("h.state = 'dead' AND h.changed_at <= {before}");
+        let expired = operation.select(&format!("{condition} LIMIT {BATCH}")).await?;
+        if !expired.is_empty() {
+            operation.apply(&expired, &condition).await?;
+            act.log_discarded(operation.done);
+        }
+        Ok(expired.len() == BATCH)
     }
 
     async fn delete_finished_held_rows(&self, connection: &Connection, before: i64) -> Result<bool, SourceError> {
         const ACTION: &str = "delete finished held events";
-        let (table, stream) =
-            (self.mapping.table.side_table("held"), self.mapping.dialect.literal(&self.config.stream));
-        let expired = format!("{table} WHERE stream = {stream} AND state IN {FINISHED} AND changed_at < {before}");
-        let rows = connection.query(ACTION, format!("SELECT id, replay FROM {expired} LIMIT {EXPIRED_MAX}")).await?;
+
+        let held = self.mapping.table.side_table("held");
+        let stream = self.mapping.dialect.literal(&self.config.stream);
+        let expired = format!(
+            "{held}
+             WHERE stream = {stream}
+               AND state IN {FINISHED}
+               AND changed_at < {before}"
+        );
+        let list_expired = format!("SELECT id, replay FROM {expired} LIMIT {EXPIRED_MAX}");
+        let rows = connection.query(ACTION, list_expired).await?;
+
         for batch in rows.chunks(DELETE_BATCH) {
             let ids = with_ids(batch.iter().map(|row| (row.int(0), row.int(1))));
             connection.query(ACTION, format!("DELETE FROM {expired} AND {ids}")).await?;
@@ -161,30 +206,53 @@ impl Maintenance {
         Ok(rows.len() == EXPIRED_MAX)
     }
 
-    /// A row stays while it is pending for another stream, or while any stream holds it, for example for a replay.
     async fn delete_published_rows(&self, connection: &Connection, expired: &str) -> Result<bool, SourceError> {
         const ACTION: &str = "delete published rows";
-        let (mapping, mut expired) = (&self.mapping, expired.to_owned());
+
+        let mapping = &self.mapping;
+        let is_deletable = self.deletable_condition(connection, expired).await?;
+        let list_deletable = format!(
+            "SELECT {key}
+             FROM {table}
+             WHERE {is_deletable}
+             LIMIT {EXPIRED_MAX}",
+            key = mapping.key_text(),
+            table = mapping.name,
+        );
+        let keys: Vec<String> = connection.query(ACTION, list_deletable).await?.iter().map(|row| row.text(0)).collect();
+
+        for batch in keys.chunks(DELETE_BATCH) {
+            connection.transaction(ACTION, mapping.delete(batch, &is_deletable)).await?;
+        }
+        Ok(keys.len() == EXPIRED_MAX)
+    }
+
+    /// Narrows the condition `expired`. A row stays while it is pending for another stream, or while any stream holds it,
+    /// for example for a replay.
+    async fn deletable_condition(&self, connection: &Connection, expired: &str) -> Result<String, SourceError> {
+        let mapping = &self.mapping;
+
+        let mut expired = expired.to_owned();
         for other in lease::other_streams(connection, mapping, &self.config.stream).await? {
             let Some(pending) = other.pending else {
-                let (stream, table) = (other.stream, mapping.description.label());
+                let stream = other.stream;
+                let table = mapping.description.label();
                 return Err(refused(format!(
                     "stream {stream} reads {table} as an event store, so no row is deleted; hint: remove delete_after"
                 )));
             };
             expired += &format!(" AND ({pending}) IS NOT TRUE");
         }
-        let condition = format!(
-            "{expired} AND (SELECT 1 FROM {} h{} WHERE h.row_key = {} AND h.state NOT IN {FINISHED} LIMIT 1) IS NULL",
-            mapping.table.side_table("held"),
-            mapping.dialect.force_index("table_held_row"),
-            mapping.key_text(),
-        );
-        let sql = format!("SELECT {} FROM {} WHERE {condition} LIMIT {EXPIRED_MAX}", mapping.key_text(), mapping.name);
-        let keys: Vec<String> = connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)).collect();
-        for batch in keys.chunks(DELETE_BATCH) {
-            connection.transaction(ACTION, mapping.delete(batch, &condition)).await?;
-        }
-        Ok(keys.len() == EXPIRED_MAX)
+
+        Ok(format!(
+            "{expired}
+             AND (SELECT 1
+                  FROM {held} h{force_index}
+                  WHERE h.row_key = {key} AND h.state NOT IN {FINISHED}
+                  LIMIT 1) IS NULL",
+            held = mapping.table.side_table("held"),
+            force_index = mapping.dialect.force_index("table_held_row"),
+            key = mapping.key_text(),
+        ))
     }
 }

@@ -21,15 +21,22 @@ impl Checkpoint {
     /// Reads the stored form, such as `900 17:17 850:860`. `None` is the start.
     pub(crate) fn parse(stored: Option<&str>) -> Result<Checkpoint, SourceError> {
         let Some(text) = stored else { return Ok(Checkpoint { highest: START, gaps: BTreeMap::new() }) };
+
+        Checkpoint::from_text(text).ok_or_else(|| {
+            refused("the stream's checkpoint in table_lease is damaged; hint: restore it, or use a new stream")
+        })
+    }
+
+    fn from_text(text: &str) -> Option<Checkpoint> {
         let mut words = text.split(' ');
-        let gap =
-            |word: &str| word.split_once(':').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
-        match (words.next().and_then(|word| word.parse().ok()), words.map(gap).collect()) {
-            (Some(highest), Some(gaps)) => Ok(Checkpoint { highest, gaps }),
-            _ => {
-                Err(refused("the stream's checkpoint in table_lease is damaged; hint: restore it, or use a new stream"))
-            }
+        let highest = words.next()?.parse().ok()?;
+
+        let mut gaps = BTreeMap::new();
+        for word in words {
+            let (first, last) = word.split_once(':')?;
+            gaps.insert(first.parse().ok()?, last.parse().ok()?);
         }
+        Some(Checkpoint { highest, gaps })
     }
 
     /// Records that the event at `position` was read.
@@ -37,8 +44,7 @@ impl Checkpoint {
         if position > self.highest {
             self.add_gap(self.highest + 1, position - 1);
             self.highest = position;
-        } else if let Some((&first, &last)) = self.gaps.range(..=position).next_back().filter(|gap| position <= *gap.1)
-        {
+        } else if let Some((first, last)) = self.gap_with(position) {
             self.gaps.remove(&first);
             self.add_gap(first, position - 1);
             self.add_gap(position + 1, last);
@@ -46,7 +52,13 @@ impl Checkpoint {
     }
 
     pub(super) fn is_unread(&self, position: i64) -> bool {
-        position > self.highest || self.gaps.range(..=position).next_back().is_some_and(|gap| position <= *gap.1)
+        position > self.highest || self.gap_with(position).is_some()
+    }
+
+    /// The first and the last position of the gap that has this position.
+    fn gap_with(&self, position: i64) -> Option<(i64, i64)> {
+        let (&first, &last) = self.gaps.range(..=position).next_back()?;
+        (position <= last).then_some((first, last))
     }
 
     /// Makes positions below the highest one unread. No gap may have any of them.
@@ -69,11 +81,12 @@ impl Checkpoint {
 
     /// The SQL condition for the positions that are not read yet.
     pub(crate) fn unread_sql(&self, position: &str) -> String {
-        let lowest = self.gaps.keys().next().map_or(self.highest, |first| first - 1);
+        let highest = self.highest;
+        let lowest = self.gaps.keys().next().map_or(highest, |first| first - 1);
         let gaps = join(self.gaps.iter().map(|(first, last)| format!("[{first},{last}]")), ",");
+
         format!(
-            "({position} > {lowest} AND ({position} > {} OR {position}::bigint <@ '{{{gaps}}}'::int8multirange))",
-            self.highest
+            "({position} > {lowest} AND ({position} > {highest} OR {position}::bigint <@ '{{{gaps}}}'::int8multirange))"
         )
     }
 }

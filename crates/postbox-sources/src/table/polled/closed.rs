@@ -1,6 +1,7 @@
 //! The gaps of an event store that were closed recently. No transaction that drew their positions is still running. But a
 //! writer may draw a position in one transaction and insert its row in a later one, so the reader keeps looking for a while.
 
+use super::positions;
 use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
@@ -10,17 +11,23 @@ use serde::{Deserialize, Serialize};
 const CHECKED_FOR: i64 = 10 * 60 * 1_000_000;
 /// Only the newest gaps are checked, which bounds the query and the stored form.
 const GAPS_MAX: usize = 1_000;
+/// The time of a gap that has not been checked yet.
+const UNCHECKED: i64 = 0;
 
-/// The first and the last position of each gap, and the database's time at its first check, or 0. This is a stored format.
+/// The first and the last position of each gap, and the database's time at its first check. This is a stored format,
+/// which is why a gap is a tuple.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ClosedGaps(Vec<(i64, i64, i64)>);
 
 impl ClosedGaps {
     pub(super) fn add(&mut self, gaps: impl IntoIterator<Item = (i64, i64)>) {
-        self.0.extend(gaps.into_iter().map(|(first, last)| (first, last, 0)));
-        self.0.drain(..self.0.len().saturating_sub(GAPS_MAX));
+        self.0.extend(gaps.into_iter().map(|(first, last)| (first, last, UNCHECKED)));
+
+        let excess = self.0.len().saturating_sub(GAPS_MAX);
+        self.0.drain(..excess);
     }
 
+    /// The SQL condition that `position` is in one of the gaps.
     pub(super) fn contains_sql(&self, position: &str) -> String {
         let gaps = join(self.0.iter().map(|(first, last, _)| format!("[{first},{last}]")), ",");
         format!("{position}::bigint <@ '{{{gaps}}}'::int8multirange")
@@ -35,26 +42,45 @@ impl ClosedGaps {
         if self.0.is_empty() {
             return Ok(Vec::new());
         }
+
         let gaps = self.0.iter().map(|(first, last, _)| (*first, *last));
-        let sql = format!(
-            "SELECT {}; {} LIMIT {GAPS_MAX}",
-            mapping.dialect.now(),
-            super::positions::rows_in(mapping, gaps, GAPS_MAX)
+        let find_late = format!(
+            "SELECT {now};
+             {rows_in_gaps}
+             LIMIT {GAPS_MAX}",
+            now = mapping.dialect.now(),
+            rows_in_gaps = positions::rows_in(mapping, gaps, GAPS_MAX),
         );
-        let rows = connection.query("look for late events", mapping.guarded(sql)).await?;
-        let (now, late) = (rows[0].int(0), Vec::from_iter(rows[1..].iter().map(|row| row.int(0))));
-        late.iter().for_each(|position| self.remove(*position));
-        self.0.iter_mut().filter(|gap| gap.2 == 0).for_each(|gap| gap.2 = now);
-        self.0.retain(|gap| now - gap.2 < CHECKED_FOR || late.len() == GAPS_MAX);
+        let rows = connection.query("look for late events", mapping.guarded(find_late)).await?;
+        let now = rows[0].int(0);
+        let late = Vec::from_iter(rows[1..].iter().map(|row| row.int(0)));
+
+        for &position in &late {
+            self.remove(position);
+        }
+        for (_, _, since) in &mut self.0 {
+            if *since == UNCHECKED {
+                *since = now;
+            }
+        }
+
+        // A result that was cut has not checked every gap.
+        let is_cut = late.len() == GAPS_MAX;
+        if !is_cut {
+            self.0.retain(|(_, _, since)| now - since < CHECKED_FOR);
+        }
         Ok(late)
     }
 
+    /// Splits the gap that has this position.
     fn remove(&mut self, position: i64) {
-        if let Some(n) = self.0.iter().position(|gap| (gap.0..=gap.1).contains(&position)) {
-            let (first, last, since) = self.0[n];
-            let parts = [(first, position - 1, since), (position + 1, last, since)];
-            self.0.splice(n..=n, parts.into_iter().filter(|part| part.0 <= part.1));
-        }
+        let Some(index) = self.0.iter().position(|&(first, last, _)| (first..=last).contains(&position)) else {
+            return;
+        };
+
+        let (first, last, since) = self.0[index];
+        let parts = [(first, position - 1, since), (position + 1, last, since)];
+        self.0.splice(index..=index, parts.into_iter().filter(|(first, last, _)| first <= last));
     }
 }
 

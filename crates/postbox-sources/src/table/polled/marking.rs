@@ -21,6 +21,7 @@ const CAREFUL_ROWS: usize = 100_000;
 /// Why each row cannot be marked, by its key.
 pub(crate) type Obstacles = HashMap<String, String>;
 
+/// Decides which rows a lease term rehearses before it sends their events.
 pub(crate) struct Rehearsals {
     mapping: Arc<Mapping>,
     state: Mutex<State>,
@@ -44,31 +45,14 @@ impl Rehearsals {
         stream: &str,
         has_failed: bool,
     ) -> Result<Rehearsals, SourceError> {
-        let mut is_careful = has_failed && mapping.marker().is_some();
+        let mut is_careful = false;
         if mapping.marker().is_some() {
-            let oldest = pending::list(connection, mapping, stream, SAMPLED_ROWS).await?;
-            let retried = format!(
-                "SELECT row_key FROM {} WHERE state = 'retry' AND replay = 0 AND stream = {} LIMIT {SAMPLED_ROWS}",
-                mapping.table.side_table("held"),
-                mapping.dialect.literal(stream)
-            );
-            let retried = connection.query(ACTION, retried).await?;
-            let keys = Vec::from_iter(oldest.iter().cloned().chain(retried.iter().map(|row| row.text(0))));
-            let unlocked = if has_failed { without_locked(connection, mapping, &keys).await? } else { keys };
-            match rehearse(connection, mapping, &unlocked).await {
-                Ok(unchanged)
-                    if !oldest.is_empty()
-                        && unchanged.len() == unlocked.len()
-                        && oldest.iter().all(|key| unchanged.contains(key)) =>
-                {
-                    return Err(no_effect(mapping, &oldest[0]));
-                }
-                Ok(unchanged) => is_careful |= !unchanged.is_empty(),
-                Err(error) if connection.is_closed() => return Err(error),
-                Err(_) => is_careful = true,
-            }
+            let has_obstacle = rehearse_sample(connection, mapping, stream, has_failed).await?;
+            is_careful = has_failed || has_obstacle;
         }
-        let state = State { careful_rows: if is_careful { CAREFUL_ROWS } else { 0 }, unmarkable: HashSet::new() };
+
+        let careful_rows = if is_careful { CAREFUL_ROWS } else { 0 };
+        let state = State { careful_rows, unmarkable: HashSet::new() };
         Ok(Rehearsals { mapping: mapping.clone(), state: Mutex::new(state) })
     }
 
@@ -81,48 +65,110 @@ impl Rehearsals {
         let mut state = self.state();
         let is_doubted = |key: &&str| state.careful_rows > 0 || state.unmarkable.contains(*key);
         let doubted = Vec::from_iter(keys.filter(is_doubted).map(Into::into));
+
         state.careful_rows = state.careful_rows.saturating_sub(doubted.len());
         doubted
     }
 
+    /// Rehearses these rows. Those that fail are rehearsed again each time they are about to be sent.
     pub(crate) async fn obstacles(&self, connection: &Connection, keys: Vec<String>) -> Result<Obstacles, SourceError> {
-        let obstacles = if keys.is_empty() { Obstacles::new() } else { find(connection, &self.mapping, &keys).await? };
+        if keys.is_empty() {
+            return Ok(Obstacles::new());
+        }
+        let obstacles = find_obstacles(connection, &self.mapping, &keys).await?;
+
         let mut state = self.state();
         for key in keys {
-            _ = if obstacles.contains_key(&key) { state.unmarkable.insert(key) } else { state.unmarkable.remove(&key) };
+            if obstacles.contains_key(&key) {
+                state.unmarkable.insert(key);
+            } else {
+                state.unmarkable.remove(&key);
+            }
         }
         Ok(obstacles)
     }
 }
 
+/// Rehearses the oldest pending rows and those that await a retry. Returns whether one of them cannot be marked, and
+/// fails if marking has no effect on any.
+async fn rehearse_sample(
+    connection: &Connection,
+    mapping: &Mapping,
+    stream: &str,
+    skips_locked: bool,
+) -> Result<bool, SourceError> {
+    let oldest = pending::list(connection, mapping, stream, SAMPLED_ROWS).await?;
+
+    let list_retried = format!(
+        "SELECT row_key
+         FROM {held}
+         WHERE state = 'retry' AND replay = 0 AND stream = {stream}
+         LIMIT {SAMPLED_ROWS}",
+        held = mapping.table.side_table("held"),
+        stream = mapping.dialect.literal(stream),
+    );
+    let retried = connection.query(ACTION, list_retried).await?;
+
+    let mut sample = oldest.clone();
+    sample.extend(retried.iter().map(|row| row.text(0)));
+    if skips_locked {
+        sample = without_locked(connection, mapping, &sample).await?;
+    }
+
+    let unchanged = match rehearse(connection, mapping, &sample).await {
+        Ok(unchanged) => unchanged,
+        Err(error) if connection.is_closed() => return Err(error),
+        Err(_) => return Ok(true),
+    };
+
+    let has_no_effect = unchanged.len() == sample.len() && oldest.iter().all(|key| unchanged.contains(key));
+    if has_no_effect && let Some(key) = oldest.first() {
+        return Err(no_effect(mapping, key));
+    }
+    Ok(!unchanged.is_empty())
+}
+
 /// Halves the keys until each failure has its row.
-async fn find(connection: &Connection, mapping: &Mapping, keys: &[String]) -> Result<Obstacles, SourceError> {
+async fn find_obstacles(connection: &Connection, mapping: &Mapping, keys: &[String]) -> Result<Obstacles, SourceError> {
+    let mut obstacles = Obstacles::new();
+    let mut note = |key: &str, cause: &str| {
+        obstacles.insert(key.to_owned(), describe_obstacle(mapping, key, cause));
+    };
+
     let unlocked = without_locked(connection, mapping, keys).await?;
-    let is_free = HashSet::<&String>::from_iter(&unlocked);
-    let locked = keys.iter().filter(|key| !is_free.contains(key));
-    let mut causes = Vec::from_iter(locked.map(|key| (key.clone(), "another transaction has locked it".to_owned())));
+    let free = HashSet::<&String>::from_iter(&unlocked);
+    for key in keys {
+        if !free.contains(key) {
+            note(key, "another transaction has locked it");
+        }
+    }
+
     let mut parts = vec![&unlocked[..]];
     while let Some(part) = parts.pop() {
         match rehearse(connection, mapping, part).await {
             Ok(unchanged) => {
-                causes.extend(unchanged.into_iter().map(|key| (key, "it is still pending afterwards".into())))
+                for key in &unchanged {
+                    note(key, "it is still pending afterwards");
+                }
             }
             Err(error) if connection.is_closed() || part.is_empty() => return Err(error),
-            Err(error) if part.len() == 1 => {
-                causes.push((part[0].clone(), error.problem().into()));
+            Err(error) if part.len() == 1 => note(&part[0], error.problem()),
+            Err(_) => {
+                let (first_half, second_half) = part.split_at(part.len() / 2);
+                parts.extend([first_half, second_half]);
             }
-            Err(_) => parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2))),
         }
     }
-    let (table, column) = (mapping.description.label(), &mapping.key.label);
-    let describe = |(key, cause): (String, String)| {
-        let problem = format!(
-            "the row of {table} with {column} = {key} cannot be marked as published: {cause}; hint: correct the row, or the \
-             constraint, trigger or transaction; its aggregate then continues"
-        );
-        (key, problem)
-    };
-    Ok(causes.into_iter().map(describe).collect())
+    Ok(obstacles)
+}
+
+fn describe_obstacle(mapping: &Mapping, key: &str, cause: &str) -> String {
+    let table = mapping.description.label();
+    let column = &mapping.key.label;
+    format!(
+        "the row of {table} with {column} = {key} cannot be marked as published: {cause}; hint: correct the row, or the \
+         constraint, trigger or transaction; its aggregate then continues"
+    )
 }
 
 /// The keys whose rows exist, and can be locked without waiting.
@@ -132,8 +178,16 @@ async fn without_locked(
     keys: &[String],
 ) -> Result<Vec<String>, SourceError> {
     let lock = if mapping.dialect == Dialect::Postgres && !mapping.deletes() { "NO KEY UPDATE" } else { "UPDATE" };
-    let sql = format!("SELECT {} FROM {} FOR {lock} SKIP LOCKED", mapping.key_text(), mapping.rows_with(keys));
-    Ok(connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)).collect())
+    let lock_rows = format!(
+        "SELECT {key}
+         FROM {rows}
+         FOR {lock} SKIP LOCKED",
+        key = mapping.key_text(),
+        rows = mapping.rows_with(keys),
+    );
+
+    let rows = connection.query(ACTION, lock_rows).await?;
+    Ok(rows.iter().map(|row| row.text(0)).collect())
 }
 
 /// Runs each write to these rows, and rolls back. Returns the keys that were still pending afterwards. Without keys, it
@@ -144,24 +198,43 @@ pub(crate) async fn rehearse(
     keys: &[String],
 ) -> Result<Vec<String>, SourceError> {
     let Some(marker) = mapping.marker() else { return Ok(Vec::new()) };
-    let marking = match (keys, &marker.assignments) {
-        ([], Some(assignments)) => vec![mapping.update(assignments, keys)],
-        ([], None) => vec![format!("DELETE FROM {} WHERE false", mapping.name)],
-        _ => mapping.mark_published(keys),
-    };
-    let written = [&mapping.fields.attempts, &mapping.fields.last_error].into_iter().flatten();
-    let writing = written.map(|field| mapping.update(&format!("{0} = {0}", field.sql), &[""; 0]));
+
     let begin = match mapping.dialect {
         // A deferred constraint would fail only the real commit.
         Dialect::Postgres => "BEGIN; SET CONSTRAINTS ALL IMMEDIATE".into(),
         Dialect::MySql => format!("BEGIN; {}", mapping.innodb_guard()),
     };
-    let unchanged =
-        format!("SELECT {} FROM {} AND ({}) IS TRUE", mapping.key_text(), mapping.rows_with(keys), marker.pending);
-    let statements = [begin].into_iter().chain(marking).chain(writing).chain([unchanged, "ROLLBACK".into()]);
-    Ok(connection.batch(ACTION, statements.collect::<Vec<_>>()).await?.iter().map(|row| row.text(0)).collect())
+    let mut statements = vec![begin];
+
+    match (keys, &marker.assignments) {
+        ([], Some(assignments)) => statements.push(mapping.update(assignments, keys)),
+        ([], None) => statements.push(format!("DELETE FROM {table} WHERE false", table = mapping.name)),
+        _ => statements.extend(mapping.mark_published(keys)),
+    }
+
+    // These match no row. They only show that the relay may write failures back.
+    let no_keys: &[&str] = &[];
+    for field in [&mapping.fields.attempts, &mapping.fields.last_error].into_iter().flatten() {
+        let assignment = format!("{column} = {column}", column = field.sql);
+        statements.push(mapping.update(&assignment, no_keys));
+    }
+
+    let list_unchanged = format!(
+        "SELECT {key}
+         FROM {rows}
+           AND ({pending}) IS TRUE",
+        key = mapping.key_text(),
+        rows = mapping.rows_with(keys),
+        pending = marker.pending,
+    );
+    statements.push(list_unchanged);
+    statements.push("ROLLBACK".into());
+
+    let rows = connection.batch(ACTION, statements).await?;
+    Ok(rows.iter().map(|row| row.text(0)).collect())
 }
 
+/// The error for a row that marking leaves pending.
 pub(super) fn no_effect(mapping: &Mapping, key: &str) -> SourceError {
     refused(format!(
         "table {}: the row {key} is still pending after it is marked as published, so it would be sent forever; hint: \

@@ -38,10 +38,20 @@ impl Pacing {
         if found > 0 {
             self.last_found = now;
         }
-        let for_load = ((now - started) * if found > 0 { 1 } else { EMPTY_POLL_FACTOR }).min(SLOW_PAUSE_MAX);
+
+        // A full list means that more rows are waiting.
+        if found >= limit {
+            self.next_poll = now;
+            return;
+        }
+
+        let load_factor = if found > 0 { 1 } else { EMPTY_POLL_FACTOR };
+        let for_load = ((now - started) * load_factor).min(SLOW_PAUSE_MAX);
+
         let pause_min = PAUSE_MIN.min(self.pause_max / 4);
         let for_idleness = ((now - self.last_found) / IDLE_DIVISOR).clamp(pause_min, self.pause_max);
-        self.next_poll = if found >= limit { now } else { now + for_load.max(for_idleness) };
+
+        self.next_poll = now + for_load.max(for_idleness);
     }
 }
 

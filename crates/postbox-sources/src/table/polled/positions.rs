@@ -6,7 +6,7 @@
 
 use super::checkpoint::{Checkpoint, START};
 use super::closed::ClosedGaps;
-use crate::db::sql::{Connection, Dialect, join, table_changed};
+use crate::db::sql::{Connection, Dialect, Row, join, table_changed};
 use crate::error::refused;
 use crate::table::catalog::{self, Sequence};
 use crate::table::mapping::{Mapping, require_monotonic};
@@ -22,6 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const GAPS_MAX: usize = 10_000;
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The reader's progress through an event store.
 pub(crate) struct Positions {
     sequence: Sequence,
     checkpoint: Checkpoint,
@@ -39,6 +40,29 @@ pub(crate) struct Positions {
 struct Barrier {
     highest: i64,
     transactions: BTreeSet<String>,
+}
+
+/// A transaction that has drawn a position from the sequence, and has not ended.
+struct LockHolder {
+    transaction: String,
+    /// `None` for a prepared transaction.
+    pid: Option<i64>,
+}
+
+impl Barrier {
+    /// Names those of the current `holders` for which the barrier still waits.
+    fn blockers(&self, holders: &[LockHolder]) -> Vec<String> {
+        let mut blockers = Vec::new();
+        for holder in holders {
+            match holder.pid {
+                // A prepared transaction has no process, and may not have kept the name under which it was noted.
+                None => blockers.push("a prepared transaction".into()),
+                Some(pid) if self.transactions.contains(&holder.transaction) => blockers.push(pid.to_string()),
+                Some(_) => {}
+            }
+        }
+        blockers
+    }
 }
 
 impl Positions {
@@ -63,10 +87,15 @@ impl Positions {
 
     /// Whether the next list may close gaps. The table must be checked before that.
     pub(super) fn is_check_due(&self) -> bool {
-        self.checkpoint.gaps.len() >= GAPS_MAX || self.next_check <= Instant::now()
+        self.is_full() || self.next_check <= Instant::now()
     }
 
-    /// The unread positions, in ascending order.
+    /// Whether the checkpoint has no room for more gaps.
+    fn is_full(&self) -> bool {
+        self.checkpoint.gaps.len() >= GAPS_MAX
+    }
+
+    /// The unread positions, in ascending order. `is_checked` tells that the caller has just checked the table.
     pub(super) async fn list(
         &mut self,
         connection: &Connection,
@@ -74,7 +103,8 @@ impl Positions {
         limit: usize,
         is_checked: bool,
     ) -> Result<Vec<String>, SourceError> {
-        let (mut closable, is_full) = (None, self.checkpoint.gaps.len() >= GAPS_MAX);
+        let is_full = self.is_full();
+        let mut closable = None;
         if is_checked {
             self.next_check = Instant::now() + CHECK_INTERVAL;
             if verify_sequence(connection, mapping, &self.sequence, &self.checkpoint).await?.is_some() {
@@ -83,30 +113,57 @@ impl Positions {
             self.reopen_late_rows(connection, mapping).await?;
             closable = self.check_barrier(connection, is_full).await?;
         }
-        let gaps = &self.checkpoint.gaps;
-        let in_gaps = rows_in(mapping, gaps.iter().map(|(first, last)| (*first, *last)), limit);
-        let above = select(mapping, &format!("{} > {}", mapping.key.sql, self.checkpoint.highest), limit);
-        let parts = [(!gaps.is_empty()).then_some(in_gaps), (!is_full || closable.is_some()).then_some(above)];
-        let sql =
-            format!("SELECT * FROM ({}) unread ORDER BY 1 LIMIT {limit}", join(parts.iter().flatten(), " UNION ALL "));
+
+        let reads_above = !is_full || closable.is_some();
+        let list_unread = self.list_sql(mapping, limit, reads_above);
 
         // Only a checked list can close gaps. Any other moves the checkpoint through a fetch, which has its own guard.
-        let rows = match is_checked {
-            true => connection.query("list new events", mapping.guarded(sql)).await?,
-            false => connection.poll("list new events", sql).await?,
+        let rows = if is_checked {
+            connection.query("list new events", mapping.guarded(list_unread)).await?
+        } else {
+            connection.poll("list new events", list_unread).await?
         };
 
         // A list that was cut says nothing about the positions after its end.
-        let end = rows.last().filter(|_| rows.len() == limit).map_or(i64::MAX, |row| row.int(0));
+        let end = match rows.last() {
+            Some(last) if rows.len() == limit => last.int(0),
+            _ => i64::MAX,
+        };
         self.closable = closable.map(|through| through.min(end));
+
         Ok(rows.iter().map(|row| row.text(0)).collect())
+    }
+
+    /// The query for the rows in the gaps and, with `reads_above`, for those above the highest position read.
+    fn list_sql(&self, mapping: &Mapping, limit: usize, reads_above: bool) -> String {
+        let Checkpoint { highest, gaps } = &self.checkpoint;
+
+        let mut parts = Vec::new();
+        if !gaps.is_empty() {
+            parts.push(rows_in(mapping, gaps.iter().map(|(first, last)| (*first, *last)), limit));
+        }
+        if reads_above {
+            let is_above = format!("{position} > {highest}", position = mapping.key.sql);
+            parts.push(positions_sql(mapping, &is_above, limit));
+        }
+
+        let parts = parts.join(" UNION ALL ");
+        format!(
+            "SELECT *
+             FROM ({parts}) unread
+             ORDER BY 1
+             LIMIT {limit}"
+        )
     }
 
     /// Makes the rows unread that have appeared in a closed gap.
     async fn reopen_late_rows(&mut self, connection: &Connection, mapping: &Mapping) -> Result<(), SourceError> {
         let mut closed = ClosedGaps::clone(&self.closed);
         let late = closed.take_late_rows(connection, mapping).await?;
-        late.iter().for_each(|position| self.checkpoint.add_gap(*position, *position));
+        for &position in &late {
+            self.checkpoint.add_gap(position, position);
+        }
+
         if let Some(first_position) = late.first() {
             tracing::warn!(
                 table = mapping.description.label(),
@@ -116,8 +173,10 @@ impl Positions {
                  that inserts its row, or use type = \"table\""
             );
         }
+
         if closed != *self.closed {
-            (self.closed, self.changed) = (Arc::new(closed), true);
+            self.closed = Arc::new(closed);
+            self.changed = true;
         }
         Ok(())
     }
@@ -128,34 +187,26 @@ impl Positions {
             self.barrier = None;
             return Ok(None);
         }
-        let sql = format!(
-            "SELECT virtualtransaction, pid FROM pg_catalog.pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
-               AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()) AND relation = {}::regclass",
-            Dialect::Postgres.literal(&self.sequence.name)
-        );
-        let holders = connection.query("find the transactions that hold positions", sql).await?;
-        let current =
-            Barrier { highest: self.checkpoint.highest, transactions: holders.iter().map(|row| row.text(0)).collect() };
-        // A prepared transaction has no process, and may not have kept the name under which it was noted.
-        let blockers = |barrier: &Barrier| -> Vec<String> {
-            let blocking = holders
-                .iter()
-                .filter(|row| row.optional_int(1).is_none() || barrier.transactions.contains(&row.text(0)));
-            blocking.map(|row| row.optional_string(1).unwrap_or("a prepared transaction".into())).collect()
-        };
-        if blockers(&current).is_empty() {
+
+        let holders = lock_holders(connection, &self.sequence).await?;
+        let transactions = holders.iter().map(|holder| holder.transaction.clone()).collect();
+        let current = Barrier { highest: self.checkpoint.highest, transactions };
+        if current.blockers(&holders).is_empty() {
             self.barrier = None;
             return Ok(Some(current.highest));
         }
+
+        // On a busy table, some transaction always holds the lock. So wait only for those that an earlier check noted.
         let Some(noted) = self.barrier.take() else {
             self.barrier = Some(current);
             return Ok(None);
         };
-        let waiting_for = blockers(&noted);
+        let waiting_for = noted.blockers(&holders);
         if waiting_for.is_empty() {
             self.barrier = Some(current);
             return Ok(Some(noted.highest));
         }
+
         self.barrier = Some(noted);
         if is_full && self.next_warning <= Instant::now() {
             self.next_warning = Instant::now() + WARN_INTERVAL;
@@ -179,32 +230,63 @@ impl Positions {
         is_list_done: bool,
         is_needed: bool,
     ) -> Option<(Arc<str>, Arc<ClosedGaps>)> {
-        if let Some(through) = self.closable.take_if(|_| is_list_done) {
+        if is_list_done && let Some(through) = self.closable.take() {
             let closed = self.checkpoint.close_gaps(through);
             if !closed.is_empty() {
                 Arc::make_mut(&mut self.closed).add(closed);
                 self.changed = true;
             }
         }
-        (std::mem::take(&mut self.changed) || is_needed)
-            .then(|| (self.checkpoint.to_string().into(), self.closed.clone()))
+
+        let has_changed = std::mem::take(&mut self.changed);
+        if !has_changed && !is_needed {
+            return None;
+        }
+        Some((self.checkpoint.to_string().into(), self.closed.clone()))
     }
 }
 
-fn select(mapping: &Mapping, condition: &str, limit: usize) -> String {
-    let (table, position) = (&mapping.name, &mapping.key.sql);
+/// The transactions that hold the lock which `nextval` takes on the sequence.
+async fn lock_holders(connection: &Connection, sequence: &Sequence) -> Result<Vec<LockHolder>, SourceError> {
+    let sequence = Dialect::Postgres.literal(&sequence.name);
+    let find_holders = format!(
+        "SELECT virtualtransaction, pid
+         FROM pg_catalog.pg_locks
+         WHERE locktype = 'relation'
+           AND mode = 'RowExclusiveLock'
+           AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+           AND relation = {sequence}::regclass"
+    );
+    let holder = |row: &Row| LockHolder { transaction: row.text(0), pid: row.optional_int(1) };
+
+    let rows = connection.query("find the transactions that hold positions", find_holders).await?;
+    Ok(rows.iter().map(holder).collect())
+}
+
+/// The subquery for the lowest positions that meet `condition`.
+fn positions_sql(mapping: &Mapping, condition: &str, limit: usize) -> String {
+    let table = &mapping.name;
+    let position = &mapping.key.sql;
     format!(
-        "(SELECT {position}::bigint AS postbox_position FROM {table} WHERE {condition} ORDER BY {position} LIMIT {limit})"
+        "(SELECT {position}::bigint AS postbox_position
+          FROM {table}
+          WHERE {condition}
+          ORDER BY {position}
+          LIMIT {limit})"
     )
 }
 
 /// The query for the positions that have a row in these ranges, with at most `limit` from each.
 pub(super) fn rows_in(mapping: &Mapping, ranges: impl Iterator<Item = (i64, i64)> + Clone, limit: usize) -> String {
+    let firsts = join(ranges.clone().map(|(first, _)| first), ",");
+    let lasts = join(ranges.map(|(_, last)| last), ",");
+    let is_in_gap = format!("{position} BETWEEN postbox_first AND postbox_last", position = mapping.key.sql);
+    let rows_in_gap = positions_sql(mapping, &is_in_gap, limit);
+
     format!(
-        "SELECT postbox_position FROM unnest('{{{}}}'::bigint[], '{{{}}}'::bigint[]) gap (postbox_first, postbox_last), LATERAL {} found",
-        join(ranges.clone().map(|range| range.0), ","),
-        join(ranges.map(|range| range.1), ","),
-        select(mapping, &format!("{} BETWEEN postbox_first AND postbox_last", mapping.key.sql), limit),
+        "SELECT postbox_position
+         FROM unnest('{{{firsts}}}'::bigint[], '{{{lasts}}}'::bigint[]) gap (postbox_first, postbox_last),
+           LATERAL {rows_in_gap} found"
     )
 }
 
@@ -220,28 +302,36 @@ pub(crate) async fn verify_sequence(
         return Err(refused(format!("the sequence {name} was dropped or renamed; hint: run `postbox check`")));
     };
     require_monotonic(&current)?;
-    let (drawn, highest) = (last_drawn(connection, sequence).await?, checkpoint.highest);
+
+    let drawn = last_drawn(connection, sequence).await?;
+    let highest = checkpoint.highest;
     if drawn >= highest {
         return Ok(None);
     }
-    let sql = format!("SELECT coalesce(max({}), 0) FROM {}", mapping.key.sql, mapping.name);
-    let in_table = connection.query_one("read the highest position", sql).await?.int(0);
+
+    let table = &mapping.name;
+    let position = &mapping.key.sql;
+    let read_highest = format!("SELECT coalesce(max({position}), 0) FROM {table}");
+    let in_table = connection.query_one("read the highest position", read_highest).await?.int(0);
+
     // Rows beyond the sequence are earlier ones, which a rebase would send again with new ids.
-    let rebase = match in_table > drawn {
-        true => "",
-        false => "if the table was emptied, run `postbox rebase` to send it from the start; otherwise ",
+    let rebase = if in_table > drawn {
+        ""
+    } else {
+        "if the table was emptied, run `postbox rebase` to send it from the start; otherwise "
     };
     Ok(Some(format!(
         "the sequence {name} is at {drawn}, but position {highest} was already read, so new events would be skipped; \
-         hint: {rebase}run SELECT setval({}, {})",
-        Dialect::Postgres.literal(name),
-        highest.max(in_table)
+         hint: {rebase}run SELECT setval({quoted_name}, {safe_value})",
+        quoted_name = Dialect::Postgres.literal(name),
+        safe_value = highest.max(in_table),
     )))
 }
 
 async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64, SourceError> {
-    let sql = format!("SELECT last_value - (NOT is_called)::int FROM {}", sequence.name);
-    Ok(connection.query_one("read the sequence", sql).await?.int(0))
+    let name = &sequence.name;
+    let read_sequence = format!("SELECT last_value - (NOT is_called)::int FROM {name}");
+    Ok(connection.query_one("read the sequence", read_sequence).await?.int(0))
 }
 
 /// The last position that a new stream skips, if it begins with the events that were written `age` ago.
@@ -250,25 +340,26 @@ pub(crate) async fn start_position(
     mapping: &Mapping,
     age: Duration,
 ) -> Result<Option<i64>, SourceError> {
-    let (table, position) = (&mapping.name, &mapping.key.sql);
-    let first_recent = match &mapping.fields.created_at {
-        _ if age.is_zero() => "NULL".into(),
-        Some(time) => format!(
-            "(SELECT min({position}) FROM {table} WHERE {} >= now() - interval '{} seconds')",
-            time.sql,
-            age.as_secs_f64()
-        ),
-        None => {
-            let table = mapping.description.label();
-            return Err(refused(format!(
-                "begin is an age, but table {table} has no created_at; hint: use \"oldest\" or \"now\""
-            )));
-        }
+    let table = &mapping.name;
+    let position = &mapping.key.sql;
+    let first_recent = if age.is_zero() {
+        "NULL".into()
+    } else if let Some(created_at) = &mapping.fields.created_at {
+        format!(
+            "(SELECT min({position})
+              FROM {table}
+              WHERE {created_at} >= now() - interval '{seconds} seconds')",
+            created_at = created_at.sql,
+            seconds = age.as_secs_f64(),
+        )
+    } else {
+        let table = mapping.description.label();
+        return Err(refused(format!(
+            "begin is an age, but table {table} has no created_at; hint: use \"oldest\" or \"now\""
+        )));
     };
-    let sql = format!("SELECT coalesce({first_recent} - 1, (SELECT max({position}) FROM {table}))");
-    Ok(connection
-        .query_one("find the stream's first position", sql)
-        .await?
-        .optional_int(0)
-        .filter(|start| *start > START))
+
+    let find_start = format!("SELECT coalesce({first_recent} - 1, (SELECT max({position}) FROM {table}))");
+    let row = connection.query_one("find the stream's first position", find_start).await?;
+    Ok(row.optional_int(0).filter(|start| *start > START))
 }

@@ -5,6 +5,7 @@ use super::baseline::Witness;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+/// What the write needs to know about a row that was read.
 pub(crate) struct ReadRow {
     pub(crate) id: i64,
     pub(crate) key: String,
@@ -15,7 +16,9 @@ pub(crate) struct ReadRow {
 
 impl ReadRow {
     pub(crate) fn witness(&self) -> Option<Witness> {
-        Some((self.digest.as_ref().and_then(|_| self.key.parse().ok())?, self.digest.clone()?))
+        let digest = self.digest.as_ref()?;
+        let key = self.key.parse().ok()?;
+        Some((key, digest.clone()))
     }
 }
 
@@ -52,9 +55,12 @@ impl Unrecorded {
     /// Forgets the pages up to and including `last`, once their write has committed.
     pub(crate) fn recorded(&self, last: Option<u64>, marked: Option<&str>) {
         let mut state = self.pages();
-        while last.is_some_and(|last| state.first <= last) && state.pages.pop_front().is_some() {
-            state.first += 1;
+        if let Some(last) = last {
+            while state.first <= last && state.pages.pop_front().is_some() {
+                state.first += 1;
+            }
         }
+
         if let Some(marked) = marked {
             state.last_marked = Some(marked.into());
         }
@@ -66,6 +72,8 @@ impl Unrecorded {
     }
 
     pub(crate) fn key_of(&self, id: i64) -> Option<String> {
-        self.pages().pages.iter().flat_map(|page| page.iter()).find(|row| row.id == id).map(|row| row.key.clone())
+        let state = self.pages();
+        let row = state.pages.iter().flat_map(|page| page.iter()).find(|row| row.id == id)?;
+        Some(row.key.clone())
     }
 }

@@ -3,66 +3,107 @@
 
 use super::schema::TABLES;
 use crate::admin::Roles;
+use crate::db::postgres::roles::{GENERATED_COLUMNS, part_script};
 use crate::db::sql::Dialect;
 use crate::table::catalog;
-use crate::table::definition::{Table, TableKind};
+use crate::table::definition::{Table, TableKind, Wal};
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
+/// The relay's privileges on each of [`TABLES`].
+const SIDE_TABLE_PRIVILEGES: [&str; 4] = ["SELECT", WRITE, WRITE, "SELECT, INSERT"];
 
 /// The least grants that a relay needs. The writers of an existing table keep the privileges that they have.
 pub(crate) fn script(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
-    let (dialect, options) = (table.dialect(), &table.options);
     if part != "outbox" {
-        return crate::db::postgres::roles::part_script(&table.location.schema, part, roles);
+        return part_script(&table.location.schema, part, roles);
     }
-    let (schema, relay) = (dialect.identifier(&table.location.schema), roles.relay.as_ref().unwrap_or(&roles.writer));
-    let relay = dialect.identifier(relay);
+
+    let dialect = table.dialect();
+    let relay = dialect.identifier(roles.relay.as_ref().unwrap_or(&roles.writer));
+
     let mut lines = vec![format!("-- Run this after `postbox migrate`, for an existing user {relay}.")];
-    if dialect == Dialect::Postgres {
+    lines.extend(side_table_grants(table, &relay));
+    match &table.wal {
+        Some(wal) => lines.extend(wal_grants(table, wal, &relay)),
+        None => lines.extend(polled_grants(table, roles, &relay)),
+    }
+    Ok(lines.join("\n") + "\n")
+}
+
+fn side_table_grants(table: &Table, relay: &str) -> Vec<String> {
+    let schema = table.dialect().identifier(&table.location.schema);
+
+    let mut lines = Vec::new();
+    if table.dialect() == Dialect::Postgres {
         lines.push(format!("GRANT USAGE ON SCHEMA {schema} TO {relay};"));
     }
     lines.push(format!("GRANT SELECT ON {schema}.migration TO {relay};"));
-    lines.extend(
-        TABLES
-            .iter()
-            .zip(["SELECT", WRITE, WRITE, "SELECT, INSERT"])
-            .map(|(name, privileges)| format!("GRANT {privileges} ON {} TO {relay};", table.side_table(name))),
-    );
-    if let Some(wal) = &table.wal {
-        lines.push(format!("GRANT {WRITE} ON {}, {} TO {relay};", table.wal_table("slot"), table.wal_table("event")));
-        for outbox in wal.tables() {
-            lines.push(format!("GRANT SELECT ON {} TO {relay};", catalog::sql_name(dialect, &outbox.options.name)));
-            lines.push(related_objects(&outbox, &relay));
-            lines.extend(reads_large_objects(&outbox).then(|| large_objects(&outbox, &relay)));
-        }
-        lines.push(format!("ALTER ROLE {relay} REPLICATION; -- on Amazon RDS: GRANT rds_replication TO {relay};"));
-        return Ok(lines.join("\n") + "\n");
+
+    for (name, privileges) in TABLES.iter().zip(SIDE_TABLE_PRIVILEGES) {
+        let side_table = table.side_table(name);
+        lines.push(format!("GRANT {privileges} ON {side_table} TO {relay};"));
     }
-    let by_preset = options.done.is_none() && table.preset.is_some_and(|preset| preset.mentions("done", "delete"));
-    let deletes = options.deletes_when_done() || by_preset;
-    let privileges = match table.kind {
-        _ if table.is_own => WRITE, // heartbeats are events
-        TableKind::EventStore | TableKind::Wal => "SELECT",
-        TableKind::Outbox if deletes || options.delete_after.is_some() => "SELECT, UPDATE, DELETE",
-        TableKind::Outbox => "SELECT, UPDATE",
-    };
-    let name = catalog::sql_name(dialect, &options.name);
-    lines.push(format!("GRANT {privileges} ON {name} TO {relay};"));
+    lines
+}
+
+fn wal_grants(table: &Table, wal: &Wal, relay: &str) -> Vec<String> {
+    let slots = table.wal_table("slot");
+    let events = table.wal_table("event");
+    let mut lines = vec![format!("GRANT {WRITE} ON {slots}, {events} TO {relay};")];
+
+    for outbox in wal.tables() {
+        let name = catalog::sql_name(table.dialect(), &outbox.options.name);
+        lines.push(format!("GRANT SELECT ON {name} TO {relay};"));
+        lines.extend(postgres_grants(&outbox, relay));
+    }
+
+    lines.push(format!("ALTER ROLE {relay} REPLICATION; -- on Amazon RDS: GRANT rds_replication TO {relay};"));
+    lines
+}
+
+fn polled_grants(table: &Table, roles: &Roles, relay: &str) -> Vec<String> {
+    let dialect = table.dialect();
+    let name = catalog::sql_name(dialect, &table.options.name);
+    let privileges = polled_privileges(table);
+
+    let mut lines = vec![format!("GRANT {privileges} ON {name} TO {relay};")];
     if dialect == Dialect::Postgres {
-        lines.push(related_objects(table, &relay));
-        lines.extend(reads_large_objects(table).then(|| large_objects(table, &relay)));
+        lines.extend(postgres_grants(table, relay));
     }
+
     if table.is_own && roles.relay.is_some() {
         // On MariaDB, ORMs read the generated values with INSERT .. RETURNING.
         let writer = dialect.identifier(&roles.writer);
-        lines.push(format!(
-            "GRANT INSERT, SELECT ({}) ON {name} TO {writer};",
-            crate::db::postgres::roles::GENERATED_COLUMNS
-        ));
+        lines.push(format!("GRANT INSERT, SELECT ({GENERATED_COLUMNS}) ON {name} TO {writer};"));
     }
-    Ok(lines.join("\n") + "\n")
+    lines
+}
+
+/// The relay's privileges on the table that it polls.
+fn polled_privileges(table: &Table) -> &'static str {
+    if table.is_own {
+        return WRITE; // heartbeats are events
+    }
+
+    let options = &table.options;
+    let by_preset = options.done.is_none() && table.preset.is_some_and(|preset| preset.mentions("done", "delete"));
+    let deletes = options.deletes_when_done() || by_preset || options.delete_after.is_some();
+    match table.kind {
+        TableKind::EventStore | TableKind::Wal => "SELECT",
+        TableKind::Outbox if deletes => "SELECT, UPDATE, DELETE",
+        TableKind::Outbox => "SELECT, UPDATE",
+    }
+}
+
+/// What reading a table needs on PostgreSQL, besides the privileges on the table itself.
+fn postgres_grants(table: &Table, relay: &str) -> Vec<String> {
+    let mut lines = vec![related_objects(table, relay)];
+    if reads_large_objects(table) {
+        lines.push(large_objects(table, relay));
+    }
+    lines
 }
 
 /// The table as a value of the type `regclass`.
@@ -72,8 +113,10 @@ fn table_id(table: &Table) -> String {
 
 /// Grants access to the table's schema, and to the sequences that may generate its keys.
 fn related_objects(table: &Table, relay: &str) -> String {
-    let (id, relay) = (table_id(table), SQL.literal(relay));
+    let id = table_id(table);
+    let relay = SQL.literal(relay);
     let schema = format!("(SELECT relnamespace FROM pg_class WHERE oid = {id})");
+
     let mut sequences = match &table.options.sequence {
         Some(sequence) => format!("SELECT {}", SQL.literal(sequence)),
         None => format!(
@@ -86,11 +129,15 @@ fn related_objects(table: &Table, relay: &str) -> String {
             "\n  UNION SELECT oid::regclass::text FROM pg_class WHERE relnamespace = {schema} AND relname IN {names}"
         );
     }
+
     format!(
         "DO $postbox$ DECLARE name text; BEGIN -- the table's schema, and the sequence of its keys\n\
          EXECUTE format('GRANT USAGE ON SCHEMA %s TO %s', {schema}::regnamespace, {relay});\n\
-         FOR name IN {sequences} LOOP\n  CONTINUE WHEN name IS NULL;\n  \
-         EXECUTE format('GRANT SELECT ON SEQUENCE %s TO %s', name, {relay});\nEND LOOP;\nEND $postbox$;"
+         FOR name IN {sequences} LOOP\n  \
+           CONTINUE WHEN name IS NULL;\n  \
+           EXECUTE format('GRANT SELECT ON SEQUENCE %s TO %s', name, {relay});\n\
+         END LOOP;\n\
+         END $postbox$;"
     )
 }
 
@@ -107,9 +154,11 @@ fn large_objects(table: &Table, relay: &str) -> String {
         "-- This lets the relay read and write every large object, and needs a superuser. Without one, make {relay} a member of\n\
          -- the role that writes the rows instead.\n\
          DO $postbox$ BEGIN\n\
-         IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = {} AND attnum > 0 AND format_type(atttypid, NULL) IN ('oid', 'lo')) THEN\n  \
-         EXECUTE format('ALTER ROLE %s IN DATABASE %I SET lo_compat_privileges = on', {}, current_database());\nEND IF;\nEND $postbox$;",
-        table_id(table),
-        SQL.literal(relay),
+         IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = {id} AND attnum > 0 AND format_type(atttypid, NULL) IN ('oid', 'lo')) THEN\n  \
+           EXECUTE format('ALTER ROLE %s IN DATABASE %I SET lo_compat_privileges = on', {relay_literal}, current_database());\n\
+         END IF;\n\
+         END $postbox$;",
+        id = table_id(table),
+        relay_literal = SQL.literal(relay),
     )
 }

@@ -18,6 +18,7 @@ const ACTION: &str = "change held events";
 /// Held rows per transaction, so that the lease row is locked for only a fraction of a second.
 pub(crate) const BATCH: usize = 2_000;
 
+/// One admin operation on one stream. `done` counts what its batches have changed so far.
 pub(crate) struct Operation<'a> {
     pub(crate) connection: &'a Connection,
     pub(crate) mapping: &'a Mapping,
@@ -34,15 +35,25 @@ pub(crate) struct Target {
     pub(crate) is_marked: bool,
 }
 
+impl Target {
+    fn is_first_delivery(&self) -> bool {
+        self.id.1 == 0
+    }
+}
+
 /// Begins a transaction that locks the stream's lease row. Returns the id of the next log record.
 pub(crate) async fn begin(connection: &Connection, mapping: &Mapping, stream: &str) -> Result<i64, SourceError> {
-    let (table, name) = (&mapping.table, mapping.dialect.literal(stream));
-    let sql = format!(
-        "BEGIN; SELECT 1 FROM {} WHERE stream = {name} FOR UPDATE; SELECT max(id) FROM {} WHERE stream = {name}",
-        table.side_table("lease"),
-        table.side_table("operation")
+    let lock_lease = format!(
+        "BEGIN;
+         SELECT 1 FROM {leases} WHERE stream = {stream} FOR UPDATE;
+         SELECT max(id) FROM {operations} WHERE stream = {stream}",
+        leases = mapping.table.side_table("lease"),
+        operations = mapping.table.side_table("operation"),
+        stream = mapping.dialect.literal(stream),
     );
-    match &connection.query(ACTION, sql).await?[..] {
+
+    // Without a lease row, only the second query returns a row.
+    match &connection.query(ACTION, lock_lease).await?[..] {
         [_, newest] => Ok(newest.int(0) + 1),
         _ => Err(refused(format!("stream {stream} does not exist; hint: `postbox status` lists the streams"))),
     }
@@ -64,17 +75,24 @@ impl LogRecord<'_> {
     /// The statements that store the record and announce it to the relay.
     pub(crate) fn statements(&self, mapping: &Mapping) -> [String; 2] {
         let LogRecord { id, request, verb, events, .. } = self;
-        let (table, stream) = (&mapping.table, mapping.dialect.literal(self.stream));
-        let insert = format!(
-            "INSERT INTO {} (stream, id, request, verb, selection, events, who, why, recorded_at)
-             VALUES ({stream}, {id}, {request}, '{verb}', {}, {events}, {}, {}, {})",
-            table.side_table("operation"),
-            mapping.stored(self.selection),
-            mapping.stored(self.who),
-            mapping.stored_optional(self.why),
-            mapping.dialect.now(),
+        let stream = mapping.dialect.literal(self.stream);
+
+        let insert_record = format!(
+            "INSERT INTO {operations} (stream, id, request, verb, selection, events, who, why, recorded_at)
+             VALUES ({stream}, {id}, {request}, '{verb}', {selection}, {events}, {who}, {why}, {now})",
+            operations = mapping.table.side_table("operation"),
+            selection = mapping.stored(self.selection),
+            who = mapping.stored(self.who),
+            why = mapping.stored_optional(self.why),
+            now = mapping.dialect.now(),
         );
-        [insert, format!("UPDATE {} SET last_operation = {id} WHERE stream = {stream}", table.side_table("lease"))]
+        let announce_record = format!(
+            "UPDATE {leases}
+             SET last_operation = {id}
+             WHERE stream = {stream}",
+            leases = mapping.table.side_table("lease"),
+        );
+        [insert_record, announce_record]
     }
 }
 
@@ -96,15 +114,24 @@ impl Operation<'_> {
         events: usize,
         mut statements: Vec<String>,
     ) -> Result<(), SourceError> {
-        let (stream, request, Act { verb, words, who, why, .. }) = (self.stream, self.request(id), self.act);
+        let request = self.request(id);
         if events > 0 {
-            let (verb, why) = (verb.name(), why.as_deref());
-            statements.extend(
-                LogRecord { stream, id, request, verb, selection: words, events, who, why }.statements(self.mapping),
-            );
+            let record = LogRecord {
+                stream: self.stream,
+                id,
+                request,
+                verb: self.act.verb.name(),
+                selection: &self.act.words,
+                events,
+                who: &self.act.who,
+                why: self.act.why.as_deref(),
+            };
+            statements.extend(record.statements(self.mapping));
         }
+
         statements.push("COMMIT".into());
         self.connection.batch(ACTION, statements).await?;
+
         if events > 0 {
             self.done = Done { record: request, events: self.done.events + events as u64 };
         }
@@ -113,29 +140,30 @@ impl Operation<'_> {
 
     /// The stream's held rows `h` that meet `condition`, which may end with `ORDER BY` or `LIMIT`.
     pub(crate) async fn select(&self, condition: &str) -> Result<Vec<Target>, SourceError> {
-        let sql = format!(
-            "SELECT id, replay, row_key, marked FROM {} h WHERE h.stream = {} AND {condition}",
-            self.mapping.table.side_table("held"),
-            self.mapping.dialect.literal(self.stream)
+        let select_targets = format!(
+            "SELECT id, replay, row_key, marked
+             FROM {held} h
+             WHERE h.stream = {stream}
+               AND {condition}",
+            held = self.mapping.table.side_table("held"),
+            stream = self.mapping.dialect.literal(self.stream),
         );
         let target = |row: &Row| Target { id: (row.int(0), row.int(1)), row_key: row.text(2), is_marked: row.flag(3) };
-        Ok(self.connection.query(ACTION, sql).await?.iter().map(target).collect())
+
+        Ok(self.connection.query(ACTION, select_targets).await?.iter().map(target).collect())
     }
 
     /// Retries or discards those of `candidates` that still meet `condition`, in one batch.
     pub(crate) async fn apply(&mut self, candidates: &[Target], condition: &str) -> Result<(), SourceError> {
         let id = self.begin().await?;
+        let is_candidate = ids_of(candidates);
         let held = HeldRows { connection: self.connection, mapping: self.mapping, stream: self.stream };
-        held.release_reused_keys(&ids_of(candidates)).await?;
+        held.release_reused_keys(&is_candidate).await?;
 
-        let targets = self.select(&format!("{} AND {condition}", ids_of(candidates))).await?;
+        let targets = self.select(&format!("{is_candidate} AND {condition}")).await?;
         let statements = match self.act.verb {
             Verb::Retry => self.retry(id, &targets).await?,
-            _ => {
-                let first_deliveries = targets.iter().filter(|target| target.id.1 == 0);
-                let keys: Vec<&str> = first_deliveries.map(|target| &*target.row_key).collect();
-                [self.mapping.mark_published(&keys), vec![self.discard(id, &targets)]].concat()
-            }
+            _ => self.mark_and_discard(id, &targets),
         };
         self.commit(id, targets.len(), statements).await
     }
@@ -148,10 +176,13 @@ impl Operation<'_> {
         mut statements: Vec<String>,
     ) -> Result<(), SourceError> {
         let id = self.begin().await?;
-        let (mut page, mut due_times) = (PageBuilder::default(), HashMap::new());
-        for (n, event) in (self.done.events..).zip(events) {
-            let number = n.cast_signed() + 1;
-            due_times.insert(number, now + acts::due(n, self.act.rate));
+
+        // A replay numbers its events from 1, across its batches.
+        let mut page = PageBuilder::default();
+        let mut due_times = HashMap::new();
+        for (index, event) in (self.done.events..).zip(events) {
+            let number = index.cast_signed() + 1;
+            due_times.insert(number, now + acts::due(index, self.act.rate));
             page.push(&EventParts {
                 id: number,
                 replay: self.request(id),
@@ -164,11 +195,12 @@ impl Operation<'_> {
             });
             page.set_last_origin(event.origin().unwrap_or_default());
         }
+
         let change = |event| HeldChange { act: id, ..HeldChange::new(event, HeldState::Replay) };
         let changes: Vec<HeldChange> = page.finish().into_iter().map(change).collect();
-        statements.extend(
-            HeldWriter { mapping: self.mapping, stream: self.stream, relay: None }.upsert(&changes, &due_times),
-        );
+        let writer = HeldWriter { mapping: self.mapping, stream: self.stream, relay: None };
+        statements.extend(writer.upsert(&changes, &due_times));
+
         self.commit(id, changes.len(), statements).await
     }
 
@@ -179,66 +211,103 @@ impl Operation<'_> {
         if suspects.is_empty() {
             return Ok(Vec::new());
         }
+
         // The relay may just have published them, so look again while it cannot write.
         let id = self.begin().await?;
-        let unfinished = self.select(&format!("{} AND h.state NOT IN {FINISHED}", ids_of(&suspects))).await?;
+        let is_suspect = ids_of(&suspects);
+        let unfinished = self.select(&format!("{is_suspect} AND h.state NOT IN {FINISHED}")).await?;
         let orphans = self.orphans(unfinished).await?;
+
         self.commit(id, orphans.len(), vec![self.discard(id, &orphans)]).await?;
         Ok(orphans.into_iter().map(|orphan| orphan.row_key).collect())
     }
 
+    /// Keeps the targets whose row is missing, or should be pending and is not.
     async fn orphans(&self, mut targets: Vec<Target>) -> Result<Vec<Target>, SourceError> {
-        if !targets.is_empty() {
-            let pending = self.mapping.dialect.flag(self.mapping.marker().map_or("true", |marker| &marker.pending));
-            let rows = self.source_rows(&targets, &pending).await?;
-            let is_wanted = |target: &Target, row: &Row| target.id.1 != 0 || target.is_marked || row.flag(1);
-            targets.retain(|target| !rows.get(&target.row_key).is_some_and(|row| is_wanted(target, row)));
+        if targets.is_empty() {
+            return Ok(targets);
         }
+
+        let pending = self.mapping.dialect.flag(self.mapping.marker().map_or("true", |marker| &marker.pending));
+        let is_pending = self.source_values(&targets, &pending, Row::flag).await?;
+
+        targets.retain(|target| match is_pending.get(&target.row_key) {
+            Some(is_pending) => target.is_first_delivery() && !target.is_marked && !is_pending,
+            None => true,
+        });
         Ok(targets)
     }
 
-    /// The key and `value` of each target's row in the source table, by key.
-    async fn source_rows(&self, targets: &[Target], value: &str) -> Result<HashMap<String, Row>, SourceError> {
+    /// Selects the expression `value` from each target's row in the source table, and returns the results by key.
+    async fn source_values<T>(
+        &self,
+        targets: &[Target],
+        value: &str,
+        decode: fn(&Row, usize) -> T,
+    ) -> Result<HashMap<String, T>, SourceError> {
         let keys: Vec<&str> = targets.iter().map(|target| &*target.row_key).collect();
-        let sql = format!("SELECT {}, {value} FROM {}", self.mapping.key_text(), self.mapping.rows_with(&keys));
-        let rows = self.connection.query(ACTION, self.mapping.guarded(sql)).await?;
-        Ok(rows.into_iter().map(|row| (row.text(0), row)).collect())
+        let select_values = format!(
+            "SELECT {key}, {value}
+             FROM {rows}",
+            key = self.mapping.key_text(),
+            rows = self.mapping.rows_with(&keys),
+        );
+
+        let rows = self.connection.query(ACTION, self.mapping.guarded(select_values)).await?;
+        Ok(rows.iter().map(|row| (row.text(0), decode(row, 1))).collect())
+    }
+
+    /// The statements that discard events. The rows of first deliveries are marked, or they would be read again.
+    fn mark_and_discard(&self, id: i64, targets: &[Target]) -> Vec<String> {
+        let first_deliveries = targets.iter().filter(|target| target.is_first_delivery());
+        let keys: Vec<&str> = first_deliveries.map(|target| &*target.row_key).collect();
+
+        let mut statements = self.mapping.mark_published(&keys);
+        statements.push(self.discard(id, targets));
+        statements
     }
 
     fn discard(&self, id: i64, targets: &[Target]) -> String {
         self.update(id, targets, "state = 'discarded', due_at = NULL, marked = 1")
     }
 
+    /// The statements that queue events again, with no attempts.
     async fn retry(&self, id: i64, targets: &[Target]) -> Result<Vec<String>, SourceError> {
-        let mut statements =
-            vec![self.update(id, targets, "state = 'waiting', due_at = NULL, attempts = 0, failing = 0")];
+        let reset = self.update(id, targets, "state = 'waiting', due_at = NULL, attempts = 0, failing = 0");
+        let mut statements = vec![reset];
+
         // An event may have been discarded before it was due.
-        if let Some(available_at) = &self.mapping.fields.available_at {
-            let rows = self.source_rows(targets, &self.mapping.micros(Some(available_at))).await?;
-            let now = self.connection.now().await?;
-            for target in targets {
-                if let Some(due) = rows.get(&target.row_key).and_then(|row| row.micros(1)).filter(|due| *due > now) {
-                    let assignments = format!("state = 'delayed', due_at = {due}");
-                    statements.push(self.update(id, std::slice::from_ref(target), &assignments));
-                }
+        let Some(available_at) = &self.mapping.fields.available_at else { return Ok(statements) };
+        let due_times = self.source_values(targets, &self.mapping.micros(Some(available_at)), Row::micros).await?;
+        let now = self.connection.now().await?;
+        for target in targets {
+            if let Some(&Some(due)) = due_times.get(&target.row_key)
+                && due > now
+            {
+                let assignments = format!("state = 'delayed', due_at = {due}");
+                statements.push(self.update(id, std::slice::from_ref(target), &assignments));
             }
         }
         Ok(statements)
     }
 
+    /// The statement that changes held rows, and notes that the batch `id` has changed them.
     fn update(&self, id: i64, targets: &[Target], assignments: &str) -> String {
         let dialect = self.mapping.dialect;
         format!(
-            "UPDATE {}{} SET {assignments}, operation = {id}, changed_at = {} WHERE stream = {} AND {}",
-            self.mapping.table.side_table("held"),
-            dialect.force_index("PRIMARY"),
-            dialect.now(),
-            dialect.literal(self.stream),
-            ids_of(targets),
+            "UPDATE {held}{force_index}
+             SET {assignments}, operation = {id}, changed_at = {now}
+             WHERE stream = {stream} AND {is_target}",
+            held = self.mapping.table.side_table("held"),
+            force_index = dialect.force_index("PRIMARY"),
+            now = dialect.now(),
+            stream = dialect.literal(self.stream),
+            is_target = ids_of(targets),
         )
     }
 }
 
+/// The SQL condition for these held rows.
 fn ids_of(targets: &[Target]) -> String {
     with_ids(targets.iter().map(|target| target.id))
 }

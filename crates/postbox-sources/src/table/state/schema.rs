@@ -51,8 +51,11 @@ fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
     })
 }
 
+/// Installs or upgrades the named part. Reports the first of its parts that has changed, or else the first.
 pub(crate) async fn migrate(table: &Table, name: &str) -> Result<Migrated, SourceError> {
-    let (schema, mut results) = (&*table.location.schema, Vec::new());
+    let schema = &*table.location.schema;
+
+    let mut results = Vec::new();
     for part in parts(table, name)? {
         results.push(match &table.server {
             Server::Postgres(url) => crate::db::postgres::install(url, schema, part, Duration::ZERO).await?,
@@ -60,7 +63,9 @@ pub(crate) async fn migrate(table: &Table, name: &str) -> Result<Migrated, Sourc
             Server::MySql(target) => Box::pin(crate::db::mysql::migrate(target, schema, part)).await?,
         });
     }
-    Ok(*results.iter().find(|result| result.from < result.to).unwrap_or(&results[0]))
+
+    let changed = results.iter().find(|result| result.from < result.to);
+    Ok(*changed.unwrap_or(&results[0]))
 }
 
 /// The script that brings the named part from version `installed` (0: not installed) to the newest.
@@ -77,22 +82,30 @@ pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String
 
 /// The script for the side tables, in a form that skips what exists. MySQL has no `ADD COLUMN IF NOT EXISTS`.
 fn repeatable_mysql_script(schema: &str) -> String {
-    // Base64 means the same in every `sql_mode` of the client.
-    let text = |text: &str| format!("CONVERT({} USING utf8mb4)", Dialect::MySql.bytes(text.as_bytes()));
-    let script =
-        crate::db::mysql::script(schema, &MYSQL, 0).replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
-    [("table_held", "history"), ("table_lease", "baseline")].into_iter().fold(script, |script, (table, column)| {
-        let alter = format!("ALTER TABLE {}.{table} ADD COLUMN {column} text", Dialect::MySql.identifier(schema));
+    let plain = crate::db::mysql::script(schema, &MYSQL, 0);
+    let mut script = plain.replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
+
+    for (table, column) in [("table_held", "history"), ("table_lease", "baseline")] {
+        let quoted_schema = Dialect::MySql.identifier(schema);
+        let alter = format!("ALTER TABLE {quoted_schema}.{table} ADD COLUMN {column} text");
+
+        // Base64 means the same in every `sql_mode` of the client.
+        let schema_bytes = Dialect::MySql.bytes(schema.as_bytes());
+        let alter_bytes = Dialect::MySql.bytes(alter.as_bytes());
+        let alter_text = format!("CONVERT({alter_bytes} USING utf8mb4)");
+
         let guarded = format!(
             "-- Adds the column {column} to {table}, unless it exists.\n\
-             SET @postbox_sql = IF(EXISTS (SELECT 1 FROM information_schema.columns WHERE CAST(table_schema AS BINARY) = {} \
-             AND table_name = '{table}' AND column_name = '{column}'), 'DO 0', {});\n\
-             PREPARE postbox_statement FROM @postbox_sql;\nEXECUTE postbox_statement",
-            Dialect::MySql.bytes(schema.as_bytes()),
-            text(&alter),
+             SET @postbox_sql = IF(EXISTS (\
+               SELECT 1 FROM information_schema.columns \
+               WHERE CAST(table_schema AS BINARY) = {schema_bytes} \
+               AND table_name = '{table}' AND column_name = '{column}'), 'DO 0', {alter_text});\n\
+             PREPARE postbox_statement FROM @postbox_sql;\n\
+             EXECUTE postbox_statement"
         );
-        script.replace(&alter, &guarded)
-    })
+        script = script.replace(&alter, &guarded);
+    }
+    script
 }
 
 /// What [`require`] finds in the side tables.
@@ -115,38 +128,50 @@ pub(crate) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<
 
 /// Checks that this build can work with the installed side tables.
 pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
-    let (dialect, schema) = (table.dialect(), &*table.location.schema);
+    let dialect = table.dialect();
+    let schema = &*table.location.schema;
     let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
+
     let existing = connection.tables(schema).await?;
     let exists = |name: &str| existing.iter().any(|table| table == name);
-    let (mut has_operations, mut has_baseline) = (false, false);
+
+    let mut side_tables_version = 0;
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { connection.applied_migrations(schema, part).await? } else { Vec::new() };
         let version = ledger::verify(&applied, part, dialect.checksum()).map_err(|why| problem(&why))?;
-        has_operations |= part.name == POSTGRES.name && version >= 2;
-        has_baseline |= part.name == POSTGRES.name && version >= if dialect == Dialect::Postgres { 4 } else { 3 };
         if version == 0 {
             return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
         }
+
+        // The part has this name on MySQL too.
+        if part.name == POSTGRES.name {
+            side_tables_version = version;
+        }
     }
+
     if let Some(missing) = TABLES.iter().find(|name| !exists(&format!("table_{name}"))) {
         return Err(problem(&format!("table_{missing} is missing; hint: {}", reinstall_hint(table))));
     }
-    let identity =
-        connection.query("read postbox's tables", format!("SELECT namespace FROM {}", table.side_table("identity")));
-    match &identity.await?[..] {
-        [row] => {
-            let known = Known { namespace: row.text(0), streams: lease::mappings(connection, table).await?.into() };
-            Ok(Installed { known, has_operations, has_baseline })
-        }
-        _ => Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table)))),
-    }
+
+    let read_namespace = format!("SELECT namespace FROM {identity}", identity = table.side_table("identity"));
+    let identities = connection.query("read postbox's tables", read_namespace).await?;
+    let [identity] = &identities[..] else {
+        return Err(problem(&format!("table_identity must have exactly one row; hint: {}", reinstall_hint(table))));
+    };
+    let known = Known { namespace: identity.text(0), streams: lease::mappings(connection, table).await?.into() };
+
+    let baseline_version = if dialect == Dialect::Postgres { 4 } else { 3 };
+    Ok(Installed {
+        known,
+        has_operations: side_tables_version >= 2,
+        has_baseline: side_tables_version >= baseline_version,
+    })
 }
 
 fn reinstall_hint(table: &Table) -> String {
+    let schema = table.dialect().identifier(&table.location.schema);
     format!(
-        "restore it, or start over: drop the other table_* tables in the schema, run DELETE FROM {}.migration WHERE part \
-         = 'table_source', and run `postbox migrate`",
-        table.dialect().identifier(&table.location.schema)
+        "restore it, or start over: drop the other table_* tables in the schema, run DELETE FROM {schema}.migration WHERE \
+         part = 'table_source', and run `postbox migrate`"
     )
 }

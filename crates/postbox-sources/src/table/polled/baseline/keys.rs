@@ -5,7 +5,7 @@
 //! *witnesses*: the key and the digest of its first and its latest published rows.
 
 use super::{ACTION, accept_sql};
-use crate::db::sql::{Connection, join};
+use crate::db::sql::Connection;
 use crate::table::mapping::Mapping;
 use crate::table::state::FINISHED;
 use postbox_engine::SourceError;
@@ -49,16 +49,21 @@ impl Keys {
         self.counter = self.counter.max(counter);
     }
 
+    /// Adds witnesses, and then keeps only those with the lowest and the highest keys.
     pub(super) fn add(&mut self, mapping: &Mapping, witnesses: impl Iterator<Item = Witness>, highest: Option<i64>) {
-        for witness in witnesses {
-            self.witnesses.retain(|known| known.0 != witness.0);
-            self.witnesses.push(witness);
+        for (key, digest) in witnesses {
+            self.witnesses.retain(|(known, _)| *known != key);
+            self.witnesses.push((key, digest));
             self.basis = mapping.digest_basis();
         }
+
         self.witnesses.sort_unstable();
         let middle_end = self.witnesses.len().saturating_sub(WITNESSES_PER_END);
-        self.witnesses.drain(WITNESSES_PER_END.min(middle_end)..middle_end);
-        self.highest = self.highest.max(highest).max(self.witnesses.last().map(|witness| witness.0));
+        let middle_start = WITNESSES_PER_END.min(middle_end);
+        self.witnesses.drain(middle_start..middle_end);
+
+        let highest_witness = self.witnesses.last().map(|(key, _)| *key);
+        self.highest = self.highest.max(highest).max(highest_witness);
     }
 
     /// Takes witnesses from the rows that a stream has passed, if it has none that can be compared.
@@ -74,16 +79,18 @@ impl Keys {
         if !mapping.has_numbered_keys() || !self.witnesses.is_empty() {
             return Ok(());
         }
-        let (key, digest) = (&mapping.key.sql, mapping.digest_sql());
-        let is_pending = mapping.dialect.flag(mapping.marker().map_or("false", |marker| &marker.pending));
-        let passed = highest.map_or("true".into(), |highest| format!("{key} <= {highest}"));
-        let ends = ["ASC", "DESC"].map(|direction| {
-            let rows = format!("{} WHERE {passed} ORDER BY {key} {direction} LIMIT {WITNESSES_PER_END}", mapping.name);
-            format!("(SELECT {key}, {digest} AS postbox_digest, {is_pending} AS postbox_pending FROM {rows})")
-        });
-        let rows = connection.query(ACTION, ends.join(" UNION ALL ")).await?;
-        let published = rows.iter().filter(|row| !row.flag(2));
-        self.add(mapping, published.filter_map(|row| Some((row.optional_int(0)?, row.text(1)))), None);
+
+        let mut published = Vec::new();
+        for row in connection.query(ACTION, both_ends_sql(mapping, highest)).await? {
+            let key = row.optional_int(0);
+            let digest = row.text(1);
+            let is_pending = row.flag(2);
+
+            if !is_pending && let Some(key) = key {
+                published.push((key, digest));
+            }
+        }
+        self.add(mapping, published.into_iter(), None);
         Ok(())
     }
 
@@ -94,35 +101,86 @@ impl Keys {
         mapping: &Mapping,
         evidence: Evidence,
     ) -> Result<bool, SourceError> {
-        let Some(highest) = evidence.highest.or(self.highest).filter(|_| mapping.has_numbered_keys()) else {
+        if !mapping.has_numbered_keys() {
             return Ok(false);
-        };
+        }
+        let Some(highest) = evidence.highest.or(self.highest) else { return Ok(false) };
+
         // A published row of an outbox may be changed at will. It matters only once its key is pending again.
         let pending = mapping.marker().map_or("true", |marker| &marker.pending);
-        let mut found = Vec::new();
-        if !self.witnesses.is_empty() && (mapping.marker().is_some() || self.basis == mapping.digest_basis()) {
-            let keys = Vec::from_iter(self.witnesses.iter().map(|witness| witness.0.to_string()));
-            let sql = format!(
-                "SELECT {}, {} FROM {} AND {pending}",
-                mapping.key.sql,
-                mapping.digest_sql(),
-                mapping.rows_with(&keys)
-            );
-            found.extend(
-                connection.query(ACTION, mapping.guarded(sql)).await?.iter().map(|row| (row.int(0), row.text(1))),
-            );
-        }
+        let found = self.read_witness_rows(connection, mapping, pending).await?;
         if found.iter().any(|row| !self.witnesses.contains(row)) {
             return Ok(true);
         }
+
+        // No witness proves a reuse. But an outbox's counter may have gone back, or an event store may have restarted
+        // and lost its witnesses.
         let is_doubtful = match mapping.marker() {
             Some(_) => evidence.counter.zip(self.counter).is_some_and(|(now, before)| now < before.min(highest)),
             None => evidence.is_restarted && found.is_empty(),
         };
-        let passed =
-            format!("SELECT 1 FROM {} WHERE {} <= {highest} AND {pending} LIMIT 1", mapping.name, mapping.key.sql);
-        Ok(is_doubtful && !connection.query(ACTION, passed).await?.is_empty())
+        if !is_doubtful {
+            return Ok(false);
+        }
+
+        let find_passed_key = format!(
+            "SELECT 1
+             FROM {table}
+             WHERE {key} <= {highest} AND {pending}
+             LIMIT 1",
+            table = mapping.name,
+            key = mapping.key.sql,
+        );
+        Ok(!connection.query(ACTION, find_passed_key).await?.is_empty())
     }
+
+    /// The rows that have the witnesses' keys now and meet `pending`. Empty if the digests of an event store cannot be
+    /// compared.
+    async fn read_witness_rows(
+        &self,
+        connection: &Connection,
+        mapping: &Mapping,
+        pending: &str,
+    ) -> Result<Vec<Witness>, SourceError> {
+        if self.witnesses.is_empty() {
+            return Ok(Vec::new());
+        }
+        if mapping.marker().is_none() && self.basis != mapping.digest_basis() {
+            return Ok(Vec::new());
+        }
+
+        let keys = Vec::from_iter(self.witnesses.iter().map(|(key, _)| key.to_string()));
+        let read_digests = format!(
+            "SELECT {key}, {digest}
+             FROM {rows}
+               AND {pending}",
+            key = mapping.key.sql,
+            digest = mapping.digest_sql(),
+            rows = mapping.rows_with(&keys),
+        );
+        let rows = connection.query(ACTION, mapping.guarded(read_digests)).await?;
+        Ok(rows.iter().map(|row| (row.int(0), row.text(1))).collect())
+    }
+}
+
+/// The query for the rows with the lowest and the highest keys up to `highest`, which may become witnesses.
+fn both_ends_sql(mapping: &Mapping, highest: Option<i64>) -> String {
+    let table = &mapping.name;
+    let key = &mapping.key.sql;
+    let digest = mapping.digest_sql();
+    let is_pending = mapping.dialect.flag(mapping.marker().map_or("false", |marker| &marker.pending));
+    let is_passed = highest.map_or("true".into(), |highest| format!("{key} <= {highest}"));
+
+    let ends = ["ASC", "DESC"].map(|direction| {
+        format!(
+            "(SELECT {key}, {digest} AS postbox_digest, {is_pending} AS postbox_pending
+              FROM {table}
+              WHERE {is_passed}
+              ORDER BY {key} {direction}
+              LIMIT {WITNESSES_PER_END})"
+        )
+    });
+    ends.join(" UNION ALL ")
 }
 
 /// What reused keys would do to the stream, with a hint. `None` if its events have ids of their own, and none is held. postbox's
@@ -132,23 +190,34 @@ pub(super) async fn harm_of_reuse(
     mapping: &Mapping,
     stream: &str,
 ) -> Result<Option<String>, SourceError> {
-    let held = format!(
-        "SELECT 1 FROM {} WHERE stream = {} AND state NOT IN {FINISHED} LIMIT 1",
-        mapping.table.side_table("held"),
-        mapping.dialect.literal(stream)
-    );
-    let harm = match mapping.marker() {
-        None => "they would never be sent",
-        Some(_) if mapping.fields.event_id.is_none() => "consumers would drop them as duplicates",
-        Some(_) if mapping.table.is_own || connection.query(ACTION, held).await?.is_empty() => return Ok(None),
-        Some(_) => "they would get the state of held events",
+    let harm = if mapping.marker().is_none() {
+        "they would never be sent"
+    } else if mapping.fields.event_id.is_none() {
+        "consumers would drop them as duplicates"
+    } else if !mapping.table.is_own && has_held_event(connection, mapping, stream).await? {
+        "they would get the state of held events"
+    } else {
+        return Ok(None);
     };
-    let steps = (!mapping.has_baseline).then_some("run `postbox migrate`").into_iter().chain(["run `postbox rebase`"]);
+
+    let steps =
+        if mapping.has_baseline { "run `postbox rebase`" } else { "run `postbox migrate`, then run `postbox rebase`" };
     Ok(Some(format!(
-        "new rows have the {} of earlier ones, so {harm}; hint: {}, which sends them with new ids; only if they are the \
-         earlier rows, run {} instead",
-        mapping.key.label,
-        join(steps, ", then "),
-        accept_sql(mapping, stream)
+        "new rows have the {key} of earlier ones, so {harm}; hint: {steps}, which sends them with new ids; only if they \
+         are the earlier rows, run {accept} instead",
+        key = mapping.key.label,
+        accept = accept_sql(mapping, stream),
     )))
+}
+
+async fn has_held_event(connection: &Connection, mapping: &Mapping, stream: &str) -> Result<bool, SourceError> {
+    let find_unfinished = format!(
+        "SELECT 1
+         FROM {held}
+         WHERE stream = {stream} AND state NOT IN {FINISHED}
+         LIMIT 1",
+        held = mapping.table.side_table("held"),
+        stream = mapping.dialect.literal(stream),
+    );
+    Ok(!connection.query(ACTION, find_unfinished).await?.is_empty())
 }

@@ -53,6 +53,7 @@ struct Structure {
     created: Option<i64>,
 }
 
+/// The result of [`verify`].
 pub(crate) enum Verdict {
     /// The stream can continue with this baseline.
     Safe(Baseline),
@@ -81,15 +82,20 @@ pub(crate) async fn verify(
     let earlier: Option<Baseline> = stored.baseline(mapping)?;
     let (structure, counter) = Structure::read(connection, mapping).await?;
     let mut baseline = earlier.unwrap_or_else(|| Baseline { structure: structure.clone(), ..Baseline::default() });
-    let checkpoint = mapping.marker().is_none().then(|| Checkpoint::parse(stored.checkpoint.as_deref())).transpose()?;
+    let checkpoint = match mapping.marker() {
+        Some(_) => None,
+        None => Some(Checkpoint::parse(stored.checkpoint.as_deref())?),
+    };
+
+    // On PostgreSQL, unsent rows may have stayed in a relation that has left the table.
     let former = left_behind::Former {
         ids: baseline.structure.without(&structure),
-        keeps_keys: baseline.structure.sequence.0 == structure.sequence.0,
+        keeps_keys: baseline.structure.sequence_id() == structure.sequence_id(),
     };
-    former
-        .require_sent(connection, mapping, &stored.stream, checkpoint.as_ref().map(|at| (at, &baseline.closed)))
-        .await?;
+    let progress = checkpoint.as_ref().map(|checkpoint| (checkpoint, &baseline.closed));
+    former.require_sent(connection, mapping, &stored.stream, progress).await?;
 
+    // On MySQL, they may have stayed in a table that was swapped out.
     if let Some(now) = structure.created {
         if let Some(before) = baseline.structure.created.filter(|before| *before != now) {
             swapped::require_sent(connection, mapping, &stored.stream, &baseline.look_alikes, before, now).await?;
@@ -98,64 +104,65 @@ pub(crate) async fn verify(
     }
 
     let change = baseline.structure.describe_change(&structure);
-    let evidence =
-        Evidence { highest: checkpoint.as_ref().map(|at| at.highest), counter, is_restarted: change.is_some() };
-    let table = format!("table {}{}", mapping.description.label(), change.unwrap_or_default());
+    let subject = format!("table {}{}", mapping.description.label(), change.unwrap_or_default());
+    let highest = checkpoint.as_ref().map(|checkpoint| checkpoint.highest);
+    let evidence = Evidence { highest, counter, is_restarted: change.is_some() };
+
+    // New rows may already have the keys of earlier ones.
     if baseline.keys.are_reused(connection, mapping, evidence).await? {
         if let Some(problem) = keys::harm_of_reuse(connection, mapping, &stored.stream).await? {
-            return Ok(Verdict::KeysReused(refused(format!("{table}: {problem}"))));
+            return Ok(Verdict::KeysReused(refused(format!("{subject}: {problem}"))));
         }
         baseline.keys = Keys::default();
     }
+
+    // An event store's sequence may be about to hand them out.
     if let (Progress::Position(sequence), Some(checkpoint)) = (&mapping.progress, &checkpoint)
         && let Some(problem) = positions::verify_sequence(connection, mapping, sequence, checkpoint).await?
     {
-        return Ok(Verdict::KeysReused(refused(format!("{table}: {problem}"))));
+        return Ok(Verdict::KeysReused(refused(format!("{subject}: {problem}"))));
     }
+
     baseline.structure = structure;
     baseline.keys.note_counter(counter);
-    if stored.settled_at.is_some() || stored.start_position.is_some() {
-        baseline.keys.find_witnesses(connection, mapping, evidence.highest).await?;
+
+    let has_passed_rows = stored.settled_at.is_some() || stored.start_position.is_some();
+    if has_passed_rows {
+        baseline.keys.find_witnesses(connection, mapping, highest).await?;
     }
     Ok(Verdict::Safe(baseline))
 }
 
 /// The statement with which an operator accepts the table as it is.
 fn accept_sql(mapping: &Mapping, stream: &str) -> String {
-    let (leases, stream) = (mapping.table.side_table("lease"), mapping.dialect.literal(stream));
+    let leases = mapping.table.side_table("lease");
+    let stream = mapping.dialect.literal(stream);
     format!("UPDATE {leases} SET baseline = NULL WHERE stream = {stream}")
 }
 
 impl Structure {
     /// Also returns the last key that was drawn, if the relay may read it. Fails if the mapping is out of date.
     async fn read(connection: &Connection, mapping: &Mapping) -> Result<(Structure, Option<i64>), SourceError> {
-        let (table, dialect) = (&mapping.description, mapping.dialect);
-        let is_unchanged = dialect.flag(&mapping.is_unchanged_sql());
-        let sql = match dialect {
-            Dialect::Postgres => {
-                let sequence = mapping.key_sequence().map_or("NULL".into(), |sequence| sequence.id.to_string());
-                format!(
-                    "{} SELECT {is_unchanged}, CASE WHEN has_sequence_privilege(s, 'SELECT') THEN pg_sequence_last_value(s) END,
-                       (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members), s, pg_relation_filenode(s), NULL
-                     FROM (SELECT {sequence}::oid) sequence (s)",
-                    catalog::members_sql(&dialect.literal(&mapping.name))
-                )
-            }
-            Dialect::MySql => format!(
-                "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time)
-                 FROM information_schema.tables
-                 WHERE table_schema = {} AND table_name = {}",
-                dialect.literal(&table.schema),
-                dialect.literal(&table.name)
-            ),
-        };
-        let row = connection.query(ACTION, sql).await?.pop().filter(|row| row.flag(0)).ok_or_else(table_changed)?;
-        let members = row.text(2).split(' ').filter_map(|id| id.parse().ok()).collect();
-        let counter = row.optional_int(1).filter(|_| mapping.key_sequence().is_some());
-        Ok((
-            Structure { members, sequence: (row.int(3) as u32, row.int(4) as u32), created: row.optional_int(5) },
-            counter,
-        ))
+        let row = connection.query(ACTION, structure_sql(mapping)).await?.pop().ok_or_else(table_changed)?;
+        let is_unchanged = row.flag(0);
+        let last_drawn = row.optional_int(1);
+        let members = row.text(2);
+        let sequence_id = row.int(3) as u32;
+        let sequence_file = row.int(4) as u32;
+        let created = row.optional_int(5);
+
+        if !is_unchanged {
+            return Err(table_changed());
+        }
+
+        let members = members.split(' ').filter_map(|id| id.parse().ok()).collect();
+        let structure = Structure { members, sequence: (sequence_id, sequence_file), created };
+        let counter = if mapping.key_sequence().is_some() { last_drawn } else { None };
+        Ok((structure, counter))
+    }
+
+    fn sequence_id(&self) -> u32 {
+        self.sequence.0
     }
 
     /// The members that `now` no longer has.
@@ -165,12 +172,43 @@ impl Structure {
 
     /// Completes "table NAME", if something has happened that can restart the keys.
     fn describe_change(&self, now: &Structure) -> Option<&'static str> {
-        match () {
-            () if self.members.first() != now.members.first() => Some(" was replaced by another table"),
-            () if self.sequence.0 != now.sequence.0 => Some(" has another sequence"),
-            () if self.sequence != now.sequence => Some(" had its sequence restarted or altered"),
-            () => None,
+        if self.members.first() != now.members.first() {
+            Some(" was replaced by another table")
+        } else if self.sequence_id() != now.sequence_id() {
+            Some(" has another sequence")
+        } else if self.sequence != now.sequence {
+            Some(" had its sequence restarted or altered")
+        } else {
+            None
         }
+    }
+}
+
+/// The query of [`Structure::read`]. Both servers return the same columns, with constants for what they do not show.
+fn structure_sql(mapping: &Mapping) -> String {
+    let dialect = mapping.dialect;
+    let is_unchanged = dialect.flag(&mapping.is_unchanged_sql());
+
+    match dialect {
+        Dialect::Postgres => format!(
+            "{with_members}
+             SELECT {is_unchanged},
+               CASE WHEN has_sequence_privilege(s, 'SELECT') THEN pg_sequence_last_value(s) END,
+               (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members),
+               s,
+               pg_relation_filenode(s),
+               NULL
+             FROM (SELECT {sequence}::oid) sequence (s)",
+            with_members = catalog::members_sql(&dialect.literal(&mapping.name)),
+            sequence = mapping.key_sequence().map_or("NULL".into(), |sequence| sequence.id.to_string()),
+        ),
+        Dialect::MySql => format!(
+            "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time)
+             FROM information_schema.tables
+             WHERE table_schema = {schema} AND table_name = {table}",
+            schema = dialect.literal(&mapping.description.schema),
+            table = dialect.literal(&mapping.description.name),
+        ),
     }
 }
 
@@ -205,10 +243,13 @@ impl Watch {
     /// Returns whether there is a change to store.
     pub(super) async fn check(&self, connection: &Connection, highest: Option<i64>) -> Result<bool, SourceError> {
         let (structure, counter) = Structure::read(connection, &self.mapping).await?;
+
+        // These are copies, because the lock cannot be held during the queries.
         let (earlier, keys) = {
             let baseline = &self.state().baseline;
             (baseline.structure.clone(), baseline.keys.clone())
         };
+
         let evidence = Evidence { highest, counter, is_restarted: earlier.describe_change(&structure).is_some() };
         let former = left_behind::Former { ids: earlier.without(&structure), keeps_keys: true };
         if earlier.created != structure.created
@@ -217,6 +258,7 @@ impl Watch {
         {
             return Err(table_changed());
         }
+
         let mut state = self.state();
         let has_changed = earlier != structure;
         state.is_due |= has_changed;
@@ -235,17 +277,25 @@ impl Watch {
     ) -> Option<Baseline> {
         let state = &mut *self.state();
         let baseline = &mut state.baseline;
-        let (was_complete, before) = (baseline.keys.is_complete(), baseline.keys.clone());
+
+        // Once the witnesses are complete, newer ones are stored only once per interval.
+        let before = baseline.keys.clone();
         baseline.keys.add(&self.mapping, published, highest);
-        state.is_due |= baseline.keys != before && (!was_complete || state.stored_at.elapsed() >= INTERVAL);
+        if baseline.keys != before && (!before.is_complete() || state.stored_at.elapsed() >= INTERVAL) {
+            state.is_due = true;
+        }
+
         if let Some(closed) = closed.filter(|closed| **closed != baseline.closed) {
             baseline.closed = closed.clone();
             state.is_due = true;
         }
-        std::mem::take(&mut state.is_due).then(|| {
-            state.stored_at = Instant::now();
-            baseline.clone()
-        })
+
+        if !state.is_due {
+            return None;
+        }
+        state.is_due = false;
+        state.stored_at = Instant::now();
+        Some(baseline.clone())
     }
 }
 

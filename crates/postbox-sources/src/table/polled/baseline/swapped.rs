@@ -22,15 +22,11 @@ pub(super) async fn look_alikes(
     mapping: &Mapping,
     since: i64,
 ) -> Result<LookAlikes, SourceError> {
-    let marker = mapping.marker().and_then(|marker| marker.field.as_ref());
-    let fields = mapping.fields.all().into_iter().filter_map(|(_, field)| field).chain([&mapping.key]).chain(marker);
-    let columns =
-        BTreeSet::from_iter(fields.filter_map(|field| field.column.as_ref()).map(|column| SQL.literal(&column.name)));
-
-    let schema = SQL.literal(&mapping.description.schema);
+    let columns = mapped_columns(mapping);
     let count = columns.len();
     let columns = join(columns, ", ");
-    let sql = format!(
+    let schema = SQL.literal(&mapping.description.schema);
+    let find_look_alikes = format!(
         "SELECT table_name, unix_timestamp(create_time)
          FROM information_schema.tables
          WHERE table_schema = {schema}
@@ -46,10 +42,21 @@ pub(super) async fn look_alikes(
          LIMIT {LOOK_ALIKES_MAX}"
     );
 
-    let rows = connection.query(ACTION, sql).await?;
-    Ok(rows.iter().map(|row| (row.text(0), row.int(1))).filter(|(name, _)| *name != mapping.description.name).collect())
+    let rows = connection.query(ACTION, find_look_alikes).await?;
+    let mut tables: LookAlikes = rows.iter().map(|row| (row.text(0), row.int(1))).collect();
+    tables.remove(&mapping.description.name);
+    Ok(tables)
 }
 
+/// The names of the columns that the mapping uses, as SQL literals.
+fn mapped_columns(mapping: &Mapping) -> BTreeSet<String> {
+    let marker = mapping.marker().and_then(|marker| marker.field.as_ref());
+    let fields = mapping.fields.all().into_iter().filter_map(|(_, field)| field).chain([&mapping.key]).chain(marker);
+    fields.filter_map(|field| field.column.as_ref()).map(|column| SQL.literal(&column.name)).collect()
+}
+
+/// Fails if a table that may have been swapped out has unsent rows.
+///
 /// `before` and `now` are the creation times of the table under its name. What is `known` and unchanged was not swapped.
 pub(super) async fn require_sent(
     connection: &Connection,
@@ -60,31 +67,24 @@ pub(super) async fn require_sent(
     now: i64,
 ) -> Result<(), SourceError> {
     let table = &mapping.description;
-    let schema = SQL.literal(&table.schema);
-    let is_mariadb = connection.query_one(ACTION, "SELECT version()".to_owned()).await?.text(0).contains("MariaDB");
-    let latest = if is_mariadb { now + 1 } else { before };
+    let version = connection.query_one(ACTION, "SELECT version()".to_owned()).await?.text(0);
+    let latest = if version.contains("MariaDB") { now + 1 } else { before };
 
     let mut candidates = look_alikes(connection, mapping, before).await?;
     candidates.retain(|name, created| *created <= latest && known.get(name) != Some(created));
-    let sources =
-        connection.query(ACTION, format!("SELECT source_table FROM {}", mapping.table.side_table("lease"))).await?;
+
+    let list_sources = format!("SELECT source_table FROM {leases}", leases = mapping.table.side_table("lease"));
+    let sources = connection.query(ACTION, list_sources).await?;
 
     for name in candidates.into_keys() {
-        let former = format!("{}.{}", SQL.identifier(&table.schema), SQL.identifier(&name));
-        if sources.iter().any(|source| source.text(0).starts_with(&format!("{}.{name} (", table.schema))) {
+        // A table that a stream reads has not been abandoned.
+        let source_prefix = format!("{schema}.{name} (", schema = table.schema);
+        if sources.iter().any(|source| source.text(0).starts_with(&source_prefix)) {
             continue;
         }
 
-        let sql = format!(
-            "SELECT column_name
-             FROM information_schema.columns
-             WHERE table_schema = {schema}
-               AND table_name = {}
-             ORDER BY ordinal_position",
-            SQL.literal(&name)
-        );
-        let columns = Vec::from_iter(connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)));
-
+        let columns = columns_of(connection, &table.schema, &name).await?;
+        let former = format!("{}.{}", SQL.identifier(&table.schema), SQL.identifier(&name));
         let rows = unsent_rows(mapping, stream, &former, None).replace('\n', "");
         let count = match connection.query_one(ACTION, format!("SELECT count(*) FROM {rows}")).await {
             Ok(count) if count.int(0) == 0 => continue,
@@ -92,26 +92,46 @@ pub(super) async fn require_sent(
             Err(error) if connection.is_closed() => return Err(error),
             Err(_) => "possibly some".into(),
         };
+
         return Err(refused(format!(
-            "table {} seems to have been replaced: {count} unsent rows are left in {former}; hint: run {}; if no row there is \
-             still to be sent, run {}",
-            table.label(),
-            move_sql(mapping, &columns, &rows),
-            accept_sql(mapping, stream)
+            "table {table} seems to have been replaced: {count} unsent rows are left in {former}; hint: run {move_rows}; if \
+             no row there is still to be sent, run {accept}",
+            table = table.label(),
+            move_rows = move_sql(mapping, &columns, &rows),
+            accept = accept_sql(mapping, stream),
         )));
     }
     Ok(())
 }
 
+async fn columns_of(connection: &Connection, schema: &str, table: &str) -> Result<Vec<String>, SourceError> {
+    let schema = SQL.literal(schema);
+    let table = SQL.literal(table);
+    let list_columns = format!(
+        "SELECT column_name
+         FROM information_schema.columns
+         WHERE table_schema = {schema}
+           AND table_name = {table}
+         ORDER BY ordinal_position"
+    );
+
+    let rows = connection.query(ACTION, list_columns).await?;
+    Ok(rows.iter().map(|row| row.text(0)).collect())
+}
+
+/// The statements that move rows back into the table. They are part of a hint, so they stay on one line.
 fn move_sql(mapping: &Mapping, columns: &[String], rows: &str) -> String {
-    let table = &mapping.description;
-    let is_copied = |name: &&String| table.column(name).is_some_and(|column| column.sequence.is_none());
+    let description = &mapping.description;
+    let is_copied = |name: &&String| description.column(name).is_some_and(|column| column.sequence.is_none());
     let columns = join(columns.iter().filter(is_copied).map(|name| SQL.identifier(name)), ", ");
 
     format!(
-        "BEGIN; INSERT INTO {} ({columns}) SELECT {columns} FROM {rows} ORDER BY {}; DELETE {} FROM {rows}; COMMIT",
-        mapping.name,
-        mapping.key.sql,
-        SQL.identifier(&table.name)
+        "BEGIN; \
+         INSERT INTO {table} ({columns}) SELECT {columns} FROM {rows} ORDER BY {key}; \
+         DELETE {alias} FROM {rows}; \
+         COMMIT",
+        table = mapping.name,
+        key = mapping.key.sql,
+        alias = SQL.identifier(&description.name),
     )
 }
